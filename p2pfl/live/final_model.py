@@ -76,7 +76,7 @@ def _build_result(run: RunState, outcome: RunOutcome) -> Result:
         saved_model.file,
         saved_model.error,
         tally.mixed,
-        run.isolation.isolated or not tally.mixed,
+        run.isolation.ends_isolated or not tally.mixed,
         str(outcome.exception or ""),
         tally,
         peer.checkpoint is not None,

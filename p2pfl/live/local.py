@@ -15,7 +15,7 @@ from p2pfl.errors import RecipeError, SchemaMismatch, TopologyError, UsageError
 from p2pfl.events import INCOMPATIBLE, RunEvent, Sink, Started, Warned
 from p2pfl.learning.learner import DatasetLike
 from p2pfl.live.driver.learner_setup import Build
-from p2pfl.live.local_progress import LocalProgress, log_data_warning
+from p2pfl.live.local_progress import LocalProgress
 from p2pfl.live.peer import Peer
 from p2pfl.live.peer_arguments import (
     check_types,
@@ -31,6 +31,7 @@ from p2pfl.recipe.from_settings import build_network_recipe
 from p2pfl.recipe.topology_files import TopologyLike, load_schedule
 from p2pfl.runtime.run_sync import run_sync
 from p2pfl.specs.arguments import FLAG, FUNCTION
+from p2pfl.telemetry.peer_warnings import WarningSelector, log_warning
 from p2pfl.telemetry.progress import create_progress_display as shown_progress
 from p2pfl.types import Setting
 
@@ -88,6 +89,8 @@ class LocalNetwork:
         self._idle_polls = 0
         self._has_started = False
         self._warnings: dict[str, Warned] = {}  # the warnings before the first round, by text
+        self._selector = WarningSelector()
+        self._logged: set[str] = set()
         self._modules: list[object] = []
         self.peers: dict[str, Peer] = {}
 
@@ -163,6 +166,7 @@ class LocalNetwork:
         self._idle_polls = 0
         self._has_started = False
         self._warnings = {}
+        self._logged = set()
         progress = shown_progress(self._progress)
         self._display = LocalProgress(progress, tuple(self.peers)) if progress is not None else None
         try:
@@ -215,11 +219,13 @@ class LocalNetwork:
             with suppress(TopologyError):  # the peers report a graph that does not fit their number
                 warn_if_disconnected(load_schedule(str(self._settings["topology"]), len(self.peers), seed))
         self._has_started |= isinstance(event, Started)
-        if isinstance(event, Warned) and event.text not in self._warnings:
-            if not self._has_started:
-                self._idle_polls = 0
-                self._warnings[event.text] = event
-            if logs_warnings and event.reason != INCOMPATIBLE:  # a conflict is raised instead
-                log_data_warning(name, event)
+        if isinstance(event, Warned) and event.text not in self._warnings and not self._has_started:
+            self._idle_polls = 0
+            self._warnings[event.text] = event
+        text = self._selector.select(name, event)
+        # Several peers may report the same problem. A conflict is raised instead.
+        if logs_warnings and text not in self._logged and text not in self._conflicts:
+            self._logged.add(text)
+            log_warning(name, text)
         if self._display is not None:
             self._display.observe(name, event)

@@ -3,26 +3,19 @@
 A small network gets one curve per peer. A large network gets curves for the mean and the worst peer.
 """
 
-import logging
 import math
 from collections import defaultdict
 from collections.abc import Sequence
 
 from p2pfl.events import (
-    CHECK_DATA,
-    EARLIER_RELEASE,
-    GPU_UNUSABLE,
-    INCOMPATIBLE,
     Finished,
     Listening,
-    PeerGone,
     PeerJoined,
     RoundFinished,
     RunEvent,
     Started,
-    Warned,
 )
-from p2pfl.telemetry.event_messages import event_message
+from p2pfl.telemetry.peer_warnings import WarningSelector
 from p2pfl.telemetry.progress import ProgressDisplay, create_progress_display
 
 _MAX_INDIVIDUAL_CURVES = 8  # maximum number of peers that are plotted individually
@@ -76,11 +69,12 @@ class LocalProgress:
 class PeerProgressSink:
     """An event sink that shows a single peer's training progress and, before training, the peers it has found."""
 
-    def __init__(self, enabled: bool | None, name: str, network: str) -> None:
+    def __init__(self, enabled: bool | None, name: str, network: str, *, shows_warnings: bool = True) -> None:
         """Create the sink. `enabled` selects whether progress is shown, as described in `create_progress_display`."""
         self._enabled = enabled
         self._name = name
         self._network = network
+        self._warnings = WarningSelector() if shows_warnings else None
         self._peer_names: dict[str, str] = {}
         self._display: tuple[ProgressDisplay, LocalProgress] | None = None  # set while the peer is running
 
@@ -92,25 +86,19 @@ class PeerProgressSink:
         if self._display is None:
             return
         display, curves = self._display
+        if self._warnings is not None and (text := self._warnings.select(self._name, event)):
+            display.add_note(text)
         match event:
             case Listening():
                 display.show_waiting(f"{self._name} is waiting for other peers in network {self._network!r}")
             case PeerJoined(other=other, name=name):
                 self._peer_names[other] = name
                 display.show_waiting(f"{self._name} found {', '.join(self._peer_names.values())}")
-            case PeerGone(reason="dead") | Warned():
-                display.add_note(event_message(event))
             case Finished():
                 display.end()
                 self._display = None
             case _:
                 curves.observe(self._name, event)
-
-
-def log_data_warning(name: str, event: RunEvent) -> None:
-    """Log a peer's warning about its data, its GPU or incompatible peers. By default, Python prints it to stderr."""
-    if isinstance(event, Warned) and event.reason in (CHECK_DATA, EARLIER_RELEASE, GPU_UNUSABLE, INCOMPATIBLE):
-        logging.getLogger("p2pfl").warning("%s: %s", name, event.text)
 
 
 def _plotted_loss(event: RoundFinished) -> float | None:

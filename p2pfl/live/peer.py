@@ -188,7 +188,8 @@ class Peer:
                 safetensors or `torch.save`. Only one peer needs the file, and it sends the weights to the others.
             share_init: Whether `init` may be sent to other peers, without masking or noise, in a run with secure
                 aggregation or differential privacy. Otherwise such a run only uses `init` if all peers have it.
-            sinks: Callbacks that receive the events of the run. Without any, warnings about the data are logged.
+            sinks: Callbacks that receive the events of the run. Without any, the warnings that `p2pfl start` prints go
+                to the logger "p2pfl", which prints them by default.
             transport: A custom transport to use instead of HTTP.
             discovery: A factory for a custom discovery service to use instead of mDNS.
             facts: A function that returns the metadata to store in the model file, so that the model can be reused.

@@ -5,7 +5,6 @@ import os
 import secrets
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
-from functools import partial
 from pathlib import Path
 from typing import Any, Protocol
 
@@ -26,7 +25,7 @@ from p2pfl.live.access.config import ConnectionConfig
 from p2pfl.live.access.credentials import as_key_ring
 from p2pfl.live.argument_groups import ConnectionArguments, PeerArguments, PrivacyArguments
 from p2pfl.live.driver.learner_setup import LearnerSetup
-from p2pfl.live.local_progress import PeerProgressSink, log_data_warning
+from p2pfl.live.local_progress import PeerProgressSink
 from p2pfl.live.state.config import OutputConfig, PeerConfig, ReleaseConfig
 from p2pfl.live.state.peer_files import PeerFiles
 from p2pfl.recipe.extensions import extension_options
@@ -35,6 +34,7 @@ from p2pfl.recipe.read_options import READ_SETTINGS, ReadOptions, read_options
 from p2pfl.recipe.saved_rounds import parse_keep_setting
 from p2pfl.specs.arguments import FUNCTION, STRING
 from p2pfl.storage.models.model_files import CheckpointMetadata, ModelMetadata
+from p2pfl.telemetry.peer_warnings import WarningLog
 from p2pfl.telemetry.trackers.resolve import resolve_tracker
 from p2pfl.telemetry.trackers.tracker_sink import TrackerSink
 from p2pfl.types import Setting
@@ -284,9 +284,10 @@ def _continue_from_earlier_model(training: LearnerSetup, share_init: bool) -> Ea
 def _sinks(given: PeerArguments, network: str, tracker_sink: TrackerSink | None) -> tuple[Sink, ...]:
     """Return the receivers of the run's events. Without any of the user's, warnings about the data are logged."""
     sinks: list[Sink] = list(FUNCTION.to_tuple("sinks", given.output.sinks))
-    if not sinks:
-        sinks.append(partial(log_data_warning, given.name))
+    logs_warnings = not sinks
+    if logs_warnings:
+        sinks.append(WarningLog(given.name))
     if tracker_sink is not None:
         sinks.append(tracker_sink)
-    sinks.append(PeerProgressSink(given.output.progress, given.name, network))
+    sinks.append(PeerProgressSink(given.output.progress, given.name, network, shows_warnings=not logs_warnings))
     return tuple(sinks)

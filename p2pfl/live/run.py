@@ -64,6 +64,7 @@ from p2pfl.protocol.starting.lobby import LobbyConfig
 from p2pfl.recipe.extensions import load_extensions
 from p2pfl.recipe.from_settings import custom_code_flags, peer_settings_error
 from p2pfl.runtime.tasks import run_uncancelable
+from p2pfl.telemetry.peer_warnings import describe_isolation, describe_undelivered
 from p2pfl.telemetry.run_folder.writer import tee
 from p2pfl.telemetry.version import installed_version
 from p2pfl.types import PeerId, Setting
@@ -169,6 +170,7 @@ class LivePeerRun:
                 on_result(result)
             if result.not_saved:
                 self.driver.reporter.warn(result.not_saved, NOT_SAVED)
+            self._log_isolation(result)
 
         try:
             await self.driver.run(on_start, on_finish)
@@ -178,6 +180,15 @@ class LivePeerRun:
             await run_uncancelable(asyncio.to_thread(self._builder.close_gate))
         assert self.state.result is not None  # otherwise the run has raised an exception
         return self.state.result
+
+    def _log_isolation(self, result: Result) -> None:
+        """Log that the run has ended without the other peers, unless it needed none."""
+        if not result.history or result.settings.get("min_peers") == 1:
+            return
+        if result.isolated:
+            self._config.log_warning(describe_isolation(result.mixed))
+        elif result.undelivered:
+            self._config.log_warning(describe_undelivered(result.tally.sent))
 
     def _save_ledger_rollback(self) -> None:
         """Save any evidence that the privacy ledger was rolled back, for all peers on this machine."""

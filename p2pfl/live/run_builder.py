@@ -15,6 +15,7 @@ from p2pfl.live.state.releases import adopt_earlier_model, open_release_gate
 from p2pfl.live.state.run_record import RunRecorder
 from p2pfl.printable import without_period
 from p2pfl.privacy.aggregation.masks import KeyExchange
+from p2pfl.privacy.differential import PrivacyPlan
 from p2pfl.privacy.provenance import UNKNOWN_ORIGIN
 from p2pfl.protocol.messages import MemberRecord, Settings
 from p2pfl.protocol.participant import LoadInitialWeights, Prepare, PrepareDeferred
@@ -152,6 +153,8 @@ class RunBuilder:
             return
         for note in getattr(self._config.training.model, "schema_notes", ()):
             run.warn(note, CHECK_DATA)
+        if isinstance(plan := getattr(run.driver.learner, "plan", None), PrivacyPlan):
+            self._config.log_warning(plan.warning)  # not an event, because it reveals the number of samples
         if self._is_auto:
             self._is_auto = False
             text = describe_choices(run.settings)

@@ -18,7 +18,6 @@ from p2pfl.events import (
     PeerGone,
     PeerJoined,
     RoundFinished,
-    RoundsSkipped,
     RunEvent,
     ShareReceived,
     ShareRejected,
@@ -28,7 +27,7 @@ from p2pfl.events import (
     Warned,
 )
 from p2pfl.printable import format_names, pluralize, printable
-from p2pfl.telemetry.event_messages import event_message
+from p2pfl.telemetry.peer_warnings import WarningSelector
 
 _DISTANCE_LEGEND = (
     "distance: mean squared distance to the neighbors' models before averaging (0 means identical models)"
@@ -38,7 +37,6 @@ _STATE_STYLES = {"training": "green", "died": "red"}
 _TEXT_COLUMNS = ("peer", "state")  # non-numeric columns, which are left-aligned
 _RESERVED_LINES = 4  # lines needed for the table header and the progress bar
 MAX_NAMED_MEMBERS = 12  # further members of a run are counted instead of named
-_MAX_DEPARTED_PEERS = 1024  # maximum number of departed peers to remember
 _MAX_PEERS_FOR_DETAILS = 12  # with more peers than this, missing models are counted instead of reported individually
 
 
@@ -52,7 +50,6 @@ class _PeerRow:
     sent_bytes: int = 0
     received_bytes: int = 0
     waits: int = 0
-    rejection_reasons: dict[str, str] = field(default_factory=dict)  # why each neighbor's last model was not used
 
 
 class LiveTable:
@@ -64,8 +61,7 @@ class LiveTable:
     def __init__(self, console: Console, names: list[str], rounds: int) -> None:
         self._console = console
         self._rows = {name: _PeerRow(name) for name in names}
-        self._names_by_id: dict[str, str] = {}
-        self._departed_peers: dict[str, None] = {}  # recently departed peers, whose missing models are not reported
+        self._warnings = WarningSelector()
         self._rounds = rounds
         self._printed_rounds = 0  # number of rounds already printed as a progress line
         self._budget = 0.0
@@ -93,62 +89,45 @@ class LiveTable:
         row = self._rows[name]
         match event:
             case Listening():
-                self._names_by_id[event.peer] = name
                 row.state = "waiting"
             case StateChanged(state=state, round=round):
                 row.state, row.round = state, round
-            case PeerJoined(other=other, name=other_name):
+            case PeerJoined(other=other):
                 row.known_peers.add(other)
-                self._departed_peers.pop(other, None)
-                self._names_by_id.setdefault(other, other_name)
-            case PeerGone(other=other, reason=reason):
+            case PeerGone(other=other):
                 row.known_peers.discard(other)
-                if reason == "dead":
-                    self._print_event(name, event)
-                elif reason == "left":
-                    self._departed_peers[other] = None
-                    if len(self._departed_peers) > _MAX_DEPARTED_PEERS:
-                        del self._departed_peers[next(iter(self._departed_peers))]
             case ShareSent(bytes=size):
                 row.sent_bytes += size
-            case ShareReceived(other=other, bytes=size):
+            case ShareReceived(bytes=size):
                 row.received_bytes += size
-                row.rejection_reasons.pop(other, None)
-            case ShareRejected(other=other) if other in self._departed_peers:
-                pass
-            case ShareRejected() if len(self._rows) > _MAX_PEERS_FOR_DETAILS:
-                self._lost_models += 1
-            case ShareRejected(other=other, reason=reason):
-                # a separate warning explains persistent lateness
-                if reason != "late" and row.rejection_reasons.get(other) != reason:
-                    row.rejection_reasons[other] = reason
-                    self._print_event(name, event, self._names_by_id.get(other, other[:8]))
             case RoundFinished():
                 row.last_round, row.round = event, event.round + 1
                 if event.neighbor_distance is not None and not self._legend_printed and self._shows_distance():
                     self._legend_printed = True
                     self.print_message(_DISTANCE_LEGEND)
-                self._print_event(name, event)
             case ViewTaken(members=members, round=round):
                 if round > 0 and self._live is None and name == next(iter(self._rows)):
                     self.print_message(f"members from round {round + 1}: {format_names(members, MAX_NAMED_MEMBERS)}")
-            case Warned(text=text, reason=reason) if reason == INCOMPATIBLE:
-                for line in text.splitlines():
-                    self.print_message(line, wrap=False)  # it has options to copy
-            case RoundsSkipped() | Warned():
-                self._print_event(name, event)
             case Finished():
                 row.state = "done"
                 if event.reason == "rounds" and all(other.state == "done" for other in self._rows.values()):
                     self._rounds = min(self._rounds, event.round)  # a run that has converged is complete
             case _:
                 pass
+        self._print_warning(name, event)
         if self._live is None and isinstance(event, RoundFinished):
             self._print_round()
 
-    def _print_event(self, name: str, event: RunEvent, other: str = "") -> None:
-        """Print an event's message, prefixed with the peer's name, if the event has a user-facing message."""
-        if text := event_message(event, other):
+    def _print_warning(self, name: str, event: RunEvent) -> None:
+        """Print an event's warning, if it has one. With many peers, missing models are only counted."""
+        text = self._warnings.select(name, event)
+        if isinstance(event, ShareRejected) and len(self._rows) > _MAX_PEERS_FOR_DETAILS:
+            if not self._warnings.has_left(event.other):
+                self._lost_models += 1
+        elif isinstance(event, Warned) and event.reason == INCOMPATIBLE:
+            for line in text.splitlines():
+                self.print_message(line, wrap=False)  # it has options to copy
+        elif text:
             self.print_message(f"{name}: {text}")
 
     def set_rounds(self, rounds: int) -> None:

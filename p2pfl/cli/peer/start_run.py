@@ -16,6 +16,7 @@ from p2pfl.cli.peer.start_output import PeerPrinter
 from p2pfl.printable import pluralize
 from p2pfl.runtime.processes import raise_open_file_limit
 from p2pfl.storage.run_layout import CHECKPOINTS_DIR
+from p2pfl.telemetry.peer_warnings import describe_isolation, describe_undelivered
 from p2pfl.telemetry.run_folder.folder import RunFolder
 from p2pfl.telemetry.run_folder.summary import PeerSummary
 
@@ -203,11 +204,9 @@ def print_summary(console: Console, summary: PeerSummary, warning: str) -> None:
     if summary["rounds_trained"] < summary["rounds"]:
         console.print(Text(f"This peer took part in {summary['rounds_trained']} of these rounds."))
     if summary["isolated"]:
-        period = "the last rounds" if summary["rounds_mixed"] else "any round, so it trained on its local data only"
-        console.print(Text(f"ALONE: this peer did not average with any other peer in {period}.", style="bold red"))
+        console.print(Text(describe_isolation(summary["rounds_mixed"]), style="bold red"))
     elif summary.get("undelivered"):
-        period = "the last rounds" if summary["bytes_sent"] else "any round, so the others learned nothing from it"
-        console.print(Text(f"NOT DELIVERED: this peer's models reached no other peer in {period}.", style="bold red"))
+        console.print(Text(describe_undelivered(summary["bytes_sent"]), style="bold red"))
     if summary.get("best"):
         console.print(Text(format_best_round(summary["best"])))
     if summary["model"]:

@@ -4,7 +4,8 @@ from typing import TYPE_CHECKING
 
 from p2pfl.cli.output.printing import print_line
 from p2pfl.cli.peer.start_extension import CommandExtension
-from p2pfl.printable import format_names, pluralize
+from p2pfl.extensions.agreement.shortfalls import describe_discarded_rounds, lacks_common_model
+from p2pfl.printable import format_names
 from p2pfl.telemetry.run_folder.summary import PeerSummary
 
 if TYPE_CHECKING:
@@ -18,10 +19,10 @@ class AgreementReport(CommandExtension):
 
     def print_last(self, summary: PeerSummary, result: "Result") -> None:
         """Print the discarded rounds, the members that have not confirmed the model, and the outcome."""
+        outcome = summary.get("common_model")
         discarded = summary.get("discarded_rounds")
         if discarded:
-            print_line(self.console, _describe_discarded_rounds(discarded, summary), style="bold red")
-        outcome = summary.get("common_model")
+            print_line(self.console, describe_discarded_rounds(discarded, outcome), style="bold red")
         if not outcome:
             return
         if outcome["agreed"] and not result.history:  # this process has the result without having trained
@@ -35,14 +36,7 @@ class AgreementReport(CommandExtension):
 
     def is_incomplete(self, summary: PeerSummary) -> bool:
         """Return whether the run required a common model, but this peer has not saved it."""
-        outcome = summary.get("common_model")
-        return bool(outcome and outcome["required"] and not outcome["agreed"])
-
-
-def _describe_discarded_rounds(count: int, summary: PeerSummary) -> str:
-    outcome = summary.get("common_model") or {}
-    subject = f"The common model is from round {outcome['round']}, and" if outcome.get("agreed") else "The saved model"
-    return f"{subject} lacks {pluralize(count, 'round')} that this peer trained without a complete average."
+        return lacks_common_model(summary.get("common_model"))
 
 
 EXTENSION = AgreementReport

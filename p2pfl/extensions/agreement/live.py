@@ -17,6 +17,7 @@ from p2pfl.extensions.agreement.runs.records import ResumedFolder, RunEnd, RunMe
 from p2pfl.extensions.agreement.runs.setup import SETTING
 from p2pfl.extensions.agreement.runs.weights import SharedWeights
 from p2pfl.extensions.agreement.saved_votes import ReleaseTerms, SavedVotes
+from p2pfl.extensions.agreement.shortfalls import describe_discarded_rounds, lacks_common_model
 from p2pfl.learning.learner import Learner
 from p2pfl.live.driver.driver import RunOutcome
 from p2pfl.live.driver.model_transfer import payload_digest, wire_body
@@ -271,6 +272,12 @@ class LiveAgreement(LiveExtension):
         if end is not None and self._protocol.has_result and len(split_tags(end.record.contributors)) > 1:
             self.run.isolation.record_common_model()  # even after missing all exchanges, it has not trained alone
 
+    def _log_shortfalls(self, outcome: Outcome | None, discarded_rounds: int) -> None:
+        if discarded_rounds:
+            self.run.config.log_warning(describe_discarded_rounds(discarded_rounds, outcome))
+        if outcome is not None and lacks_common_model(outcome):
+            self.run.config.log_warning(outcome["text"])
+
     def on_result(self, result: Result) -> Result:
         """Add the outcome of the agreement and the run's IDs to the result."""
         protocol = self._protocol
@@ -278,6 +285,7 @@ class LiveAgreement(LiveExtension):
         if protocol is None:
             return replace(result, extras=extras)
         extras |= _describe_run(protocol)
+        self._log_shortfalls(extras["common_model"], protocol.discarded_rounds)
         end = protocol.end
         has_joined_agreement = protocol.ending is not None
         has_common_model = has_joined_agreement or end is not None

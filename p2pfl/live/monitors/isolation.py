@@ -127,6 +127,12 @@ class IsolationDetector:
         """Whether the warning that no other peer downloads this peer's models was due, and still applies."""
         return self._unfetched is not None and self._unfetched.next_check > MIN_FAILED_ROUNDS
 
+    @property
+    def ends_isolated(self) -> bool:
+        """Whether the peer counts as isolated if the run ends now, which leaves no time for others to reconnect."""
+        streak = self._isolation_streak
+        return self.isolated or (streak is not None and streak.rounds >= MIN_FAILED_ROUNDS)
+
     # Event tracking
 
     def observe(self, event: RunEvent, now: float) -> None:

@@ -54,6 +54,10 @@ class IsolationMonitor:
         return self._detector.isolated
 
     @property
+    def ends_isolated(self) -> bool:
+        return self._detector.ends_isolated
+
+    @property
     def mixed_rounds(self) -> int:
         """The number of rounds in which this peer averaged with another peer."""
         return self._detector.mixed_rounds

@@ -20,6 +20,7 @@ from p2pfl.recipe.recipe import NetworkRecipe
 from p2pfl.recipe.saved_rounds import SavedRounds
 from p2pfl.storage.models.model_files import CheckpointMetadata, ModelMetadata
 from p2pfl.storage.models.model_metadata import UNACCOUNTED
+from p2pfl.telemetry.peer_warnings import WarningLog, log_warning
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -66,6 +67,11 @@ class PeerConfig:
     def pretrained(self) -> bool:
         """Whether the run was initialized from a model file, either now or before it was resumed."""
         return self.training.init is not None or (self.checkpoint is not None and self.checkpoint.pretrained)
+
+    def log_warning(self, text: str) -> None:
+        """Log a warning that has no event, unless the caller has its own sinks, and so its own output."""
+        if any(isinstance(sink, WarningLog) for sink in self.output.sinks):
+            log_warning(self.name, text)
 
     def model_metadata(
         self, round: int, recipe: NetworkRecipe | None = None, gate: ReleaseGate | None = None
