@@ -101,7 +101,8 @@ class Learner(Protocol):
         Args:
             round: The zero-based round number.
             budget_s: The time limit in seconds, or None to take all steps. At least one step is always taken.
-            stopped: A function that returns True when training should stop early.
+            stopped: A function that returns True when training should stop early. Call it after each step, because
+                the calls also show that the training does not hang.
         """
         ...
 

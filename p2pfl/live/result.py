@@ -108,6 +108,12 @@ class Result:
         entry = self.extras.get("common_model")
         return entry if isinstance(entry, Mapping) else {}
 
+    @property
+    def participation(self) -> Mapping[str, Any]:
+        """The entry `participation` of summary.json: each member's `steps`, `averages` and `shortfall`, by name."""
+        entry = self.extras.get("participation")
+        return entry if isinstance(entry, Mapping) else {}
+
     def __repr__(self) -> str:
         """Return a one-line summary of the main metrics, without the history and the model."""
         return f"Result({', '.join(f'{title} {cell}' for title, cell in _table_cells(self).items() if cell)})"

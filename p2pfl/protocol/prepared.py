@@ -11,6 +11,7 @@ from p2pfl.averaging.timetable import Timetable
 from p2pfl.protocol.frozen_weights import NO_FROZEN_WEIGHTS, FrozenWeights
 from p2pfl.protocol.initial_weights import InitialWeights
 from p2pfl.protocol.messages import RunDescriptor, Settings
+from p2pfl.protocol.messages.fields import MAX_MESH_MEMBERS
 from p2pfl.protocol.schema_types import LocalSchema
 from p2pfl.types import PeerId, Seat
 
@@ -24,6 +25,7 @@ if TYPE_CHECKING:
 
 Seats: TypeAlias = tuple[Seat, ...]
 _Result = TypeVar("_Result")
+_MAX_SLOWDOWN = 30  # by default, a run waits for a working member that is up to this many times slower
 _CACHE_SIZE = 32  # maximum number of results cached by `ProtocolRules.cached`
 
 
@@ -125,6 +127,20 @@ class ProtocolRules:
     def completed(self, exchange: int) -> int:
         """Return the number of rounds that are complete after a zero-based model exchange."""
         return min(exchange + 1, self.rounds or exchange + 1)
+
+    def may_wait_for_progress(self, member_count: int) -> bool:
+        """Return whether a run with a common model waits for all working members, and lets them take all steps."""
+        has_deadline = self.patience != ProtocolRules.patience or self.min_deadline_s != ProtocolRules.min_deadline_s
+        hides_training_time = self.hides_size and self.timetable.overlap  # otherwise the time of an offer reveals it
+        if has_deadline or hides_training_time or self.is_open_ended:
+            return False
+        return member_count <= MAX_MESH_MEMBERS
+
+    def progress_limit_s(self, training_s: float) -> float:
+        """Return the longest wait for a working member, for a peer that trains a round in `training_s`."""
+        if self.max_wait_s != ProtocolRules.max_wait_s:
+            return self.max_wait_s
+        return max(self.max_wait_s, _MAX_SLOWDOWN * training_s)
 
     @property
     def min_senders(self) -> int:

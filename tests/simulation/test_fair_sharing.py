@@ -111,6 +111,7 @@ def test_slow_peer_takes_fewer_steps_with_a_warning_unless_all_wait(tmp_path):
     assert not recorder.warnings
     assert final.facts["simulated_s"] == pytest.approx(5 * 4 * 500)
     assert final.vectors.equal(run(problem(steps=4, rounds=5))[0].vectors)
+    assert final.vectors.equal(run(problem(**settings, common_model=True))[0].vectors)
 
 
 @pytest.mark.slow

@@ -22,6 +22,9 @@ from p2pfl.extensions.agreement.runs.records import ResumedFolder
 from p2pfl.extensions.agreement.runs.weights import SharedWeights
 from p2pfl.extensions.classroom.protocol import RunControl, RunRole
 from p2pfl.extensions.initial_weights.protocol import WeightSelection
+from p2pfl.extensions.pacing.protocol import WorkReports
+from p2pfl.extensions.participation.protocol import ParticipationExchange
+from p2pfl.extensions.participation.record import ParticipationLog
 from p2pfl.extensions.stopping.protocol import StoppingExtension
 from p2pfl.privacy.aggregation.masks import KeyExchange
 from p2pfl.privacy.aggregation.sums import sum_masked_models
@@ -228,10 +231,12 @@ class VirtualNetwork:
             agreement=core.attach(partial(Agreement, agreement)),
             control=core.attach(partial(RunControl, RunRole(**(control or {})))),
             stopping=core.attach(StoppingExtension),
+            participation=core.attach(partial(ParticipationExchange, ParticipationLog())),
             disk=disk,
             folder=folder,
         )
         core.attach(WeightSelection)
+        core.attach(partial(WorkReports, lambda: 0 if core.round in node.hangs_in else int(10 * self.now)))
         for key, value in attributes.items():
             assert hasattr(node, key)
             setattr(node, key, value)
@@ -420,7 +425,8 @@ class VirtualNetwork:
                 del node.bodies[token]
             case Fetch(peer, addresses, offer):
                 assert addresses
-                self.at(self.now + self.latency(), lambda: self._fetch(node, peer, offer))
+                upload_s = max((owner.upload_s for owner in self._by_peer.get(peer, ())), default=0.0)
+                self.at(self.now + self.latency() + upload_s, lambda: self._fetch(node, peer, offer))
             case SaveCheckpoint(round, vector):
                 node.saves[round], node.model_round = vector, effect.model_round or round
                 node.disk.save_checkpoint(node, effect)

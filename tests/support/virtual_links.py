@@ -6,7 +6,9 @@ from collections import Counter
 from collections.abc import Callable
 from typing import TYPE_CHECKING
 
-from p2pfl.protocol.messages import Message, ModelOffer, decode, encode
+from p2pfl.extensions.pacing.protocol import WORK_REPORT
+from p2pfl.extensions.participation.protocol import TALLY_REPORT
+from p2pfl.protocol.messages import Extension, Message, ModelOffer, decode, encode
 from p2pfl.protocol.participant import DialFailed, Event, LinkLost, LinkOpened, MessageReceived
 from p2pfl.types import PeerId
 from tests.support.virtual_peer import LinkEnd, VirtualPeer
@@ -75,7 +77,10 @@ class VirtualLinks:
             data = encode(altered)
             node.sent_bytes += len(data)
             node.sent_messages += 1
-            self._deliver_in_order(end.other, MessageReceived(end.other.link, decode(data)))
+            # Periodic reports draw no latency, so that their frequency does not change what a scenario's seed means.
+            is_periodic = isinstance(altered, Extension) and altered.kind in (WORK_REPORT, TALLY_REPORT)
+            received = MessageReceived(end.other.link, decode(data))
+            self._deliver_in_order(end.other, received, delay=0.0 if is_periodic else None)
 
     def inject(self, sender: VirtualPeer, receiver: VirtualPeer, message: Message) -> None:
         """Inject a message into the connection between two peers. An offer is signed with the sender's key."""

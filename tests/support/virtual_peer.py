@@ -17,6 +17,7 @@ from p2pfl.data.schema.schema import InputColumnSchema, PeerSchema, decode_agree
 from p2pfl.events import RoundFinished, RunEvent, ShareRejected
 from p2pfl.extensions.agreement.protocol import Agreement
 from p2pfl.extensions.classroom.protocol import RunControl
+from p2pfl.extensions.participation.protocol import ParticipationExchange
 from p2pfl.extensions.stopping.protocol import StoppingExtension
 from p2pfl.privacy.aggregation.additive import DIGIT_BITS, make_secret_share
 from p2pfl.privacy.aggregation.masks import KeyExchange, MaskedModel, derive_masking
@@ -115,6 +116,7 @@ class VirtualPeer:
     agreement: Agreement
     control: RunControl
     stopping: StoppingExtension
+    participation: ParticipationExchange
     disk: VirtualDisk
     folder: VirtualFolder
     layout: str = "three"
@@ -132,6 +134,8 @@ class VirtualPeer:
     validation_loss: Callable[[int], float | None] = lambda round: None
     examples: int = 0  # its number of samples, which only the closing rounds use
     prepare_s: float = 0.0
+    hangs_in: Collection[int] = ()  # rounds in which its training takes no steps
+    upload_s: float = 0.0  # additional duration of each download from this peer
     start_round: int = 0
     model_round: int | None = None  # the round that the weights of its last checkpoint are from
     progress: tuple[str, int] = ("", 0)  # the core's current state and round
@@ -263,6 +267,7 @@ def handle_prepare(node: VirtualPeer, settings: Mapping[str, Setting], common: b
         differences=bool(values.get("compressor")),
         stop_after=int(values.get("stop_after", 0)),
         is_robust=bool(values.get("robust", False)),
+        hides_size=bool(values.get("hides_size", False)),
         balanced=bool(values.get("balanced", False)),
         timetable=Timetable(int(values["rounds"]), bool(values.get("overlap", False))),
     )

@@ -77,7 +77,7 @@ class Ending:
         saved = config.memory.votes.get(state.run)
         self.voter = Voter(self._me, state, saved, self._save_vote, board.post)
         self._models = FinalModels(context, config.weights, accepted=None if saved is None else saved.record)
-        self._election = Election(self._me, context.rules, board, quorum, self.voter, self._models)
+        self._election = Election(self._me, context, board, quorum, self.voter, self._models)
 
         # Exchange of models
         self.transfers = Transfers(components, context)

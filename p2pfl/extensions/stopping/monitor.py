@@ -61,6 +61,7 @@ class ConvergenceMonitor:
         self._record_absence()
         self.best_average: Vector | None = None
         self.deadline: float | None = None
+        self._latest_deadline = -inf  # up to which working members can postpone `deadline`
         self._reports: dict[int, dict[PeerId, LossReport]] = {}
         self._undecided: tuple[Mixed, RoundView] | None = None  # the last reported round and its members
         self._held: Mixed | None = None
@@ -87,6 +88,7 @@ class ConvergenceMonitor:
         rules = self._context.rules
         wait_s = max(rules.min_deadline_s, rules.patience * (now - self.round_start))
         self._held, self.deadline = event, now + min(wait_s, rules.max_wait_s)
+        self._latest_deadline = now + rules.max_wait_s
 
     def drop_held_round(self) -> None:
         """Discard the held round, because this peer has fallen behind and rejoins the run."""
@@ -150,6 +152,8 @@ class ConvergenceMonitor:
         reports = self._reports.get(round, {})
         ahead = {peer for later in self._reports if later > round for peer in self._reports[later]}
         missing = view.positions.keys() - reports.keys() - ahead - self._late - self._last_rounds.keys()
+        if self.deadline is not None:
+            self.deadline = max(self.deadline, min(self._context.working.busy_until(round), self._latest_deadline))
         if self.deadline is not None and now < self.deadline and any(map(self._context.reachable, missing)):
             return False
         self._late, self._undecided = self._late | missing, None

@@ -109,6 +109,7 @@ class ComputeWorker:
         learner_state: The learner's state after the last averaging step, for checkpoints.
         algorithm_state: The algorithm's state after the last averaging step, for checkpoints.
         row_sum: The sum of the mixing weights in the last averaging step.
+        step_count: How often the learner has asked whether to stop, which it does after each training step.
     """
 
     def __init__(
@@ -145,6 +146,7 @@ class ComputeWorker:
         self.learner_state: State | None = None
         self.algorithm_state: State | None = None
         self.row_sum: float | None = None
+        self.step_count = 0
         self.moving_average: MovingAverage | None = None  # set if the run keeps its best round
         self.forger: ShareForger | None = None  # None for an honest peer
         self._cannot_save_state = False  # set after warning that the learner's state cannot be saved
@@ -282,7 +284,7 @@ class ComputeWorker:
         if not self._keeps_buffers:  # gradients are as large as the model, and are freed before the result is copied
             self._pool.release_large_buffers()
         try:
-            result = learner.train(effect.round, effect.budget_s, self._should_stop)
+            result = learner.train(effect.round, effect.budget_s, self._after_step)
         except TrainingFinished:
             self._pool.release_large_buffers()
             if not self._should_stop():
@@ -293,6 +295,11 @@ class ComputeWorker:
         if result.lowered_lr is not None:
             self._warn(rollback_warning(effect.round, result.lowered_lr))
         return result, self._trained_parameters(learner, effect.vector.nbytes)
+
+    def _after_step(self) -> bool:
+        """Count a training step, and return whether to stop. Runs in the worker thread."""
+        self.step_count += 1
+        return self._should_stop()
 
     def _trained_parameters(self, learner: Learner, model_bytes: int) -> Vector:
         """Borrow the learner's parameters if that saves memory, or else copy them. Runs in the worker thread."""

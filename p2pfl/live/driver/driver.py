@@ -379,6 +379,11 @@ class PeerDriver:
         return self._worker.is_idle
 
     @property
+    def step_count(self) -> int:
+        """A number that grows with each training step."""
+        return self._worker.step_count
+
+    @property
     def loaded_vector(self) -> Vector | None:
         """The parameter vector loaded in the learner, or None if the learner is busy or has trained since loading."""
         return self._worker.loaded_vector

@@ -117,13 +117,17 @@ class RoundView:
 
 def display_names(members: Iterable[MemberRecord]) -> dict[PeerId, str]:
     """Return a display name for each peer ID, appending the first characters of the ID to duplicate names."""
-    members = list(members)
-    counts = Counter(member.name for member in members)
-    return {member.peer: _display_name(member, counts) for member in members}
+    return distinct_names({member.peer: member.name for member in members})
 
 
-def _display_name(member: MemberRecord, name_counts: Mapping[str, int]) -> str:
-    return member.name if name_counts[member.name] == 1 else f"{member.name}-{member.peer[:4]}"
+def distinct_names(names: Mapping[PeerId, str]) -> dict[PeerId, str]:
+    """Return the display names of peers, given the names that they have chosen."""
+    counts = Counter(names.values())
+    return {peer: _display_name(peer, name, counts) for peer, name in names.items()}
+
+
+def _display_name(peer: PeerId, name: str, name_counts: Mapping[str, int]) -> str:
+    return name if name_counts[name] == 1 else f"{name}-{peer[:4]}"
 
 
 def _count(counts: Counter[_Item], key: _Item, change: int) -> None:
@@ -322,7 +326,7 @@ class MemberTable:
     def display_name(self, peer: PeerId) -> str:
         """Return a peer's name as `display_names` does, or the first characters of its ID if it is unknown."""
         member = self._records.get(peer)
-        return peer[:8] if member is None else _display_name(member, self._name_counts)
+        return peer[:8] if member is None else _display_name(member.peer, member.name, self._name_counts)
 
     def _put(self, record: MemberRecord) -> None:
         old, self._records[record.peer] = self._records.get(record.peer), record

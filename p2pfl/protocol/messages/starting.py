@@ -146,6 +146,7 @@ class Hello(msgspec.Struct, frozen=True, tag=1):
         standing: The run that the sender belongs to, or None for an earlier release or a peer that never trains.
         accepts_unhashed: Whether the sender accepts model shares without a hash if its connections use TLS.
         slices: Whether the sender's release can average by slices.
+        reports_work: Whether the sender's release reports its progress within a round, and waits for members that do.
     """
 
     versions: tuple[Count, Count]
@@ -165,6 +166,7 @@ class Hello(msgspec.Struct, frozen=True, tag=1):
     standing: RunStanding | None = None
     accepts_unhashed: bool = False
     slices: bool = False
+    reports_work: bool = False
 
 
 class RejectionNotice(msgspec.Struct, frozen=True, tag=2):

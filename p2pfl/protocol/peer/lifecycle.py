@@ -47,6 +47,7 @@ from p2pfl.protocol.rounds.model_history import RoundModel
 from p2pfl.protocol.rounds.pairwise.round import PairwiseRounds
 from p2pfl.protocol.rounds.progress import PeerProgress
 from p2pfl.protocol.rounds.synchronous.round import SynchronousRound
+from p2pfl.protocol.rounds.tally import RoundTally
 from p2pfl.protocol.starting.introducer import Introducer
 from p2pfl.protocol.starting.joining import is_snapshot_recent
 from p2pfl.protocol.starting.lobby import Lobby
@@ -197,6 +198,10 @@ class Lifecycle:
         return self._joiner.contact if self.state == "joining" else None
 
     # Entering a run
+
+    def count_rounds_in(self, tally: RoundTally) -> None:
+        """Add the steps and averages of all rounds to a tally. Call this before the peer enters a run."""
+        self._round_factory.tally = tally
 
     def start_if_ready(self, now: float) -> list[Effect]:
         """Enter the run once all initial members are connected or the wait for them has timed out."""

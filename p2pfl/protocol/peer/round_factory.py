@@ -14,6 +14,8 @@ from p2pfl.protocol.rounds.pairwise.round import PairwiseRounds
 from p2pfl.protocol.rounds.progress import PeerProgress
 from p2pfl.protocol.rounds.synchronous.kinds import create_synchronous_round
 from p2pfl.protocol.rounds.synchronous.round import SynchronousRound
+from p2pfl.protocol.rounds.tally import RoundTally
+from p2pfl.protocol.rounds.working_members import WorkingMembers
 from p2pfl.protocol.starting.introducer import Introducer
 from p2pfl.protocol.starting.schema_agreement import run_recipe_id
 from p2pfl.types import PeerId
@@ -38,6 +40,8 @@ class RoundFactory:
         self._introducer = introducer
         self._progress = progress
         self.history = ModelHistory()
+        self.tally: RoundTally | None = None
+        self._working = WorkingMembers()
         self._sums: SecureSums | None = None  # retained across rejoins, so that earlier sums stay known
 
     def create(self, prepared: Prepared, running: RunDescriptor) -> tuple[RoundMachine, RoundContext]:
@@ -86,6 +90,8 @@ class RoundFactory:
             self.history,
             finished_peers if prepared.rules.is_open_ended else frozenset,
             supports_slices=self._messenger.supports_slices,
+            working=self._working,
+            tally=self.tally,
         )
         rounds = PairwiseRounds(context) if is_pairwise else create_synchronous_round(context, self._sums)
         return rounds, context

@@ -8,6 +8,8 @@ from p2pfl.protocol.messages import Message
 from p2pfl.protocol.participant import Effect
 from p2pfl.protocol.prepared import Prepared, ProtocolRules
 from p2pfl.protocol.rounds.model_history import ModelHistory
+from p2pfl.protocol.rounds.tally import RoundTally
+from p2pfl.protocol.rounds.working_members import WorkingMembers
 from p2pfl.types import PeerId
 
 
@@ -38,6 +40,8 @@ class RoundContext:
     # Returns the members that have finished an open-ended run before this round, and so neither send nor need a model.
     finished_peers: Callable[[], frozenset[PeerId]] = frozenset
     supports_slices: Callable[[PeerId], bool] = lambda peer: True  # whether a peer's release can average by slices
+    working: WorkingMembers = field(default_factory=WorkingMembers)  # retained across rejoins
+    tally: RoundTally | None = None  # likewise; None if nothing is counted
 
     @property
     def rules(self) -> ProtocolRules:

@@ -61,6 +61,8 @@ class RoundState:
     norms: dict[PeerId, float] = field(default_factory=dict)  # norms of the received shares
     # peers whose share was rejected or failed; their weight goes to the local model
     failed_peers: set[PeerId] = field(default_factory=set)
+    # Reachable peers whose share did not arrive in time. All phases of a round share this set.
+    late_peers: set[PeerId] = field(default_factory=set)
     # Arrival times of the shares in seconds since the start of the round, including the end of local training.
     arrivals_s: list[float] = field(default_factory=list)
 

@@ -357,7 +357,8 @@ class NetworkSettings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_
     max_wait_s: Annotated[
         PositiveFloat,
         SettingInfo(
-            "Maximum time in seconds to wait in a round while fewer than half of the neighbors' models have arrived.",
+            "Maximum time in seconds to wait in a round while fewer than half of the neighbors' models have arrived. "
+            "It also limits the wait for a slow member in a run with a common model.",
             NETWORK,
             changeable=("live",),
         ),

@@ -45,7 +45,7 @@ from p2pfl.simulation.event.churn_driver import CRASH_DETECTION_S, ChurnDriver
 from p2pfl.simulation.event.deferred import DeferredWork, PeerTrainer
 from p2pfl.simulation.event.immediate import ImmediateWork
 from p2pfl.simulation.event.peer_averaging import AveragerGroup
-from p2pfl.simulation.event.peers import SimulatedPeerGroup, simulated_peer_ids
+from p2pfl.simulation.event.peers import PacingFeatures, SimulatedPeerGroup, simulated_peer_ids
 from p2pfl.simulation.event.round_reports import RoundReporter
 from p2pfl.simulation.event.sequential import SequentialTrainer
 from p2pfl.simulation.mixing.attackers import Attackers, with_poisoned_labels
@@ -125,10 +125,10 @@ class EventEngine:
                     "than in an uninterrupted run"
                 )
         problem = with_round_topologies(with_poisoned_labels(problem))[0]
-        announces_delays = saved_time is None or bool(saved_time.announces_delays)
-        run = _EventRun(
-            problem, recorder, begin if saved_time is None else InitialState(0), self._sink, announces_delays
-        )
+        pacing = PacingFeatures()
+        if saved_time is not None:
+            pacing = PacingFeatures(bool(saved_time.announces_delays), bool(saved_time.waits_for_progress))
+        run = _EventRun(problem, recorder, begin if saved_time is None else InitialState(0), self._sink, pacing)
         with run.tuned_runtime():
             if saved_time is None:
                 run.start()
@@ -144,12 +144,12 @@ class _EventRun:
     """The state of one event simulation: its peers, their queued work and the completed rounds."""
 
     def __init__(
-        self, problem: Problem, recorder: Recorder, begin: InitialState, sink: Sink | None, announces_delays: bool
+        self, problem: Problem, recorder: Recorder, begin: InitialState, sink: Sink | None, pacing: PacingFeatures
     ) -> None:
         """Set up a simulation in which all peers start `begin.round` together."""
         self._problem = problem
         self._recorder = recorder
-        self._announces_delays = announces_delays
+        self._pacing = pacing
         self._recipe = problem.recipe
         self._tree = problem.schedule.at(0)
         self._timetable = problem.recipe.timetable
@@ -180,7 +180,7 @@ class _EventRun:
             vectors.unbind(0),
             begin.round,
             emit_all_events=sink is not None,
-            announces_delays=announces_delays,
+            pacing=pacing,
         )
         reporter = self._reporter = RoundReporter(
             self._work, self._trainer, self._peers.index, vectors, sink, self._work.shared
@@ -343,7 +343,7 @@ class _EventRun:
                 f"stopped and resumed, {consequence}."
             )
             return state
-        now = ReplayPosition(self._clock.event_count, self._clock.now, self._recipe.rounds, self._announces_delays)
+        now = ReplayPosition(self._clock.event_count, self._clock.now, self._recipe.rounds, *self._pacing)
         return {**state, **in_flight, **self._reporter.state_dict(), **now.checkpoint_state()}
 
 

@@ -5,6 +5,7 @@ from collections import Counter
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import replace
 from functools import partial
+from typing import NamedTuple
 
 import msgspec
 
@@ -59,7 +60,7 @@ from p2pfl.protocol.participant import (
     Trained,
     TrainRound,
 )
-from p2pfl.protocol.prepared import Prepared
+from p2pfl.protocol.prepared import Prepared, ProtocolRules
 from p2pfl.protocol.rounds.context import RoundContext
 from p2pfl.protocol.rounds.pairwise.round import PairwiseRounds
 from p2pfl.protocol.rounds.secure import SecureSums, SimulatedMasks
@@ -84,6 +85,13 @@ from p2pfl.vectors.layout import Vector
 
 def simulated_peer_ids(peers: int) -> list[PeerId]:
     return [f"peer{index:06d}" for index in range(peers)]
+
+
+class PacingFeatures(NamedTuple):
+    """The ways of waiting that earlier releases lack. A resumed simulation keeps those that it started with."""
+
+    announces_delays: bool = True
+    waits_for_progress: bool = True
 
 
 class SimulatedPeerGroup:
@@ -111,7 +119,7 @@ class SimulatedPeerGroup:
         vectors: Iterable[Vector],
         round: int,
         emit_all_events: bool,
-        announces_delays: bool = True,
+        pacing: PacingFeatures,
     ) -> None:
         """Set up the simulated network. No peer runs until `start_all` is called.
 
@@ -119,7 +127,6 @@ class SimulatedPeerGroup:
             vectors: Initial model of each peer.
             round: First round to run.
             emit_all_events: Whether to emit all events, instead of only those needed for round reports.
-            announces_delays: See `ProtocolRules`.
         """
         recipe = problem.recipe
         self._problem = problem
@@ -140,7 +147,7 @@ class SimulatedPeerGroup:
         self._sample_counts = [len(part) if recipe.sample_weight_fn is not None else 0 for part in problem.parts]
         self._needs_overlap_average = recipe.overlap and recipe.secure and bool(recipe.churn)
         self._full_steps = [problem.steps(peer) for peer in range(problem.peers)]
-        self._prepared = _make_prepared(problem, work, self._topology, self._schedule, announces_delays)
+        self._prepared = _make_prepared(problem, work, self._topology, self._schedule, pacing)
         self._sharing = FairSharing(clock)
         self._has_warned_about_steps = False
         self._schedules: dict[int, Schedule] = {}  # keyed by number of members
@@ -151,10 +158,10 @@ class SimulatedPeerGroup:
         self._peers_per_round: Counter[int] = Counter()  # number of peers that are in, or waiting for, each round
         self._last_arrival_s: dict[tuple[int, int], float] = {}  # arrival time of the latest message on each edge
         self._min_wait_s = min(recipe.min_deadline_s, recipe.max_wait_s)
-        self._min_wait_s *= DELAY_NOTICE_FRACTION if announces_delays else 1
+        self._min_wait_s *= DELAY_NOTICE_FRACTION if pacing.announces_delays else 1
         schedule = problem.schedule
         self._offers_imply_status = recipe.algorithm == "alone" or (schedule.static and not schedule.at(0).directed)
-        self._offers_imply_status &= not (recipe.wait_for_all and recipe.secure)  # which may withhold an offer
+        self._offers_imply_status &= not (self._prepared.rules.waits_for_all and recipe.secure)  # may withhold offers
         self.completed_rounds = round
         self.on_event: Callable[[RunEvent, float], None] = lambda event, now: None
         self.on_snapshot: Callable[[SimulatedPeer, ModelOffer, Vector | str], None] = lambda peer, offer, result: None
@@ -523,12 +530,15 @@ def _make_prepared(
     work: DeferredWork | ImmediateWork,
     topology: Callable[[int, int], Topology],
     schedule: Callable[[int], Schedule],
-    announces_delays: bool,
+    pacing: PacingFeatures,
 ) -> Prepared:
     """Build the model description and round rules that all simulated peers have in common."""
     recipe, layout = problem.recipe, work.shared.layout
     rules = replace(build_protocol_rules(recipe.network), topology=topology, schedule=schedule, min_peers=1)
-    rules = replace(rules, warns_about_links=False, announces_delays=announces_delays)
+    rules = replace(rules, warns_about_links=False, announces_delays=pacing.announces_delays)
+    if pacing.waits_for_progress and rules.common_model and rules.may_wait_for_progress(problem.peers):
+        # Simulated peers never hang, so only an explicit limit could end the wait for them.
+        rules = replace(rules, waits_for_all=rules.waits_for_all or rules.max_wait_s >= ProtocolRules.max_wait_s)
     if not recipe.averages_models:
         rules = replace(rules, incompatibility=lambda schedule: "")
     return Prepared(

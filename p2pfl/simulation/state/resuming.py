@@ -41,6 +41,7 @@ class ReplayPosition(NamedTuple):
     time_s: float  # virtual time in seconds
     rounds: float  # the recipe's number of rounds, which affects peer pairing and the final rounds
     announces_delays: float = 0.0  # 0 if an earlier release started the run, whose peers then behave as they did there
+    waits_for_progress: float = 0.0  # likewise
 
     def checkpoint_state(self) -> StateTensors:
         """Return this replay position as named tensors for a checkpoint."""

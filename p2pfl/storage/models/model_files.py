@@ -84,6 +84,7 @@ class CheckpointMetadata(msgspec.Struct, frozen=True, kw_only=True):
     agreement: str = ""  # the run's ID in the stored votes on that model; likewise
     run_id: str = ""  # the ID that the members share, or empty if an earlier release has started or stored the run
     run_state: dict[str, Any] = {}  # the run's predecessor, voters and members; see `CheckpointedRun`
+    participation: dict[str, Any] = {}  # the members' steps and averages so far; see `ParticipationLog`
 
     def ends_with(self, model: ModelMetadata) -> bool:
         """Return whether a model is the agreed result of this checkpoint's run."""

@@ -66,6 +66,7 @@ class PeerSummary(RunSummary):
     model: str | None  # path of the model file
     stopped_by: str | None
     common_model: NotRequired[Mapping[str, Any] | None]  # whether the members have ended with the same weights
+    participation: NotRequired[Mapping[str, Any]]  # the steps and averages of each member, by name
     run_id: NotRequired[str | None]
     previous_run_id: NotRequired[str | None]  # of the run that this one continues
     discarded_rounds: NotRequired[int]  # rounds that the peer has trained, but that the saved model lacks

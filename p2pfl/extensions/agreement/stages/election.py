@@ -21,17 +21,18 @@ from p2pfl.extensions.agreement.consensus.voting import Voter
 from p2pfl.extensions.agreement.stages.final_models import FinalModels
 from p2pfl.protocol.participant import Effect
 from p2pfl.protocol.peer.lifecycle import LINGER_S
-from p2pfl.protocol.prepared import ProtocolRules
+from p2pfl.protocol.rounds.context import RoundContext
 
 
 class Election:
     """One member's choices as a voter. `statuses` has the present members, including this one, in seat order."""
 
     def __init__(
-        self, me: Tag, rules: ProtocolRules, board: Board, quorum: Quorum, voter: Voter, models: FinalModels
+        self, me: Tag, context: RoundContext, board: Board, quorum: Quorum, voter: Voter, models: FinalModels
     ) -> None:
         self._me = me
-        self._rules = rules
+        self._context = context
+        self._rules = context.rules
         self._board = board
         self._quorum = quorum
         self._voter = voter
@@ -78,7 +79,7 @@ class Election:
         rules = self._rules
         has_training_ended = bool(state.closers) or has_majority_finished(state, statuses)
         self._straggler_timer.run_while(has_training_ended, now)
-        is_overdue = self._straggler_timer.has_run_for(self._straggler_timeout_s(), now)
+        is_overdue = self._straggler_timer.has_run_for(self._straggler_timeout_s(statuses[self._me]), now)
         if not has_training_ended:
             active = [tag for tag in split_tags(state.voters) if self._quorum.is_active(tag)]
             return propose_voters(state, statuses, active)
@@ -89,13 +90,17 @@ class Election:
             offers = latest_offers(offers, is_secure=rules.secure)
         return propose_result(state, offers, may_average=not rules.secure)
 
-    def _straggler_timeout_s(self) -> float:
+    def _straggler_timeout_s(self, own: Status) -> float:
         """Return how long a finished majority waits for the members that are still training or averaging."""
         are_closing_rounds_agreed = bool(self._voter.state.closers)
         if are_closing_rounds_agreed:
             return self._rules.max_wait_s
         if self._rules.is_open_ended:  # each member decides when it finishes, so there is no limit
             return inf
+        working = self._context.working
+        is_straggler = working.is_enabled and own.phase == "training"
+        if is_straggler or working.work_up_to(self._context.history.round):
+            return max(LINGER_S, self._rules.max_wait_s)
         return LINGER_S
 
     def _offers(self, statuses: Mapping[Tag, Status]) -> dict[Tag, Status]:

@@ -132,6 +132,8 @@ class PairwiseRounds:
             return []
         # Offers include the step count. If that would reveal the number of samples, each block counts as one step.
         steps, full_steps = (1, 1) if self._context.rules.hides_size else (event.steps, event.full_steps)
+        if self._context.tally is not None:
+            self._context.tally.training.add_round(event.steps)
         if self._total_steps is None:
             self._total_steps = self.round * full_steps  # a late joiner starts from a model trained for this long
             self._exchanges.update_timeout(now - self._block_start_time)
@@ -195,6 +197,8 @@ class PairwiseRounds:
         if self._phase != "mixing" or event.round != self._block:
             return []
         effects = report_divergence(self._context, self._warnings, event.round, event)
+        if self._context.tally is not None and self._block_partners:
+            self._context.tally.record_average(self._block_partners[-1], is_included=not event.diverged)
         if self.finished:
             self._phase, self._block_partners = "idle", []
             self._set_model(event.vector)

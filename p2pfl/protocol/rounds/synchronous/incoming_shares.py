@@ -18,6 +18,7 @@ from p2pfl.types import PeerId
 from p2pfl.vectors.layout import Vector
 
 _MAX_FETCH_ATTEMPTS = 3
+_TIMEOUT_REASONS = ("too slow", "busy", "unreachable")  # failures that can take as long as the transport allows
 _VIEW_SYNC_INTERVAL_S = 2.0  # minimum interval between view syncs with one neighbor, as in `probing`
 
 
@@ -115,6 +116,7 @@ class IncomingShares:
         arrived_s = now - current.start_time
         current.arrivals_s.append(arrived_s)
         self._times.record_arrival(event.peer, arrived_s, len(current.sources))
+        self._context.working.record_delivery(event.peer)
         received = ShareReceived(
             peer=self._context.me,
             round=current.number,
@@ -139,6 +141,9 @@ class IncomingShares:
     def abandon_fetch(self, current: RoundState, event: FetchFailed) -> list[Effect]:
         """Mark a model share whose download failed as rejected, so that the round continues without it."""
         current.failed_peers.add(event.peer)
+        if event.reason in _TIMEOUT_REASONS and self._context.reachable(event.peer):
+            current.late_peers.add(event.peer)
+            self._context.working.record_futile_wait([event.peer], current.number)
         return [
             self.rejection_event(event.peer, current.number, event.reason),
             *self._report_delta_gap(event.peer, event.offer),
@@ -183,6 +188,8 @@ class IncomingShares:
             # otherwise the peer was not given the full waiting time
             if not current.has_too_many_failures and peer not in current.unlinked_sources:
                 self._times.record_miss(peer)
+                if self._context.reachable(peer):
+                    current.late_peers.add(peer)
                 effects.append(self.rejection_event(peer, current.number, "missing"))
             if peer in current.offers:
                 effects.append(CancelFetch(peer, current.offers[peer].token))

@@ -71,6 +71,10 @@ class OverlapRound(SynchronousRound):
     def next_deadline(self) -> float | None:
         return None if self._is_training else super().next_deadline()
 
+    @property
+    def computation(self) -> str:
+        return "training" if self._is_training else super().computation
+
     # The final exchange
 
     def _report_state(self, state: str) -> list[Effect]:

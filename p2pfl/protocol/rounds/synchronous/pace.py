@@ -77,8 +77,12 @@ def training_budget_s(
         # The neighbors may have stopped waiting. Train less until an offer arrives in time, after which they wait
         # again.
         return max(typical_s / 2, min(second_lowest_s / 2, local_training_s / _MAX_TRUSTED_SPEEDUP))
-    is_slow = local_training_s > max(rules.min_deadline_s, rules.patience * typical_s)
-    return typical_s if is_slow else None
+    return typical_s if local_training_s > slow_training_s(rules, typical_s) else None
+
+
+def slow_training_s(rules: ProtocolRules, typical_s: float) -> float:
+    """Return the training time above which a peer counts as slow, given the typical time of its neighborhood."""
+    return max(rules.min_deadline_s, rules.patience * typical_s)
 
 
 def median_training_s(

@@ -161,7 +161,7 @@ class SynchronousRound:
         """Start local training, unless this peer must first wait for lagging peers to catch up."""
         if not self._wait_policy.may_train(current, now):
             return []
-        budget = None if self._context.rules.is_open_ended else self._times.training_budget_s()
+        budget = self._wait_policy.training_budget_s()
         current.phase = "training"
         current.start_time = now
         current.has_reduced_steps = budget is not None
@@ -218,6 +218,9 @@ class SynchronousRound:
         current.gathering_since = now
         current.arrivals_s.append(now - current.start_time)
         self._times.record_training(event)
+        if self._context.tally is not None and event.full_steps:  # a final exchange repeats the last round's steps
+            skipped_steps = max(0, event.full_steps - event.steps) if current.has_reduced_steps else 0
+            self._context.tally.training.add_round(event.steps, skipped_steps)
         return self._report_state("gathering")
 
     def on_reconnected(self, peer: PeerId) -> list[Effect]:
@@ -344,6 +347,9 @@ class SynchronousRound:
         next_round = self._next_round(current)
         effects += self._record_round(self._build_report(current, event), next_round, event.vector)
         self._record_origin(current, event)
+        if self._context.tally is not None:
+            history = self._context.history
+            self._context.tally.record_round(current, history.senders(history.round))
         is_local_only = not current.received or bool(event.diverged)  # a secure sum is excluded as a whole
         is_private = is_local_only or self._reveals_own_update(current, event)
         return effects + self.start_round(
@@ -452,6 +458,7 @@ class SynchronousRound:
         if current.phase != "gathering":
             return effects
         if not self._wait_policy.should_stop_waiting(current, now):
+            effects += self._wait_policy.name_slow_members(current, now)
             return effects + self._wait_policy.announce_delay(current, now)
         current.disconnected_peers |= self._context.finished_peers()  # their models are not missing
         return effects + self._finish_gathering(current, now)
@@ -518,6 +525,19 @@ class SynchronousRound:
     def is_in_progress(self) -> bool:
         """Whether a round has started and not yet finished."""
         return self._current is not None
+
+    @property
+    def computation(self) -> str:
+        """The phase of the current round if the driver is computing for it, or else an empty string."""
+        if self._current is None or self._current.phase in ("waiting", "gathering", "unmasking"):
+            return ""
+        return self._current.phase
+
+    @property
+    def is_downloading(self) -> bool:
+        """Whether the current round waits for a download that deserves extra time."""
+        current = self._round_in_phase("gathering")
+        return current is not None and self._wait_policy.is_downloading(current)
 
     @property
     def pending_sources(self) -> list[PeerId]:

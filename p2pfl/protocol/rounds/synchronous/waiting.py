@@ -2,6 +2,8 @@
 
 A peer that waits until its deadline starts the next round late, and would miss the deadlines of its other neighbors.
 Halfway to the deadline, it therefore announces the delay, and those neighbors wait longer for its next share.
+
+A run with a common model also waits beyond these deadlines. See `extra_time`.
 """
 
 from math import ceil, inf
@@ -13,6 +15,7 @@ from p2pfl.protocol.rounds.known_rounds import KnownRounds
 from p2pfl.protocol.rounds.neighborhood import Neighborhood
 from p2pfl.protocol.rounds.round_state import RoundState
 from p2pfl.protocol.rounds.served_shares import MAX_ROUNDS_AHEAD, ServedShares
+from p2pfl.protocol.rounds.synchronous.extra_time import ExtraTime
 from p2pfl.protocol.rounds.synchronous.pace import choose_next_round
 from p2pfl.protocol.rounds.synchronous.round_times import RoundTimes
 from p2pfl.types import PeerId
@@ -39,8 +42,17 @@ class WaitPolicy:
         self._neighborhood = neighborhood
         self._times = times
         self._known_rounds = known_rounds
+        self._extra_time = ExtraTime(context, times)
         self._left_behind: set[PeerId] = set()  # peers that timed out and are not waited for until they catch up
         self._delayed_in: dict[PeerId, int] = {}  # round in which each peer has announced a delay
+
+    def training_budget_s(self) -> float | None:
+        """Return the time limit for the training that starts now, or None if the neighbors wait for all steps."""
+        rules = self._context.rules
+        budget_s = None if rules.is_open_ended else self._times.training_budget_s()
+        if budget_s is None or not self._context.working.is_enabled:
+            return budget_s
+        return budget_s if self._times.local_training_s >= rules.progress_limit_s(budget_s) else None
 
     # Lagging peers
 
@@ -55,13 +67,16 @@ class WaitPolicy:
         lagging = self.lagging_peers(current)
         if lagging and now < self._catch_up_deadline(current):
             return False
+        self._extra_time.end_wait(current, lagging, now)
         self._left_behind |= lagging
         return True
 
     def _catch_up_deadline(self, current: RoundState) -> float:
         """Return the time at which this peer stops waiting for lagging peers and starts training."""
-        is_delayed = not self._delayed_in.keys().isdisjoint(self.lagging_peers(current))
-        return current.start_time + self._extended_s(self._times.catch_up_timeout_s(), is_delayed)
+        lagging = self.lagging_peers(current)
+        is_delayed = not self._delayed_in.keys().isdisjoint(lagging)
+        deadline = current.start_time + self._extended_s(self._times.catch_up_timeout_s(), is_delayed)
+        return max(deadline, self._extra_time.deadline(current, lagging))
 
     def record_peer_round(self, peer: PeerId, round: int, local_round: int) -> None:
         """Record a peer's round, and resume waiting for that peer if it has caught up."""
@@ -81,7 +96,22 @@ class WaitPolicy:
 
     def should_stop_waiting(self, current: RoundState, now: float) -> bool:
         """Return whether all expected model shares have arrived or the round's deadline has passed."""
-        return not self._awaited_peers(current) or now >= self._deadline(current)
+        awaited = self._awaited_peers(current)
+        if awaited and now < self._deadline(current):
+            return False
+        self._extra_time.end_wait(current, awaited, now)
+        return True
+
+    def is_downloading(self, current: RoundState) -> bool:
+        """Return whether the round waits for a download that deserves extra time."""
+        return bool(self._extra_time.uploaders(current, self._awaited_peers(current)))
+
+    def name_slow_members(self, current: RoundState, now: float) -> list[Effect]:
+        """Report the members that get extra time for the first time."""
+        if not self._context.working.is_enabled:
+            return []
+        is_overdue = now >= self._ordinary_deadline(current)
+        return self._extra_time.name_slow_members(current, self._awaited_peers(current), now, is_overdue=is_overdue)
 
     def next_deadline(self, current: RoundState) -> float | None:
         """Return the time to stop waiting or to announce a delay, or None if the round is not waiting."""
@@ -103,7 +133,7 @@ class WaitPolicy:
             peer
             for peer in current.pending_sources()
             if self._context.reachable(peer)
-            and self._times.should_wait_for(peer)
+            and (self._times.should_wait_for(peer) or self._extra_time.is_progressing(current, peer))
             and not self._has_passed_round(current, peer)
             and not self._is_futile_newcomer(current, peer)
         ]
@@ -120,6 +150,12 @@ class WaitPolicy:
         return has_no_share and self._known_rounds.claimed_round(peer) > current.number
 
     def _deadline(self, current: RoundState) -> float:
+        deadline = self._ordinary_deadline(current)
+        if not self._context.working.is_enabled:
+            return deadline
+        return max(deadline, self._extra_time.deadline(current, self._awaited_peers(current)))
+
+    def _ordinary_deadline(self, current: RoundState) -> float:
         # A neighbor that keeps missing deadlines lags by more than the delay that it has announced.
         last_round = current.number if current.is_second_phase else current.number - 1
         delayed = {p for p, round in self._delayed_in.items() if round <= last_round and self._times.keeps_pace(p)}
