@@ -52,6 +52,7 @@ class DataProfile:
     outputs: int
     is_current: bool = True  # false if a member's release, or the encoding of a text, allows only earlier choices
     columns: int = 0  # of a table file, in which a categorical column has several inputs
+    has_split_classes: bool = False  # whether every member's table lacks a class that another member has
 
 
 def _for_tables(data: DataProfile, is_private: bool) -> dict[str, Setting]:
@@ -123,7 +124,8 @@ def _choices(settings: Mapping[str, Any], data: DataProfile, peers: int) -> dict
         choices = {name: value for name, value in choices.items() if name not in ("epochs", "steps")}
     # With epochs, large peers already count more. With a robust rule, a dishonest peer could claim any sample count.
     if {**choices, **settings}.get("steps") and settings.get("robust", "mean") == "mean":
-        choices |= {"weighting": "examples", "exact_average": True}
+        # If the largest peer dominates the average, the model never predicts the classes that this peer lacks.
+        choices |= {"weighting": "peers" if data.has_split_classes else "examples", "exact_average": True}
     if "rounds" in settings and "stop_after" in choices:
         choices["stop_after"] = MAX_COUNT  # run all requested rounds, but still keep the best
     return choices

@@ -12,7 +12,8 @@ from msgspec import convert
 from msgspec.structs import replace
 
 import p2pfl
-from p2pfl.data.schema.schema import decode_agreed_schema, encode_schema
+from p2pfl.data.schema.common_schema import build_agreement
+from p2pfl.data.schema.schema import PeerSchema, decode_agreed_schema, encode_schema
 from p2pfl.errors import RecipeError
 from p2pfl.events import INCOMPATIBLE, Warned
 from p2pfl.learning.training.learner_builder import LearnerBuilder
@@ -224,3 +225,28 @@ def test_resume_rejects_checkpoint_with_different_classes(tmp_path: Path) -> Non
     )
     with pytest.raises(RecipeError, match=naming("different columns", "classes", "checkpoint")):
         resumed.build({"model": "logistic"}, encode_schema(replace(schema, labels=("high", "mid"))))
+
+
+def write_sites(folder: Path, *classes: str) -> list[str]:
+    return [str(write_patients(folder / f"{n}.csv", "age,bp", each, (20, 81), n)) for n, each in enumerate(classes)]
+
+
+@pytest.mark.exhaustive
+@pytest.mark.parametrize(("classes", "weighting"), [("mid high", "peers"), ("low mid high", "examples")])
+def test_auto_weights_sites_alike_only_if_each_lacks_a_class(classes, weighting, tmp_path: Path) -> None:
+    files = write_sites(tmp_path, "low mid", classes)
+    simulated = p2pfl.simulate(clients=files, target="ill", model="auto", rounds=1, steps=1)
+    assert simulated.summary["objective"] == f"mean over {weighting}"
+    for rounds in (1, 2):
+        network = p2pfl.LocalNetwork(steps=1)
+        for name, file in zip("ab", files, strict=True):
+            network.add(name, "auto", file, target="ill", out=tmp_path / name, resume=rounds > 1)
+        result = network.run(rounds)["a"]
+        assert (result.round, result.settings["weighting"]) == (rounds, weighting)
+
+
+@pytest.mark.parametrize("is_known", [True, False])
+def test_split_classes_are_only_stated_if_every_release_knows_them(is_known) -> None:
+    schema = PeerSchema("table", "classification", ("low", "mid"), is_auto=True, knows_split_classes=True)
+    members = {0: schema, 1: replace(schema, classes=("mid", "high"), knows_split_classes=is_known)}
+    assert (b"split_classes" in build_agreement(members, False, (), True).common) == is_known

@@ -63,7 +63,20 @@ def build_agreement(members: MemberSchemas, sums: bool, classes: tuple[str, ...]
     if totals is None and sums and len(senders) >= _MIN_MEMBERS_FOR_SUM and len(labels) <= MAX_COUNTED_CLASSES:
         return SchemaAgreement(b"", is_merged, dict.fromkeys(names, senders), senders)
     counts = tuple(max(0, int(totals[name][0])) for name in names) if totals and senders else ()
-    return SchemaAgreement(encode_schema(common, NetworkFacts(first.is_auto, counts)), is_merged)
+    has_split_classes = first.is_auto and first.kind == "table" and _agree_on_split_classes([*members.values()])
+    return SchemaAgreement(encode_schema(common, NetworkFacts(first.is_auto, counts, has_split_classes)), is_merged)
+
+
+def _agree_on_split_classes(members: Sequence[PeerSchema]) -> bool:
+    if not all(schema.knows_split_classes for schema in members):  # every member must compute the same schema
+        return False
+    return are_classes_split([set(schema.classes) for schema in members])
+
+
+def are_classes_split(classes_by_member: Sequence[set[str]]) -> bool:
+    """Return whether every member lacks a class that another member has."""
+    all_classes = set[str]().union(*classes_by_member)
+    return all_classes not in classes_by_member
 
 
 def merge_classes(sets: Sequence[tuple[str, ...]]) -> tuple[str, ...]:

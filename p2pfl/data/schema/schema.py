@@ -102,6 +102,7 @@ class PeerSchema(msgspec.Struct, frozen=True, omit_defaults=True):
         codes: A summary of each hashed column. It is only used for warnings.
         numeral_codes: The columns that are listed as numbers, as earlier releases read them, but that the peer would
             rather hash as text. None in those releases.
+        knows_split_classes: Whether the peer's release computes `NetworkFacts.has_split_classes`.
     """
 
     kind: Literal["table", "image", "array", "text"]
@@ -126,6 +127,7 @@ class PeerSchema(msgspec.Struct, frozen=True, omit_defaults=True):
     sums_classes: bool = False
     codes: dict[str, CodeSummary] = {}
     numeral_codes: tuple[str, ...] | None = None
+    knows_split_classes: bool = False
 
 
 class NetworkFacts(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -134,10 +136,12 @@ class NetworkFacts(msgspec.Struct, frozen=True, omit_defaults=True):
     Attributes:
         is_auto: Whether the network uses the encoding and the current choices of `auto`.
         class_counts: The number of training samples of each class over the members, if a secure sum has yielded them.
+        has_split_classes: Whether each initial member's table lacks a class of another. Only set for `auto`.
     """
 
     is_auto: bool = False
     class_counts: tuple[Annotated[int, msgspec.Meta(ge=0)], ...] = ()
+    has_split_classes: bool = False
 
 
 class TensorSchema(msgspec.Struct, frozen=True, tag_field="kind", tag="tensors"):

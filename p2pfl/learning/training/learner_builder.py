@@ -329,6 +329,7 @@ class LearnerBuilder:
         wishes = {
             "is_auto": self._asks_for_auto and not (has_words and privacy),  # `auto` keeps a GRU under privacy noise
             "sums_classes": has_counts and uses_decision_weights(request),
+            "knows_split_classes": is_table,
         }
 
         def describe(columns: tuple[str, ...]) -> PeerSchema:
@@ -385,8 +386,9 @@ class LearnerBuilder:
         profile = data_profile(
             convert_to_schema(self._with_public_schema(self.read(), common.labels).data, common).data
         )
+        facts = decode_network_facts(self.local_schema.common)
         return replace(
-            profile, is_current=profile.is_current and decode_network_facts(self.local_schema.common).is_auto
+            profile, is_current=profile.is_current and facts.is_auto, has_split_classes=facts.has_split_classes
         )
 
     def __call__(self, recipe: NetworkRecipe) -> TorchLearner:

@@ -13,6 +13,7 @@ from p2pfl.data.clients.keys import OWNER
 from p2pfl.data.examples import Data
 from p2pfl.data.folds import Fold
 from p2pfl.data.partition import Indices
+from p2pfl.data.schema.schema import MIN_ROWS_TO_DISCLOSE
 from p2pfl.data.sources import quadratic
 from p2pfl.data.sources.load import parts_of
 from p2pfl.data.tables.parsing.decoding import is_table
@@ -150,6 +151,16 @@ def count_classes(data: Data, parts: Sequence[Indices]) -> tuple[Sequence[str], 
     if labels is None:
         return ("examples",), np.array([[len(part)] for part in parts], dtype=np.int64)
     return data.labels, np.stack([np.bincount(labels[part], minlength=len(data.labels)) for part in parts])
+
+
+def has_split_classes(data: Data, parts: Sequence[Indices]) -> bool:
+    """Return whether every part lacks a class of another, among the classes that live peers would disclose."""
+    from p2pfl.data.schema.common_schema import are_classes_split
+
+    names, counts = count_classes(data, parts)
+    return are_classes_split(
+        [{names[index] for index in np.flatnonzero(row >= MIN_ROWS_TO_DISCLOSE).tolist()} for row in counts]
+    )
 
 
 def labels_of(data: Data) -> npt.NDArray[np.int64] | None:

@@ -63,6 +63,7 @@ from p2pfl.simulation.setup.clients import resolve_clients
 from p2pfl.simulation.setup.data_split import (
     client_key,
     describe_column_split,
+    has_split_classes,
     is_quadratic,
     split_among_peers,
     without_validation,
@@ -123,7 +124,7 @@ def resolve(
     custom_schedule = None if topology is None else load_schedule(topology)
     if has_clients:
         recipe, divided = resolve_clients(recipe, clients, train, test, legacy_codes=legacy_codes)
-        recipe, data = _complete_from_data(recipe, divided.data, has_model=model is not None)
+        recipe, data = _complete_from_data(recipe, divided.data, divided.parts, has_model=model is not None)
     else:
         recipe, data = resolve_data(
             recipe,
@@ -252,10 +253,14 @@ def _check_arguments(
     )
 
 
-def _complete_from_data(recipe: Recipe, data: Data, *, has_model: bool) -> tuple[Recipe, Data]:
+def _complete_from_data(
+    recipe: Recipe, data: Data, clients: Sequence[partition.Indices] = (), *, has_model: bool
+) -> tuple[Recipe, Data]:
     """Choose the settings that depend on the data, and fit a stream or DataLoader to the resulting batch size."""
     if is_auto(recipe.model):
         profile = None if has_model else data_profile(data)
+        if profile is not None and profile.kind == "table" and clients:
+            profile = replace(profile, has_split_classes=has_split_classes(data, clients))
         settings = resolve_auto(recipe_to_settings(recipe), profile, recipe.peers)
         is_encoded = bool(data.train.origin) and data.preparation.get("kind") in ("table", "text")
         settings |= {"exact_average": recipe.exact_average} if recipe.participation < 1 else {}  # it needs all peers
