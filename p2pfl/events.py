@@ -400,10 +400,12 @@ class Told(_Event, frozen=True):
     Attributes:
         text: The message, such as a sentence about the progress of a training run or the admission of a new member.
         auto_choices: The settings that `auto` has chosen, as a phrase, if the message reports them. Empty otherwise.
+        slow_member: The name of the member that the run waits for, if the message reports one. Empty otherwise.
     """
 
     text: str
     auto_choices: str = ""
+    slow_member: str = ""
 
 
 RunEvent: TypeAlias = (

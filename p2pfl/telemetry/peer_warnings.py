@@ -3,7 +3,7 @@
 import logging
 from collections import defaultdict
 
-from p2pfl.events import Listening, PeerGone, PeerJoined, RoundFinished, RunEvent, ShareReceived, ShareRejected
+from p2pfl.events import Listening, PeerGone, PeerJoined, RoundFinished, RunEvent, ShareReceived, ShareRejected, Told
 from p2pfl.printable import printable_lines
 from p2pfl.telemetry.event_messages import event_message
 from p2pfl.types import PeerId
@@ -57,7 +57,7 @@ class WarningSelector:
 
 
 class WarningLog:
-    """An event sink that logs the warnings of one peer."""
+    """An event sink that logs the warnings of one peer, and the slow members that it waits for."""
 
     def __init__(self, name: str) -> None:
         self._name = name
@@ -65,6 +65,8 @@ class WarningLog:
 
     def __call__(self, event: RunEvent) -> None:
         log_warning(self._name, self._selector.select(self._name, event))
+        if isinstance(event, Told) and event.slow_member:
+            log_warning(self._name, event.text)
 
 
 def log_warning(name: str, text: str) -> None:

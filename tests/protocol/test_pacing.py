@@ -8,6 +8,7 @@ from p2pfl.extensions.pacing.protocol import WORK_REPORT, HangDetector
 from p2pfl.protocol.messages import Extension, Hello
 from p2pfl.recipe.from_settings import build_network_recipe
 from p2pfl.recipe.protocol_rules import build_protocol_rules
+from p2pfl.telemetry.peer_warnings import WarningLog
 from tests.support.messages import mentions
 from tests.support.virtual import network
 
@@ -32,18 +33,18 @@ def waits_of(node):
 
 
 @pytest.mark.parametrize("delay", DELAYS)
-def test_slow_member_has_its_full_share_and_is_named_once(delay):
+def test_slow_member_has_its_full_share_and_is_named_once(delay, caplog):
     net = common_run()
     setattr(net[2], *DELAYS[delay])
     net.run()
     for node in net.nodes:  # each round covers 30 % of the distance to the mean target
         assert final_values(node) == pytest.approx([(1 - 0.7**4) * mean for mean in (2, 1 / 3, 1)])
         assert not node.find_events(Warned)
-    assert [[mentions(told.text, "n2") for told in node.find_events(Told)] for node in net.nodes] == [
-        [True],
-        [True],
-        [],
-    ]
+        log = WarningLog(node.name)
+        for _, event in node.events:
+            log(event)
+    assert [message[:2] for message in caplog.messages] == ["n0", "n1"]
+    assert all(mentions(message, "waiting", "n2") for message in caplog.messages)
 
 
 @pytest.mark.exhaustive

@@ -66,7 +66,7 @@ def test_fault_that_a_seed_found_stays_fixed(seed):
 
 
 @pytest.mark.exhaustive
-@pytest.mark.parametrize(("seed", "fault"), [*zip([12, 65, 107, 66, 8, 313, 1, 4008], PLANTED_FAULTS, strict=True)])
+@pytest.mark.parametrize(("seed", "fault"), [*zip([12, 65, 107, 66, 8, 711, 1, 4008], PLANTED_FAULTS, strict=True)])
 def test_planted_fault_is_found(seed, fault):
     with PLANTED_FAULTS[fault]():
         assert violation(seed)

@@ -74,5 +74,5 @@ class ExtraTime:
             if peer in causes and peer not in self._named:
                 self._named.add(peer)
                 text = f"waiting for {name}, {causes[peer]}, so that the common model includes its training"
-                effects.append(Emit(Told(peer=self._context.me, text=text)))
+                effects.append(Emit(Told(peer=self._context.me, text=text, slow_member=name)))
         return effects
