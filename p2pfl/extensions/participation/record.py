@@ -102,7 +102,9 @@ def _find_shortfall(entry: Participation, by_receiver: Sequence[AverageCounts], 
     often_late = [counts.late >= max(_MIN_LOST_ROUNDS, _MAX_LOST_FRACTION * counts.expected) for counts in by_receiver]
     if 2 * sum(often_late) > len(often_late):
         return "late"
-    if (entry["steps"] or 0) < (1 - _MAX_LOST_FRACTION) * (entry["planned_steps"] or 0):
+    steps = entry["steps"] or 0
+    planned_steps = entry["planned_steps"] or 0
+    if steps < (1 - _MAX_LOST_FRACTION) * planned_steps:
         return "slow"
     return "absent" if is_absent else None
 
