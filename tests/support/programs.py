@@ -33,7 +33,7 @@ PRELOADED = [
     "p2pfl.cli.peer.start",
     "aiohttp",
     "zeroconf",
-    "opacus",
+    "tests.support.quiet_opacus",
     "torchvision",
     "matplotlib.pyplot",
     "torch._dynamo",  # `torch.func` imports this on the first private training step, which takes 2 s

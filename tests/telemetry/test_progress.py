@@ -35,8 +35,9 @@ def cell(monkeypatch: pytest.MonkeyPatch) -> list[dict]:
 
 def network(**options: object) -> p2pfl.LocalNetwork:
     local = p2pfl.LocalNetwork(steps=1, **options)
-    for name in ("ann", "<b>ob"):
-        local.add(name, torch.nn.Linear(2, 2), SAMPLES, SAMPLES, device="cpu")
+    inputs, targets = SAMPLES
+    for shift, name in enumerate(("ann", "<b>ob")):  # identical data would cause a warning
+        local.add(name, torch.nn.Linear(2, 2), (inputs.roll(shift, 0), targets), SAMPLES, device="cpu")
     return local
 
 
@@ -77,10 +78,13 @@ def test_simulation_shows_mean_worst_and_baseline_curves(cell: list[dict]) -> No
 
 
 @pytest.mark.slow
-def test_progress_false_displays_nothing(cell: list[dict], capfd: pytest.CaptureFixture[str]) -> None:
+def test_progress_false_displays_nothing(
+    cell: list[dict], capfd: pytest.CaptureFixture[str], caplog: pytest.LogCaptureFixture
+) -> None:
     network(progress=False).run(rounds=1)
     p2pfl.simulate(data="digits", model="logistic", peers=2, rounds=1, steps=1, progress=False)
     assert cell == []
+    assert caplog.messages == []  # outside pytest, these go to stderr
     assert capfd.readouterr() == ("", "")
 
 
