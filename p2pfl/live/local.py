@@ -31,7 +31,7 @@ from p2pfl.recipe.from_settings import build_network_recipe
 from p2pfl.recipe.topology_files import TopologyLike, load_schedule
 from p2pfl.runtime.run_sync import run_sync
 from p2pfl.specs.arguments import FLAG, FUNCTION
-from p2pfl.telemetry.peer_warnings import WarningSelector, log_warning
+from p2pfl.telemetry.peer_warnings import WarningLog
 from p2pfl.telemetry.progress import create_progress_display as shown_progress
 from p2pfl.types import Setting
 
@@ -89,7 +89,6 @@ class LocalNetwork:
         self._idle_polls = 0
         self._has_started = False
         self._warnings: dict[str, Warned] = {}  # the warnings before the first round, by text
-        self._selector = WarningSelector()
         self._logged: set[str] = set()
         self._modules: list[object] = []
         self.peers: dict[str, Peer] = {}
@@ -125,6 +124,7 @@ class LocalNetwork:
         # Peers in one process train one after another, so a peer that waits for its turn must not time out.
         options = {"min_deadline_s": _ROUND_TIMEOUT_S, "max_wait_s": _ROUND_TIMEOUT_S, **self._settings, **more}
         sinks = (*self._sinks, *FUNCTION.to_tuple("sinks", options.pop("sinks", ())))
+        log = () if sinks else (WarningLog(name, self._is_new_warning),)
         peer = Peer(
             name,
             model,
@@ -133,7 +133,7 @@ class LocalNetwork:
             network="local",
             transport=self._memory.create_transport(),
             discovery=lambda found, _: MemoryDiscovery(self._lan, "local", found),
-            sinks=(*sinks, partial(self._observe, name, not sinks)),
+            sinks=(*sinks, partial(self._observe, name), *log),
             progress=False,  # the network shows the progress of all peers together
             **options,
         )
@@ -212,7 +212,13 @@ class LocalNetwork:
     def _conflicts(self) -> list[str]:
         return [text for text, warning in self._warnings.items() if warning.reason == INCOMPATIBLE]
 
-    def _observe(self, name: str, logs_warnings: bool, event: RunEvent) -> None:
+    def _is_new_warning(self, text: str) -> bool:
+        """Record a warning, and return whether no peer has reported it yet. A conflict is raised, not logged."""
+        is_new = text not in self._logged
+        self._logged.add(text)
+        return is_new and text not in self._conflicts
+
+    def _observe(self, name: str, event: RunEvent) -> None:
         if isinstance(event, Started) and not self._is_graph_checked:
             self._is_graph_checked = True
             seed = build_network_recipe(event.settings).seed_for("topology")
@@ -222,10 +228,5 @@ class LocalNetwork:
         if isinstance(event, Warned) and event.text not in self._warnings and not self._has_started:
             self._idle_polls = 0
             self._warnings[event.text] = event
-        text = self._selector.select(name, event)
-        # Several peers may report the same problem. A conflict is raised instead.
-        if logs_warnings and text not in self._logged and text not in self._conflicts:
-            self._logged.add(text)
-            log_warning(name, text)
         if self._display is not None:
             self._display.observe(name, event)

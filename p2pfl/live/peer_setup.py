@@ -282,7 +282,7 @@ def _continue_from_earlier_model(training: LearnerSetup, share_init: bool) -> Ea
 
 
 def _sinks(given: PeerArguments, network: str, tracker_sink: TrackerSink | None) -> tuple[Sink, ...]:
-    """Return the receivers of the run's events. Without any of the user's, warnings about the data are logged."""
+    """Return the receivers of the run's events. Without any of the user's, warnings are logged."""
     sinks: list[Sink] = list(FUNCTION.to_tuple("sinks", given.output.sinks))
     logs_warnings = not sinks
     if logs_warnings:

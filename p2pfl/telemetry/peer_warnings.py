@@ -2,11 +2,13 @@
 
 import logging
 from collections import defaultdict
+from collections.abc import Callable
 
 from p2pfl.events import Listening, PeerGone, PeerJoined, RoundFinished, RunEvent, ShareReceived, ShareRejected, Told
 from p2pfl.printable import printable_lines
 from p2pfl.telemetry.event_messages import event_message
 from p2pfl.types import PeerId
+from p2pfl.wording import for_peer
 
 _MAX_DEPARTED_PEERS = 1024  # maximum number of departed peers to remember
 
@@ -59,20 +61,20 @@ class WarningSelector:
 class WarningLog:
     """An event sink that logs the warnings of one peer, and the slow members that it waits for."""
 
-    def __init__(self, name: str) -> None:
+    def __init__(self, name: str, should_log: Callable[[str], bool] = lambda text: True) -> None:
         self._name = name
+        self._should_log = should_log
         self._selector = WarningSelector()
 
     def __call__(self, event: RunEvent) -> None:
-        log_warning(self._name, self._selector.select(self._name, event))
+        self.log(self._selector.select(self._name, event))
         if isinstance(event, Told) and event.slow_member:
-            log_warning(self._name, event.text)
+            self.log(event.text)
 
-
-def log_warning(name: str, text: str) -> None:
-    """Log a peer's warning, unless it is empty. By default, Python prints it to stderr."""
-    if text:
-        logging.getLogger("p2pfl").warning("%s", printable_lines(f"{name}: {text}"))
+    def log(self, text: str) -> None:
+        """Log a warning, unless it is empty. By default, Python prints it to stderr."""
+        if text and self._should_log(text):
+            logging.getLogger("p2pfl").warning("%s", printable_lines(f"{self._name}: {for_peer(text)}"))
 
 
 def describe_isolation(rounds_mixed: int) -> str:

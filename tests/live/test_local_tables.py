@@ -135,7 +135,7 @@ def test_refused_peer_adds_only_the_conflicts_of_other_members(monkeypatch: pyte
 
     async def refuse(_rounds: int | None) -> None:
         for member, text in (("a", "the columns of a differ"), ("b", "a class of b is unknown")):
-            network._observe("c", False, Warned(peer="c", text=text, reason=INCOMPATIBLE, member=member))
+            network._observe("c", Warned(peer="c", text=text, reason=INCOMPATIBLE, member=member))
         raise RecipeError("refused")
 
     monkeypatch.setattr(peer, "run", refuse)

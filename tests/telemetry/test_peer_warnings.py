@@ -7,12 +7,13 @@ import pytest
 import torch
 from rich.console import Console
 
-from p2pfl import Peer
+from p2pfl import LocalNetwork, Peer
 from p2pfl.cli.output.live_table import LiveTable
 from p2pfl.events import PeerGone, PeerJoined, RoundFinished, RoundsSkipped, ShareRejected, Told, Warned
 from p2pfl.network.discovery.candidates import MemoryDiscovery, MemoryLan
 from p2pfl.network.memory import MemoryNetwork
 from p2pfl.telemetry.peer_warnings import WarningLog
+from p2pfl.wording import worded
 from tests.support.messages import mentions
 
 
@@ -83,3 +84,24 @@ def test_peer_logs_the_warnings_that_are_no_events(options, fact, caplog):
 def test_healthy_peer_and_peer_with_sinks_log_nothing(options, caplog):
     run_pair(**options)
     assert caplog.messages == []
+
+
+def test_log_takes_only_the_keywords_from_the_wording_of_loops(caplog):
+    text = worded("Raise --example.", in_loop="Raise `example`.") + worded(" See the example file.", in_loop=" Retry.")
+    WarningLog("ann")(Warned(peer="a", text=text))
+    assert caplog.messages == ["ann: Raise `example`. See the example file."]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("settings", "fact", "count"),
+    [({}, "same data", 2), pytest.param({"noise": 1.0, "delta": 0.1}, "delta", 1, marks=pytest.mark.exhaustive)],
+)
+def test_local_network_logs_warnings_without_flags(settings, fact, count, caplog):
+    network = LocalNetwork(steps=1, batch_size=4, **settings)
+    data = torch.randn(16, 2), torch.arange(16) % 2
+    for name in ("ann", "bob"):
+        network.add(name, torch.nn.Linear(2, 2), data)
+    network.run(1)
+    assert sum(mentions(message, fact) for message in caplog.messages) == count
+    assert "--" not in caplog.text

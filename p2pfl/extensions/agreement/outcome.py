@@ -8,7 +8,7 @@ from p2pfl.extensions.agreement.protocol import Agreement
 from p2pfl.extensions.agreement.runs.records import RunEnd
 from p2pfl.extensions.agreement.runs.resumption import HELP_ADVICE
 from p2pfl.protocol.messages import MemberRecord
-from p2pfl.wording import worded
+from p2pfl.wording import worded, worded_for_peer
 
 _HASH_CHARS = 6
 _MAX_NAMES = 3
@@ -61,7 +61,9 @@ def _describe_failure(
     cause = _failure_cause(agreement)
     if agreement.has_result:
         situation = "has no common model"
-        advice = "Free some disk space, and continue with --resume."
+        advice = "Free some disk space, " + worded_for_peer(
+            "and continue with --resume.", in_peer="and continue with resume=True."
+        )
     elif agreement.saved_round and is_saved:
         situation = f"has saved its own model of round {agreement.saved_round}, not a common one"
         advice = _advise_asking_others(agreement, members, file_of)

@@ -20,7 +20,7 @@ from p2pfl.recipe.recipe import NetworkRecipe
 from p2pfl.recipe.saved_rounds import SavedRounds
 from p2pfl.storage.models.model_files import CheckpointMetadata, ModelMetadata
 from p2pfl.storage.models.model_metadata import UNACCOUNTED
-from p2pfl.telemetry.peer_warnings import WarningLog, log_warning
+from p2pfl.telemetry.peer_warnings import WarningLog
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -70,8 +70,9 @@ class PeerConfig:
 
     def log_warning(self, text: str) -> None:
         """Log a warning that has no event, unless the caller has its own sinks, and so its own output."""
-        if any(isinstance(sink, WarningLog) for sink in self.output.sinks):
-            log_warning(self.name, text)
+        for sink in self.output.sinks:
+            if isinstance(sink, WarningLog):
+                sink.log(text)
 
     def model_metadata(
         self, round: int, recipe: NetworkRecipe | None = None, gate: ReleaseGate | None = None

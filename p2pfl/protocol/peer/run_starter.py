@@ -27,7 +27,7 @@ from p2pfl.protocol.starting.lobby_actions import KeepWaiting, LobbyAction, Lobb
 from p2pfl.protocol.starting.other_runs import run_difference, run_rank
 from p2pfl.protocol.starting.start_barrier import StartBarrier
 from p2pfl.types import PeerId
-from p2pfl.wording import worded
+from p2pfl.wording import worded, worded_for_peer
 
 
 class RunStarter:
@@ -217,7 +217,9 @@ class RunStarter:
             return []
         text = (
             f"{self._layer.disseminator.display_name(peer)} trains on the same data as this peer. "
-            "Give each peer different data with --part I/N or --data."
+            + worded_for_peer(
+                "Give each peer different data with --part I/N or --data.", in_peer="Give each peer different data."
+            )
         )
         return [Emit(Warned(peer=self._id, text=text))]
 

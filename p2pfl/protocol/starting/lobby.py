@@ -20,7 +20,7 @@ from p2pfl.protocol.starting.ready_peers import ReadyPeers
 from p2pfl.protocol.starting.schema_agreement import UNSPECIFIED_SCHEMA, SchemaNegotiation, have_same_schema
 from p2pfl.types import AUTO, PeerId
 from p2pfl.vectors.layout_difference import describe_tensor_difference
-from p2pfl.wording import worded
+from p2pfl.wording import worded, worded_for_peer
 
 # Time for which the set of peers must be stable before a run starts. Another peer may be about to start a run with the
 # same peers.
@@ -94,7 +94,8 @@ class Lobby:
         if has_failed and (self.target_settings or {}).get("model") == AUTO:
             self._pending_warnings.append(
                 "a peer left before it had built its model. If it runs an earlier release, which does not know "
-                "--model auto, update p2pfl there or name a model."
+                + worded_for_peer("--model auto, update", in_peer='model="auto", update')
+                + " p2pfl there or name a model."
             )
 
     def detect_duplicate_data(self, peer: PeerId, fingerprint: str) -> bool:
@@ -292,7 +293,8 @@ class Lobby:
         if self._has_sent_ready:
             self._pending_warnings.append(
                 "another peer enabled differential privacy after this peer had sent its data schema, so the schema "
-                "was not protected by noise. Next time, start this peer with --epsilon or --noise too."
+                "was not protected by noise. Next time, start this peer "
+                + worded_for_peer("with --epsilon or --noise too.", in_peer="with `epsilon` or `noise` too.")
             )
         self._has_sent_ready = False
 
