@@ -90,3 +90,12 @@ def test_non_unique_minimum_is_found_without_weight_decay():
     shift = torch.ones(5, 1, dtype=float64)  # shifting all logits equally does not change the softmax
     assert 0.5 < minimum.value < np.log(3)
     assert minimum.optimality_gap(minimum.x + shift) == pytest.approx(0, abs=1e-15)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("shift", [0.09, 0.76])
+def test_inputs_that_are_collinear_up_to_rounding_raise_no_error(shift: float):
+    inputs = functional.pad(torch.linspace(-1, 1, 16).reshape(8, 2) + shift, (0, 1), value=1).double()
+    targets = functional.one_hot(torch.arange(8) % 2).double()
+    minimum = RegressionObjective(inputs, targets, torch.full((8,), 1 / 8, dtype=float64), True).minimize()
+    assert minimum is None or 0 <= minimum.value < 0.669  # the minimum on one of the two inputs

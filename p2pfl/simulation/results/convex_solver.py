@@ -215,7 +215,10 @@ class _Hessian:
             if squared_norm <= tolerance:
                 return solution, iteration
             product = self.matvec(direction)
-            step_length = squared_norm / float((direction * product).sum())
+            curvature = float((direction * product).sum())
+            if curvature <= 0:  # without weight decay, H is singular, and rounding errors can lie in its null space
+                return solution, iteration + 1
+            step_length = squared_norm / curvature
             solution, residual = solution + step_length * direction, residual - step_length * product
             preconditioned = self.precondition(residual)
             squared_norm, previous_squared_norm = float((residual * preconditioned).sum()), squared_norm
