@@ -77,7 +77,9 @@ class StoppingRule(Generic[_Model]):
             return {}
         best = fsum(self.best_losses[peer] for peer in common)
         current = fsum(losses[peer] for peer in common)
-        factor = best / current if 0 < best < current else 1.0
+        factor = _decrease_factor(best, current)
+        if self.is_robust:
+            factor = median(_decrease_factor(self.best_losses[peer], losses[peer]) for peer in common)
         return {peer: factor * loss for peer, loss in losses.items()}
 
     def _improves(self, losses: Losses) -> bool:
@@ -89,6 +91,10 @@ class StoppingRule(Generic[_Model]):
         if self.is_robust:
             return median(map(_sign, margins)) < 0
         return fsum(margins) < 0
+
+
+def _decrease_factor(best: float, current: float) -> float:
+    return best / current if 0 < best < current else 1.0
 
 
 def _sign(value: float) -> int:

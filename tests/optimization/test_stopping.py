@@ -31,6 +31,13 @@ def test_late_joiner_with_similar_data_does_not_favor_later_rounds() -> None:
     assert decide([{"a": 1.0}, {"a": 2.0, "b": 20.0}, {"a": 1.1, "b": 11.0}])[0] == 0
 
 
+def test_one_false_loss_does_not_distort_the_robust_estimate_for_late_joiners() -> None:
+    first = dict.fromkeys("abx", 1.0)
+    joined = dict.fromkeys("abcd", 1.0) | {"x": 1e9}
+    better = dict.fromkeys("abcd", 0.5) | {"x": 1e9}
+    assert decide([first, joined, better], is_robust=True) == (2, False)
+
+
 def test_rule_remembers_the_longest_gaps() -> None:
     rule = StoppingRule(2)
     for round in (5, 6, *range(10, 100, 2)):
