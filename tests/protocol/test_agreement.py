@@ -67,6 +67,13 @@ def lowest_in_round_3(round):
     return abs(round - 2) + 1
 
 
+def test_only_member_reports_no_discarded_rounds_after_its_best_round():
+    net = VirtualNetwork(min_peers=1, rounds=9, stop_after=2, common_model=True)
+    net.add(0, validation_loss=lowest_in_round_3)
+    net.run()
+    assert (outcome(net[0])["round"], net[0].agreement.discarded_rounds) == (3, 0)
+
+
 @pytest.mark.slow
 @pytest.mark.sampled(1)
 @pytest.mark.parametrize(

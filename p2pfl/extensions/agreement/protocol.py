@@ -124,6 +124,8 @@ class Agreement(ProtocolExtension):
         rounds_after_result = history.count_rounds_after(result.round)
         uses_early_stopping = self._context.rules.stop_after > 0
         if uses_early_stopping:  # it drops the rounds after the best one on purpose, so only those trained alone count
+            if len(self.identity.participants()) == 1:  # the only member has missed no average
+                return history.discarded_rounds
             return history.discarded_rounds + min(rounds_after_result, history.rounds_alone)
         return history.discarded_rounds + rounds_after_result
 
