@@ -87,6 +87,12 @@ def simulated_peer_ids(peers: int) -> list[PeerId]:
     return [f"peer{index:06d}" for index in range(peers)]
 
 
+def waits_for_slow_peers(rules: ProtocolRules, peers: int) -> bool:
+    """Return whether a simulation waits for all peers because it has a common model."""
+    # Simulated peers never hang, so only an explicit limit could end the wait for them.
+    return rules.common_model and rules.may_wait_for_progress(peers) and rules.max_wait_s >= ProtocolRules.max_wait_s
+
+
 class PacingFeatures(NamedTuple):
     """The ways of waiting that earlier releases lack. A resumed simulation keeps those that it started with."""
 
@@ -536,9 +542,8 @@ def _make_prepared(
     recipe, layout = problem.recipe, work.shared.layout
     rules = replace(build_protocol_rules(recipe.network), topology=topology, schedule=schedule, min_peers=1)
     rules = replace(rules, warns_about_links=False, announces_delays=pacing.announces_delays)
-    if pacing.waits_for_progress and rules.common_model and rules.may_wait_for_progress(problem.peers):
-        # Simulated peers never hang, so only an explicit limit could end the wait for them.
-        rules = replace(rules, waits_for_all=rules.waits_for_all or rules.max_wait_s >= ProtocolRules.max_wait_s)
+    if pacing.waits_for_progress and waits_for_slow_peers(rules, problem.peers):
+        rules = replace(rules, waits_for_all=True)
     if not recipe.averages_models:
         rules = replace(rules, incompatibility=lambda schedule: "")
     return Prepared(

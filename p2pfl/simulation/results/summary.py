@@ -56,7 +56,7 @@ def build_summary(
     lowest, lowest_unknown, curvature = record.optimality.minimum_info
     return {
         "version": installed_version(),
-        "revision": 1,  # see `sweeps.corrected_runs`
+        "revision": 2,  # see `sweeps.corrected_runs`
         "peers": problem.peers,
         "rounds": ending.round,
         # Inline edge lists and file paths are not suitable as display names.

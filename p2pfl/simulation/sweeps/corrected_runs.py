@@ -11,7 +11,9 @@ from p2pfl.errors import P2pflError
 from p2pfl.printable import format_names, pluralize
 from p2pfl.recipe.earlier_faults import find_update_faults
 from p2pfl.recipe.from_settings import convert_types
+from p2pfl.recipe.protocol_rules import build_protocol_rules
 from p2pfl.recipe.recipe import Recipe
+from p2pfl.simulation.event.peers import waits_for_slow_peers
 from p2pfl.simulation.results.weight_decay import optimizer_decay
 from p2pfl.simulation.sweeps.changed_inputs import set_aside
 from p2pfl.simulation.sweeps.earlier_runs import recorded_folders
@@ -21,6 +23,8 @@ from p2pfl.telemetry.run_folder.folder import RunFolder
 from p2pfl.telemetry.run_folder.sweep_record import SweepRecord, read_record, write_record
 
 _IGNORED_DECAY = "f* and the gradient norm under a custom optimizer's weight decay"
+_COMMON_MODEL_REVISION = 2  # the latest revision, which has corrected runs with a common model
+_FEWER_STEPS = "slow peers take fewer steps"  # in earlier summaries, only this warning shows skipped steps
 
 
 def set_aside_wrong_runs(jobs: Sequence[SweepJob], out: Path, note: Callable[[str], None]) -> None:
@@ -32,7 +36,7 @@ def set_aside_wrong_runs(jobs: Sequence[SweepJob], out: Path, note: Callable[[st
         job = requested.get(folder)
         record = read_record(folder) or SweepRecord("", {})
         summary = RunFolder(folder).summary_or_empty()
-        if summary.get("revision") or (job is None and record.is_outdated):
+        if summary.get("revision", 0) >= _COMMON_MODEL_REVISION or (job is None and record.is_outdated):
             continue
         if not (fault := _find_fault(RunFolder(folder), summary, job)):
             continue
@@ -58,9 +62,13 @@ def set_aside_wrong_runs(jobs: Sequence[SweepJob], out: Path, note: Callable[[st
 
 
 def _find_fault(run: RunFolder, summary: Mapping[str, Any], job: SweepJob | None) -> str:
-    """Return what a release without a `revision` in its summaries miscalculated in such a run, or ""."""
+    """Return what the release that wrote a summary miscalculated in such a run, or ""."""
     try:
         recipe = convert_types(run.read_settings(), Recipe)
+        if summary and (fault := _find_common_model_fault(recipe, summary)):
+            return fault
+        if summary.get("revision"):  # revision 1 has corrected the remaining faults
+            return ""
         if faults := find_update_faults(recipe):
             return faults[0].settings
         if recipe.participation < 1 and recipe.privacy is not None:
@@ -69,6 +77,24 @@ def _find_fault(run: RunFolder, summary: Mapping[str, Any], job: SweepJob | None
             return _IGNORED_DECAY
     except (OSError, P2pflError):  # the run has not started, or reports the error itself
         return ""
+    return ""
+
+
+def _find_common_model_fault(recipe: Recipe, summary: Mapping[str, Any]) -> str:
+    if not recipe.common_model:
+        return ""
+    failures = summary.get("failures") or {}
+    has_skipped_steps = any(_FEWER_STEPS in warning for warning in summary.get("warnings", ()))
+    has_left_out_training = has_skipped_steps or "missing" in failures
+    if (
+        has_left_out_training
+        and not recipe.wait_for_all
+        and waits_for_slow_peers(build_protocol_rules(recipe.network), summary["peers"])
+    ):
+        return "the common model with slow peers or links"
+    have_models_agreed = recipe.exact_average and recipe.topology == "complete" and not failures
+    if recipe.weighting == "examples" and not have_models_agreed and summary["heterogeneity"]["gini"] > 0:
+        return "the common model with weighting = examples"
     return ""
 
 
