@@ -31,7 +31,7 @@ FAULT_KINDS: Mapping[str, FaultKind] = {
     "pause-pair": FaultKind(
         "16, 49", "two paused neighbors declare no other peer dead and rejoin", (2.0, 20.0), True, target_count=2
     ),
-    "slow": FaultKind("45", "the other peers do not wait for the slow peer", (5.0, 15.0), True),
+    "slow": FaultKind("45", "training continues, and the slow peer remains a member", (5.0, 15.0), True),
     "disk": FaultKind("32", "the peer logs a warning and continues training", (4.0, 12.0), False),
     "full": FaultKind("32", "the peer resumes writing files when disk space is available", (4.0, 12.0), False),
     "explode": FaultKind(
