@@ -16,6 +16,7 @@ from p2pfl.data.schema.schema import decode_peer_schema
 from p2pfl.data.tables.declarations.declared_preprocessing import preprocessing_from_declarations
 from p2pfl.errors import RecipeError
 from p2pfl.events import RunEvent, Warned
+from p2pfl.extensions.participation.protocol import TALLY_REPORT
 from p2pfl.learning.training.learner_builder import LearnerBuilder
 from p2pfl.network import memory
 from p2pfl.protocol.membership.run_separation import STANDING
@@ -168,6 +169,8 @@ def messages_until_first_model(messages: list[Message], public: set[str]) -> set
             transcript.add(msgspec.json.encode([type(message).__name__, fields]))
         elif isinstance(message, Extension) and message.kind == STANDING:
             transcript.add(msgspec.json.encode([STANDING, msgspec.msgpack.decode(message.body) | {"id": ""}]))
+        elif isinstance(message, Extension) and message.kind == TALLY_REPORT:
+            transcript.add(msgspec.json.encode([TALLY_REPORT, message.body]))
         else:  # these depend on timing, and carry only ids, addresses and round numbers
             is_connectivity_check = isinstance(message, Extension) and message.kind in (
                 CONNECTIVITY_QUERY,
@@ -209,6 +212,7 @@ def test_extra_sample_does_not_change_messages_before_first_model(
         "Start",
         "ModelOffer",
         STANDING,
+        TALLY_REPORT,
     }
     assert transcripts[0] == transcripts[1]
 
