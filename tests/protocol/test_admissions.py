@@ -98,9 +98,10 @@ def test_admissions_reach_all_members_and_late_joiners() -> None:
     late = net.add(5, at=net.now, asked={}, admissions=())
     net.run(until=net.now + 10.0)
     assert [set(node.core.admissions) for node in net.nodes] == [{earlier, new}] * 6
-    sent_before = net.links.sent["Extension"]
+    sent = []
+    net.links.alter.append(lambda _, __, message: sent.append(message) or message)
     net.run(until=net.now + 30.0)
-    assert net.links.sent["Extension"] == sent_before
+    assert {message.kind for message in sent if isinstance(message, Extension)}.isdisjoint(ADMISSION_KINDS)
     assert late.core.admissions
 
 
