@@ -1,20 +1,26 @@
 """Provides the callback that turns a Hugging Face `Trainer` into a peer."""
 
+import json
 import sys
 import threading
 import time
 import traceback
 from collections.abc import Callable, Iterator, Mapping
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
+from functools import cache, partial
 from importlib import import_module
 from pathlib import Path
 from types import FrameType
-from typing import Any
+from typing import Any, Self
 
 from p2pfl.errors import UsageError
+from p2pfl.loop.epochs.loader import RepeatedLoader, count_batches, count_examples
 from p2pfl.loop.peer import LoopPeer
 from p2pfl.loop.trainers.callback import TrainerPeer, overrides
+from p2pfl.loop.trainers.peer import CallbackPeer
+from p2pfl.loop.weights import SHARDED_REASON
 from p2pfl.loop.wrapping import wrap_method
+from p2pfl.private_names import require_private
 
 __all__ = ["GossipCallback"]
 
@@ -34,31 +40,53 @@ class GossipCallback(TrainerPeer, _Callback):  # type: ignore[misc]  # transform
     _call: FrameType | None = None  # of `Trainer.train`
     _thread = 0
     _is_ending = False
+    _has_loaded_best = False
     _has_final_checkpoint = False
 
-    def on_train_begin(self, args: Any, state: Any, control: Any, **objects: Any) -> None:
-        if args.load_best_model_at_end:
-            raise UsageError(
-                "load_best_model_at_end would replace the common model with an earlier checkpoint, which differs "
-                "between peers. Turn it off. EarlyStoppingCallback works without it, if you set metric_for_best_model."
-            )
-        optimizer = objects.get("optimizer")
-        optimizers = [] if optimizer is None else [getattr(optimizer, "optimizer", optimizer)]  # Accelerate wraps it
+    def __new__(cls, *arguments: Any, **keywords: Any) -> Self:
+        _observe_trainers()
+        return object.__new__(cls)
+
+    def _load_data(self, trainer: Any, load: Callable[[], Any]) -> Any:
+        """Return the training loader with the agreed length, from which the trainer derives its steps."""
+        loader = load()
+        args = trainer.args
+        call = _find_call()
+        has_begun = self._is_training and call is self._call
+        if call is None or (has_begun and not args.auto_find_batch_size):  # a callback asks for the data
+            return loader
+        if args.world_size > 1 and (trainer.is_fsdp_enabled or trainer.is_deepspeed_enabled):
+            raise UsageError(f"GossipCallback supports neither FSDP nor DeepSpeed. {SHARDED_REASON}")
+        self._examples = count_examples(loader)
+        if not self._may_repeat or args.max_steps > 0 or args.num_train_epochs <= 0:
+            return loader
+        peer = self._join(trainer.model, args, trainer.optimizer)
+        resumed_steps = _read_steps_per_epoch(call.f_locals.get("resume_from_checkpoint"))
+        length = peer.choose_length(loader, args.gradient_accumulation_steps, args.num_train_epochs, resumed_steps)
+        return loader if length is None else _ResumableLoader(loader, length)
+
+    def _join(self, model: Any, args: Any, optimizer: Any) -> CallbackPeer:
+        """Return the peer of the current call of `train`, which also serves the retries of auto_find_batch_size."""
         self._thread = threading.get_ident()
-        call = next((frame for frame in _stack(self._thread) if frame.f_code.co_name == "train"), None)
-        is_retry = call is not None and call is self._call  # of auto_find_batch_size
-        peer = self.peer
-        if is_retry and peer is not None and peer.is_open:  # if all sites left, no member could admit them again
-            self._follow_training(peer, optimizers, state.global_step, state.max_steps)
-        else:
-            peer = self._start(objects["model"], optimizers, state.global_step, state.max_steps, args.world_size)
-            if call is not None:
-                arguments = (call, self._thread, peer)
-                # The frame may hold the last references to tensors. PyTorch aborts if a daemon thread frees a tensor
-                # while the interpreter exits, so this thread is a daemon only if the training thread is one.
-                threading.Thread(target=_leave_after, args=arguments, name="p2pfl-trainer").start()
+        call = _find_call()
+        if call is not None and call is self._call and self.peer is not None and self.peer.is_open:
+            return self.peer
+        peer = self._start(model, args.world_size, _unwrap(optimizer))
+        self._call = call
+        if call is not None:
+            # The frame may hold the last references to tensors. PyTorch aborts if a daemon thread frees a tensor
+            # while the interpreter exits, so this thread is a daemon only if the training thread is one.
+            threading.Thread(target=_leave_after, args=(call, self._thread, peer), name="p2pfl-trainer").start()
+        return peer
+
+    def on_train_begin(self, args: Any, state: Any, control: Any, **objects: Any) -> None:
+        optimizer = objects.get("optimizer")
+        peer = self._join(objects["model"], args, optimizer)
+        call = self._call
+        self._follow_training(peer, _unwrap(optimizer), state.global_step, state.max_steps)
         self._has_final_checkpoint = False
         self._is_ending = False
+        self._has_loaded_best = False
         self._call = call
         trainer = None if call is None else call.f_locals.get("self")  # no hook receives the trainer
         if isinstance(trainer, _transformers.Trainer):
@@ -77,10 +105,23 @@ class GossipCallback(TrainerPeer, _Callback):  # type: ignore[misc]  # transform
         self._has_final_checkpoint = not self._is_open
 
     def on_train_end(self, args: Any, state: Any, control: Any, **objects: Any) -> None:
+        if not self._has_loaded_best:
+            self._finish_and_save()
+        self._detach()
+
+    def _finish_and_save(self) -> None:
         self._finish()
         if self._trainer is not None and self._call is not None:
-            self._save_last_checkpoint(args, state, self._call.f_locals.get("trial"))
-        self._detach()
+            self._save_last_checkpoint(self._trainer.args, self._trainer.state, self._call.f_locals.get("trial"))
+
+    def _load_best(self, load: Callable[[], None]) -> None:
+        """End the run before the trainer loads its best checkpoint, which must not enter the average."""
+        self._finish_and_save()
+        self._trainer.accelerator.wait_for_everyone()  # rank 0 may have rewritten that checkpoint
+        load()
+        self._has_loaded_best = True
+        path = self._trainer.state.best_model_checkpoint
+        self._check_result(f"load_best_model_at_end has loaded the earlier average in {path}")
 
     def _attach(self, trainer: Any) -> None:
         self._trainer = trainer
@@ -89,6 +130,9 @@ class GossipCallback(TrainerPeer, _Callback):  # type: ignore[misc]  # transform
         wrap_method(self._wrappers, trainer, "save_model", self._save)
         wrap_method(self._wrappers, trainer.callback_handler, "on_save", self._save)  # callbacks may add files
         wrap_method(self._wrappers, trainer.callback_handler, "on_train_end", self._end_training)
+        if trainer.args.load_best_model_at_end:
+            require_private(trainer, "_load_best_model", "load_best_model_at_end with GossipCallback")
+            wrap_method(self._wrappers, trainer, "_load_best_model", self._load_best)
         self._patience.guard_scheduler(trainer.lr_scheduler)
         for callback in trainer.callback_handler.callbacks:
             if isinstance(callback, _transformers.EarlyStoppingCallback):
@@ -124,12 +168,15 @@ class GossipCallback(TrainerPeer, _Callback):  # type: ignore[misc]  # transform
         if not self._can_save_checkpoint(trainer, ("_get_output_dir", "_save_checkpoint"), _SAVE_ADVICE):
             return
         folder = Path(trainer._get_output_dir(trial), f"checkpoint-{state.global_step}")
-        if self._has_final_checkpoint and folder.exists():
+        trainer.accelerator.wait_for_everyone()  # all ranks must see the same files
+        is_saved = self._has_final_checkpoint and folder.exists()
+        trainer.accelerator.wait_for_everyone()
+        if is_saved:
             return
         if args.save_strategy in ("steps", "epoch") or state.best_global_step == state.global_step:
             trainer._save_checkpoint(trainer.model, trial)
             trainer.callback_handler.on_save(args, state, trainer.control)
-        elif args.save_strategy == "best":
+        elif args.save_strategy == "best" and not args.load_best_model_at_end:
             self._warn_of_best_checkpoint(state.best_model_checkpoint or f"in {args.output_dir}", _SAVE_ADVICE)
 
     def _end_training(self, call_hooks: Callable[..., Any], /, *arguments: Any, **keywords: Any) -> Any:
@@ -137,6 +184,46 @@ class GossipCallback(TrainerPeer, _Callback):  # type: ignore[misc]  # transform
         control = call_hooks(*arguments, **keywords)
         self._check_result("another callback has changed the weights. Add GossipCallback as the last one")
         return control
+
+
+class _ResumableLoader(RepeatedLoader):
+    """A loader whose batch sampler repeats too, because the trainer builds a new loader from it to resume an epoch."""
+
+    @property
+    def batch_sampler(self) -> Any:
+        sampler = self.__wrapped__.batch_sampler
+        return RepeatedLoader(sampler, len(self)) if count_batches(sampler) else sampler
+
+
+@cache
+def _observe_trainers() -> None:
+    """Wrap `Trainer.train` for good. It counts its steps before it calls a callback that was added to it."""
+
+    def train_with_callbacks(train: Callable[..., Any], trainer: Any, /, *arguments: Any, **keywords: Any) -> Any:
+        with ExitStack() as stack:
+            for callback in trainer.callback_handler.callbacks:
+                if isinstance(callback, GossipCallback):
+                    wrap_method(stack, trainer, "get_train_dataloader", partial(callback._load_data, trainer))
+            return train(trainer, *arguments, **keywords)
+
+    wrap_method(ExitStack(), _transformers.Trainer, "train", train_with_callbacks)
+
+
+def _find_call() -> FrameType | None:
+    return next((frame for frame in _stack(threading.get_ident()) if frame.f_code.co_name == "train"), None)
+
+
+def _unwrap(optimizer: Any) -> list[Any]:
+    """Return the trainer's optimizer without the wrapper of Accelerate, if it has one yet."""
+    return [] if optimizer is None else [getattr(optimizer, "optimizer", optimizer)]
+
+
+def _read_steps_per_epoch(checkpoint: str | Path | None) -> int:
+    """Return the length of the epochs with which a checkpoint was trained, or 0 if there is none."""
+    if not checkpoint or not (file := Path(checkpoint, "trainer_state.json")).exists():
+        return 0
+    state = json.loads(file.read_text(encoding="utf-8"))
+    return round(state["global_step"] / state["epoch"]) if state.get("epoch") else 0
 
 
 def _may_change_final_weights(callback: object) -> bool:

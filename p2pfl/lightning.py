@@ -6,12 +6,17 @@ from contextlib import ExitStack
 from functools import partial
 from importlib import import_module
 from importlib.util import find_spec
+from math import inf
 from typing import Any
 
+from p2pfl.errors import UsageError
+from p2pfl.loop.epochs.loader import RepeatedLoader, count_examples
 from p2pfl.loop.peer import LoopPeer
 from p2pfl.loop.trainers.callback import TrainerPeer, overrides
 from p2pfl.loop.trainers.checkpoints import SAVING_METHODS, LastCheckpoints
+from p2pfl.loop.trainers.peer import CallbackPeer
 from p2pfl.loop.trainers.weight_averaging import AveragedCopy, averages_weights
+from p2pfl.loop.weights import SHARDED_REASON
 from p2pfl.loop.wrapping import wrap_method
 from p2pfl.private_names import find_private, require_private
 
@@ -32,20 +37,59 @@ class GossipCallback(TrainerPeer, _Callback):  # type: ignore[misc]  # Lightning
     _trainer: Any  # set at the start of a training
     _checkpoints: LastCheckpoints  # likewise
     _copies: Sequence[AveragedCopy] = ()
+    _has_joined = False
     _is_in_batch = False
     _has_reached_limit = False
 
-    def on_train_start(self, trainer: Any, pl_module: Any) -> None:
+    def setup(self, trainer: Any, pl_module: Any, stage: str) -> None:
+        if stage != "fit":
+            return
+        strategies = _package_of(trainer).strategies
+        is_replicated = isinstance(trainer.strategy, strategies.DDPStrategy)
+        if trainer.world_size > 1 and (not is_replicated or isinstance(trainer.strategy, strategies.DeepSpeedStrategy)):
+            raise UsageError(f"GossipCallback does not support {type(trainer.strategy).__name__}. {SHARDED_REASON}")
+        self._has_joined = False
+        self._loading_wrappers.close()
+        wrap_method(self._loading_wrappers, trainer.strategy, "setup", partial(self._set_up_strategy, trainer))
+
+    def _set_up_strategy(self, trainer: Any, set_up: Callable[..., None], /, *arguments: Any) -> None:
+        """Watch the loading of the training data from now on, because the model has its checkpoint and its layers."""
+        wrap_method(self._loading_wrappers, trainer.fit_loop, "setup_data", partial(self._load_data, trainer))
+        set_up(*arguments)
+
+    def _load_data(self, trainer: Any, load: Callable[[], None]) -> None:
+        with ExitStack() as stack:
+            wrap_method(stack, trainer.strategy, "process_dataloader", partial(self._prepare_loader, trainer))
+            load()
+
+    def _prepare_loader(self, trainer: Any, process: Callable[[Any], Any], loader: Any) -> Any:
+        loader = process(loader)
+        self._examples = count_examples(loader)
+        epochs = _count_epochs(trainer)
+        if not (self._may_repeat and epochs):
+            return loader
+        length = self._join(trainer).choose_length(loader, trainer.accumulate_grad_batches, epochs)
+        return loader if length is None else RepeatedLoader(loader, length)
+
+    def _join(self, trainer: Any) -> CallbackPeer:
+        """Return the peer of this training, which the first call starts."""
+        if self._has_joined and self.peer is not None:
+            return self.peer
         for callback in trainer.early_stopping_callbacks:
             require_private(callback, "_run_early_stopping_check", "early stopping with GossipCallback")
-        copies = [AveragedCopy(callback, pl_module) for callback in trainer.callbacks if averages_weights(callback)]
+        model = trainer.lightning_module
+        self._copies = [AveragedCopy(callback, model) for callback in trainer.callbacks if averages_weights(callback)]
+        self._has_joined = True
+        return self._start(model, trainer.world_size, trainer.optimizers)
+
+    def on_train_start(self, trainer: Any, pl_module: Any) -> None:
+        peer = self._join(trainer)
         total_steps = trainer.estimated_stepping_batches if pl_module.automatic_optimization else trainer.max_steps
-        peer = self._start(pl_module, trainer.optimizers, trainer.global_step, total_steps, trainer.world_size)
+        self._follow_training(peer, trainer.optimizers, trainer.global_step, total_steps)
         self._trainer = trainer
         self._checkpoints = LastCheckpoints()
-        self._copies = copies
         self._has_reached_limit = False
-        for copy in copies:
+        for copy in self._copies:
             copy.start(peer, self._wrappers)
         trainer.callbacks = _with_weight_averaging_before(self, trainer.callbacks)
 
@@ -92,12 +136,17 @@ class GossipCallback(TrainerPeer, _Callback):  # type: ignore[misc]  # Lightning
         self._detach()
 
     def teardown(self, trainer: Any, pl_module: Any, stage: str) -> None:
+        if stage == "fit":
+            self._loading_wrappers.close()
+            self._has_joined = False
+            self._leave("the trainer had nothing left to train")  # no effect after a regular end
         if stage != "fit" and trainer.ckpt_path:
             self._check_result(f"the trainer has loaded the checkpoint {trainer.ckpt_path}")
         else:
             self._check_result("a hook or the script has changed the weights after the training")
 
     def on_exception(self, trainer: Any, pl_module: Any, exception: BaseException) -> None:
+        self._loading_wrappers.close()
         self._leave(type(exception).__name__)
 
     def _has_final_weights(self) -> bool:
@@ -123,6 +172,15 @@ def _package_of(trainer: Any) -> Any:
     """Return the Lightning package of a trainer. A script or its libraries may have imported both."""
     has_old_name = any(kind.__module__.startswith("pytorch_lightning.") for kind in type(trainer).__mro__)
     return import_module("pytorch_lightning" if has_old_name else "lightning.pytorch")
+
+
+def _count_epochs(trainer: Any) -> float:
+    """Return the number of epochs, or 0 if none is left, or if the steps or batches have a limit."""
+    uses_all_batches = isinstance(trainer.limit_train_batches, float) and trainer.limit_train_batches == 1
+    if trainer.max_steps >= 0 or not uses_all_batches:
+        return 0
+    epochs = inf if trainer.max_epochs in (None, -1) else float(trainer.max_epochs)
+    return epochs if trainer.current_epoch < epochs else 0
 
 
 def _advice_on_best(checkpoint_callback: Any) -> str:

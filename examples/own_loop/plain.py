@@ -21,16 +21,17 @@ model = nn.Sequential(nn.Conv2d(1, 16, 3), nn.BatchNorm2d(16), nn.ReLU(), nn.Fla
 optimizer = torch.optim.SGD(model.parameters(), lr=0.03)
 
 
-def train(steps=600):
-    batches = (batch for _ in range(steps) for batch in loader)
-    for _, (inputs, targets) in zip(range(steps), batches, strict=False):
-        optimizer.zero_grad()
-        nn.functional.cross_entropy(model(inputs), targets).backward()
-        optimizer.step()
+def train(loader):
+    for _ in range(16):
+        for inputs, targets in loader:
+            optimizer.zero_grad()
+            nn.functional.cross_entropy(model(inputs), targets).backward()
+            optimizer.step()
 
 
-with p2pfl.gossip(model, optimizer, every=10, min_peers=3):
-    train()
+with p2pfl.gossip(model, optimizer, min_peers=3) as peer:
+    loader = peer.prepare(loader)
+    train(loader)
 
 print(f"score {(model.eval()(images[is_test]).argmax(1) == labels[is_test]).float().mean():.3f}")
 torch.save(model.state_dict(), f"model-{site}.pt")

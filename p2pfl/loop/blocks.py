@@ -25,7 +25,7 @@ def completed_runs(network: str, run_name: str, peer_name: str) -> list[str]:
 def describe_block(number: int) -> LoopNotice:
     """Return the first notice of a block that follows `number` others."""
     script = Path(sys.argv[0]).name if sys.argv else ""
-    return LoopNotice(hashlib.blake2b(os.fsencode(script), digest_size=4).hexdigest(), number)
+    return LoopNotice(hashlib.blake2b(os.fsencode(script), digest_size=4).hexdigest(), number, may_prepare=True)
 
 
 @contextmanager

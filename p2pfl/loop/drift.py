@@ -6,6 +6,7 @@ from p2pfl.vectors.borrowed import BorrowedVector
 from p2pfl.vectors.layout import ModelLayout, Vector
 
 DISTINCT_RATIO = 0.8  # two sites with unrelated updates of equal size have a ratio of 1
+_OPPOSED_RATIO = 1.3  # typical of sites that have no class in common
 _MAX_SAMPLED_WEIGHTS = 1 << 14
 
 
@@ -48,10 +49,18 @@ class DriftMeter:
     @property
     def is_distinct(self) -> bool:
         """Whether the loop's data pulls the model in another direction than the others' data."""
+        return self._exceeds(DISTINCT_RATIO)
+
+    @property
+    def is_opposed(self) -> bool:
+        """Whether the loop's data is so distinct that the others' data cannot make up for it."""
+        return self._exceeds(_OPPOSED_RATIO)
+
+    def _exceeds(self, ratio: float) -> bool:
         squared_drift = float(self._drift.square().sum())
         if self._rounds > 1:  # only the products of different rounds, in which independent noise has a mean of zero
             squared_drift = (squared_drift - self._squared_parts) * self._rounds / (self._rounds - 1)
-        return squared_drift > DISTINCT_RATIO**2 * float(self._movement.square().sum())
+        return squared_drift > ratio**2 * float(self._movement.square().sum())
 
 
 def parameter_count(layout: ModelLayout) -> int:

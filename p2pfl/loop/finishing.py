@@ -1,14 +1,18 @@
 """Takes a finished loop through its last rounds, so that the result contains its training.
 
 If the loop's data resembles the others', it shares its last steps and retires. Otherwise, the others would undo its
-training within a few rounds, so its last weights stand in for it until all loops have finished.
+training within a few rounds, so its last weights stand in for it. They also hold the model back, so they stand in only
+for a time in proportion to the loop's own length.
 """
 
 import time
 from collections.abc import Callable
+from math import ceil
 
 from p2pfl.loop.learner import LoopLearner
 from p2pfl.loop.pace import Pace
+
+_STAND_IN_FRACTION = 1 / 3  # of the loop's own rounds; a loop that opposes the others stands in for as many again
 
 
 def share_remaining_training(
@@ -18,13 +22,17 @@ def share_remaining_training(
     part = min(1.0, pace.steps / pace.due)
     if not part and learner.has_changed_weights():  # by an uncounted optimizer, for example
         part = 1.0
-    learner.roster.publish(is_finished=True, trained=learner.round + part, shared=learner.round)
+    trained = learner.round + part
+    learner.roster.publish(
+        is_finished=True, is_distinct=learner.drift.is_distinct, trained=trained, shared=learner.round
+    )
     if part:
         _share(learner, pace.steps, max(0.0, _needed_part(learner, deadline) - part), deadline)
     needed = _needed_part(learner, deadline)
-    if needed and learner.can_stand_in():
+    last_round = ceil(trained + trained * (1 if learner.drift.is_opposed else _STAND_IN_FRACTION))
+    if needed and learner.round < last_round and learner.can_stand_in():
         on_standing_in()
-        while needed:
+        while needed and learner.round < last_round:
             _share(learner, 0, needed, deadline)
             needed = _needed_part(learner, deadline)
     if learner.recipe.overlap:  # each round sends the training of the previous one

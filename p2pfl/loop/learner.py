@@ -95,6 +95,10 @@ class LoopLearner:
     def quantized_digest(self) -> str:
         return self.weights.quantized_digest
 
+    @property
+    def examples(self) -> int:
+        return max(1, self.roster.examples)  # the loop reports the number before its first average
+
     def leave_out_frozen(self, leave: bool = True) -> None:
         self.weights.layout = self.weights.trained if leave else self.weights.complete
 

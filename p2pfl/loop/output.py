@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from p2pfl.errors import FolderInUse, ModelError, UsageError
-from p2pfl.events import Listening, PeerGone, RunEvent, Started, StateChanged, Told, Warned
+from p2pfl.events import Listening, PeerGone, RunEvent, Started, StateChanged, Told
 from p2pfl.live.peer import Peer
 from p2pfl.live.result import Result
 from p2pfl.live.summary import build_summary
@@ -16,7 +16,7 @@ from p2pfl.loop.keywords import errors_for_loop, event_for_loop
 from p2pfl.printable import format_names, printable
 from p2pfl.recipe.from_settings import build_network_recipe
 from p2pfl.storage.run_lock import lock_run_folder
-from p2pfl.telemetry.event_messages import event_message
+from p2pfl.telemetry.peer_warnings import WarningSelector
 from p2pfl.telemetry.run_folder.folder import RunFolder
 from p2pfl.telemetry.run_folder.writer import RunFolderSink
 from p2pfl.wording import for_loop
@@ -30,9 +30,12 @@ _MAX_NAMES = 12
 class LoopOutput:
     """An event sink for all output of a loop's peer. `open` adds the run folder and the page."""
 
-    def __init__(self, name: str, *, is_quiet: bool) -> None:
+    def __init__(self, name: str, *, is_quiet: bool, is_silent: bool = False) -> None:
+        """A quiet output shows only warnings. A silent one shows nothing, because rank 0 reports for its site."""
         self._name = name
-        self._is_quiet = is_quiet
+        self._is_quiet = is_quiet or is_silent
+        self._is_silent = is_silent
+        self._warnings = WarningSelector()
         self._network = ""
         self._last_warning = ""
         self._is_training = False
@@ -62,6 +65,7 @@ class LoopOutput:
             self._files(event)
         if self._page is not None:
             self._page.feed(event_for_loop(event))
+        warning = self._warnings.select(self._name, event)
         match event:
             case Listening(addresses=addresses):
                 self.tell(f"waiting for other peers in network {self._network!r}, at {', '.join(addresses)}")
@@ -75,8 +79,8 @@ class LoopOutput:
                 self._is_training = state not in ("finished", "left")
             case Told(text=text):
                 self.tell(text)
-            case Warned() | PeerGone(reason="dead"):
-                self.warn(event_message(event))
+            case _ if warning:
+                self.warn(warning)
 
     def _report_start(self, event: Started) -> None:
         self._name = dict(zip(event.ids, event.members, strict=False)).get(event.peer, self._name)
@@ -91,7 +95,8 @@ class LoopOutput:
     def warn(self, text: str) -> None:
         """Log a warning. By default, Python prints it to stderr."""
         self._last_warning = text
-        logging.getLogger("p2pfl").warning("%s", printable(f"p2pfl {self._name}: warning: {for_loop(text)}"))
+        if not self._is_silent:
+            logging.getLogger("p2pfl").warning("%s", printable(f"p2pfl {self._name}: warning: {for_loop(text)}"))
 
     def show_result(self, peer: Peer, result: Result, stopped_by: str, *, encrypted: bool) -> None:
         """Write summary.json, and mark the run as ended on the page."""

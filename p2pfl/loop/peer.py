@@ -1,48 +1,43 @@
 """Defines `gossip`, which runs a peer beside a user's own training loop."""
 
-import asyncio
-import atexit
 import socket
-import threading
-import time
 import weakref
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
 from dataclasses import replace
 from pathlib import Path
-from typing import Any, Self
+from typing import Any, Self, TypeVar, cast
 
 from torch import nn
 from torch.optim import Optimizer
 
 from p2pfl.budget.ledger import name_of
-from p2pfl.errors import NetworkError, UsageError
+from p2pfl.errors import UsageError
 from p2pfl.events import Sink
 from p2pfl.learning.learner import Evaluation
 from p2pfl.live.peer import Peer
 from p2pfl.live.result import Result
 from p2pfl.loop.blocks import completed_runs, describe_block, exclusive_block
-from p2pfl.loop.finishing import share_remaining_training
-from p2pfl.loop.keywords import errors_for_loop, result_for_loop
+from p2pfl.loop.epochs.preparation import EpochPreparation
+from p2pfl.loop.keywords import errors_for_loop
 from p2pfl.loop.learner import LoopLearner
+from p2pfl.loop.members.network import MemberSetup
+from p2pfl.loop.members.rank_channel import find_process_group
+from p2pfl.loop.members.ranks import create_member
+from p2pfl.loop.optimizers import hooks
 from p2pfl.loop.optimizers.watcher import OptimizerWatcher
 from p2pfl.loop.output import LoopOutput
 from p2pfl.loop.pace import Pace
-from p2pfl.loop.report import EQUAL_ROUNDS_ADVICE, report_common_model, report_saved_files
+from p2pfl.loop.report import report_other_weights, report_saved_files
 from p2pfl.loop.saved_files import SavedFiles
 from p2pfl.loop.settings import check_options, default_settings
 from p2pfl.loop.weights import as_module, find_uncounted_statistics
-from p2pfl.printable import without_period
-from p2pfl.protocol.peer.newcomer import RUN_ENDED_ERROR
-from p2pfl.runtime.run_sync import LoopThread
 from p2pfl.specs.arguments import FLAG
-from p2pfl.vectors.wire import round_to_dtypes
 
 DEFAULT_EVERY = 50
 _QUORUM_WAIT_S = 60.0  # absent members have had the rest of the loop to return
-_SILENT_WAIT_S = 3.0  # a longer wait for the result is reported
 _UNUSED_WARNING = "the peer was never started. Put the loop into a block: `with p2pfl.gossip(…):`."
-_LEAVE_S = 10.0  # time allowed for notifying the other peers
+_Loader = TypeVar("_Loader")
 
 
 def gossip(
@@ -58,8 +53,9 @@ def gossip(
 ) -> "LoopPeer":
     """Return a context manager in which your own training loop learns together with other peers.
 
-        with p2pfl.gossip(model, optimizer, every=50):
-            train()
+        with p2pfl.gossip(model, optimizer) as peer:
+            loader = peer.prepare(loader)
+            train(loader)
 
     The block waits for the other peers, and gives all of them the same weights. It averages the model in place with
     the neighbors' models, and ends with the agreed common model in `model`. Without an agreement, `model` keeps its
@@ -67,9 +63,11 @@ def gossip(
     block leaves the network at once, and does not change the model.
 
     Args:
-        model: The module that the loop trains, or a list of modules, such as a generator and a discriminator.
+        model: The module that the loop trains, or a list of modules, such as a generator and a discriminator. With
+            `DistributedDataParallel`, every rank enters the block, and rank 0 is the peer.
         optimizer: The optimizer whose steps are counted. Without one, the loop calls `LoopPeer.average`.
-        every: The number of optimizer steps between two averages. Defaults to 50.
+        every: The number of optimizer steps between two averages. Defaults to 50. With `LoopPeer.prepare`, it
+            defaults to a fifth of an epoch, but to at least 10 and at most 50.
         name: The name that other peers see. Defaults to the host name.
         out: The run folder, for `p2pfl analyze`. If it already holds a run, "-2", "-3" and so on is appended.
         page: The port, or "HOST:PORT", at which to serve the web page. With 0, any free port is used.
@@ -85,7 +83,6 @@ def gossip(
     """
     if optimizer is None and every is not None:
         raise UsageError("every counts the steps of an optimizer. Pass the optimizer, or call average() in the loop.")
-    every = (1 if optimizer is None else DEFAULT_EVERY) if every is None else every
     return LoopPeer(model, optimizer, every, name=name, out=out, page=page, result_wait_s=result_wait_s, **options)
 
 
@@ -93,9 +90,6 @@ class LoopPeer:
     """The peer that runs beside a training loop inside the `with` block of `p2pfl.gossip`.
 
     Attributes:
-        result: The result of the run once the block has ended, or None if the peer failed. `common_model["agreed"]`
-            tells whether the model is the common one. It has no scores, because p2pfl sees no data. `metrics` has
-            the values that were logged after the last average.
         averages: The number of averages so far.
     """
 
@@ -104,7 +98,7 @@ class LoopPeer:
         self,
         model: nn.Module | Sequence[nn.Module],
         optimizer: Optimizer | None,
-        every: int,
+        every: int | None,
         *,
         name: str | None = None,
         out: Path | str | None = None,
@@ -113,117 +107,170 @@ class LoopPeer:
         **options: Any,
     ) -> None:
         """Configure the peer without starting it. Call `p2pfl.gossip`, which describes the arguments."""
+        is_default = every is None
+        if every is None:
+            every = 1 if optimizer is None else DEFAULT_EVERY
         if every != int(every) or every < 1 or not result_wait_s >= 0:
             raise UsageError("every must be a whole number of at least 1, and result_wait_s must not be negative.")
         every = int(every)  # a NumPy integer cannot be sent as a setting
+        self._every = None if is_default else every
         options = {key: value for key, value in options.items() if value is not None}
         options |= {"dataset": name_of(str(options["dataset"]))} if "dataset" in options else {}
         check_options(options)
         FLAG.check(share_init=options.get("share_init"))
         self._model = as_module(model)
-        self._out = out
-        self._page = page
-        self._result_wait_s = result_wait_s
-        self._is_encrypted = not options.get("insecure")
+        self._group = self._find_process_group()
         name = name or socket.gethostname().partition(".")[0] or "peer"
-        self._output = LoopOutput(name, is_quiet=options.get("progress") is False)
+        is_follower = self._group is not None and self._group.rank() > 0
+        self._output = LoopOutput(name, is_quiet=options.get("progress") is False, is_silent=is_follower)
         self.warn = self._output.warn
         self.tell = self._output.tell
         this = weakref.proxy(self)  # a reference cycle would delay the warning about an unused peer
         self.optimizers = OptimizerWatcher(self._model, optimizer, lambda steps: this._after_step(steps), self.warn)
         self._learner = LoopLearner(self._model, default_settings(self._model, every), self.optimizers)
-        self._saved_files = SavedFiles(self._model)
         self._roster = self._learner.roster
         self._roster.shares_init = bool(options.pop("share_init", False))
         self.pace = Pace(every, self._roster)
         sinks: tuple[Sink, ...] = (self._output, *options.pop("sinks", ()))
         options = {"quorum_wait": _QUORUM_WAIT_S, "common_model": True, **options}
         self._peer = Peer(name, self._learner, sinks=sinks, **options)
+        is_encrypted = not options.get("insecure")
+        setup = MemberSetup(
+            self._model, self._peer, self._learner, self._output, out, page, result_wait_s, is_encrypted
+        )
+        self._member = create_member(setup, self._group)
+        self._epochs = EpochPreparation(self._model, self.optimizers, self._member, self.pace, self.tell)
+        self._saved_files = SavedFiles(self._model, self._epochs.averaged_epoch)
         self._run_name = options.get("run_name", "")
         self._completed_runs = completed_runs(self._peer.network, self._run_name, name)
-        self._stack = ExitStack()
-        self._lock = threading.Lock()
-        self._thread: LoopThread | None = None
-        self._error: BaseException | None = None
-        self._is_open = False
-        self._stopped_by = ""
+        self._has_started = False
         self.averages = 0
-        self.result: Result | None = None
         self._unused = weakref.finalize(self, self._output.warn, _UNUSED_WARNING)
 
+    def _find_process_group(self) -> Any:
+        return find_process_group(self._model)
+
     def __enter__(self) -> Self:
-        if self._thread is not None:
+        if self._has_started:
             raise UsageError("this peer has already run. Call p2pfl.gossip again for another block.")
         self._unused.detach()
-        self._stack.enter_context(exclusive_block(self._peer.network, self._run_name))
-        self._join()
+        with ExitStack() as block:
+            block.enter_context(exclusive_block(self._peer.network, self._run_name))
+            self._join()
+            self._member.resources.push(block.pop_all())
         return self
 
     def _join(self) -> None:
         """Join a run, and wait for its weights."""
-        self._is_open = True
+        self._has_started = True
         self._unused.detach()
         self._roster.own = describe_block(len(self._completed_runs))
         self._roster.completed_runs = tuple(filter(None, self._completed_runs))
         with self._leaving_on_error():
-            self._output.open(self._stack, self._peer.network, self._out, self._page)
-            self._thread = LoopThread("p2pfl-loop", self._run_peer)
-            atexit.register(self.leave)
-            self._learner.wait_for_round()
-            if self._learner.has_ended:
-                raise self._error or NetworkError(RUN_ENDED_ERROR)
-            self.pace.start_round(self._learner.round, is_distinct=False)
+            self._member.join()
+            self._roster.publish(first_round=self._member.state.round)
+            self._start_round()
+            hooks.add_listener(self._epochs.rates)  # first, so that an average sees the script's learning rate
             self.optimizers.start()
-            self._stack.enter_context(self._saved_files.observing())
+            self._member.resources.callback(self._stop_watching)
+            self._member.resources.enter_context(self._saved_files.observing())
         if layer := find_uncounted_statistics(self._model):
             self.warn(
                 f"the layer {layer!r} has momentum=None and has counted no batch here, so its next batch discards the "
                 "run's statistics. Load the same checkpoint at every site, or set a momentum."
             )
 
-    def __exit__(self, kind: type[BaseException] | None, *_: object) -> None:
+    def _stop_watching(self) -> None:
         self.optimizers.stop()
+        hooks.remove_listener(self._epochs.rates)
+        self._epochs.rates.restore()
+
+    def __exit__(self, kind: type[BaseException] | None, *_: object) -> None:
+        self._stop_watching()
         if kind is not None:
             self.leave(kind.__name__)
-        elif self._is_open:
-            with self._leaving_on_error():
-                try:
-                    self._wait_for_result()
-                except KeyboardInterrupt:  # lets the script save its model; a second Ctrl-C still raises
-                    self.tell("the script continues after the block. Press Ctrl-C again to stop it.")
-                    self.leave("Ctrl-C ended the wait")
-            self._adopt_result()
+        elif self.is_open:
+            self._finish()
         if kind is None and len(self._completed_runs) == self._roster.own.block:  # a trainer may end a block twice
             self._completed_runs.append(self._run_id)
+
+    def _finish(self) -> None:
+        with self._leaving_on_error():
+            self._end_round()
+            if self._epochs.averaged_epoch() and self._learner.has_changed_weights():
+                self.warn(
+                    "the script has changed the weights after its last epoch, and the end of the block averages them "
+                    "once more. To keep this site's best epoch as it is, load it after the block."
+                )
+            self._member.finish(self.pace)
+        if self._member.is_agreed:
+            report_saved_files(self._saved_files, self._output, is_distinct=self._member.state.is_distinct)
 
     @property
     def is_open(self) -> bool:
         """Whether the peer is in the network."""
-        return self._is_open
+        return self._member.is_open
+
+    @property
+    def result(self) -> Result | None:
+        """The result of the run once the block has ended, or None if the peer failed.
+
+        `common_model["agreed"]` tells whether the model is the common one. It has no scores, because p2pfl sees no
+        data. `metrics` has the values that were logged after the last average.
+        """
+        return self._member.result
+
+    @result.setter
+    def result(self, result: Result | None) -> None:
+        self._member.result = result
+
+    def prepare(self, loader: _Loader) -> _Loader:
+        """Return the training loader with as many batches in an epoch as the largest site has.
+
+        A smaller site repeats its data. Every epoch ends with an average, so the code after it sees shared weights.
+        The result has a `len`, and the attributes of `loader`. Call this at the start of the block, at every site. The
+        members learn each other's number of batches.
+
+        Raises:
+            UsageError: If the loader has no length, or if a longer epoch would exceed the epsilon of Opacus or the
+                steps of an existing `OneCycleLR`.
+        """
+        self._check_started("prepare")
+        return cast(_Loader, self._epochs.prepare_loop(loader, self._every, self.average))
 
     def average(self) -> None:
         """Average the model with the neighbors' models now, and wait until that is done.
 
         Call this between two steps, in the thread that trains. The call counts as one step if none were counted.
         """
-        if self._thread is None:
-            raise UsageError("the peer has not started. Call average() inside the block `with p2pfl.gossip(…):`.")
-        if not self._is_open:
+        self._check_started("average")
+        if not self.is_open:
             return
-        learner = self._learner
+        rounds = self._epochs.rounds
         with self._leaving_on_error():
-            self._roster.publish(trained=learner.round + 1.0)
-            learner.end_round(max(1, self.pace.steps), gain=self.pace.gain)
+            self._end_round()
+            self._member.average(max(1, self.pace.steps), self.pace.gain if rounds is None else rounds.gain)
         self.averages += 1
-        self.pace.start_round(learner.round, is_distinct=learner.drift.is_distinct)
-        if learner.drift.is_distinct:
+        self._start_round()
+
+    def _check_started(self, method: str) -> None:
+        if not self._has_started:
+            raise UsageError(f"the peer has not started. Call {method}() inside the block `with p2pfl.gossip(…):`.")
+
+    def _start_round(self) -> None:
+        state = self._member.state
+        self.pace.start_round(state.round, state.others, is_distinct=state.is_distinct)
+        self._epochs.rates.start_round()
+        if state.is_distinct:
             self.optimizers.warn_about_distinct_data()
-        if learner.has_ended:
-            self.leave()
-            if self._is_agreed:  # that model lacks this loop's remaining steps
-                self.result = None
-                self._error = NetworkError("the other peers have ended the run")
-            self.warn(f"the loop continues alone, and will not end with the common model: {self._cause}")
+
+    def _end_round(self) -> None:
+        if not self.averages and self._group is None and self._find_process_group() is not None:
+            raise UsageError(
+                "the model was wrapped in DistributedDataParallel inside the block, so its ranks would drift apart. "
+                "Wrap it before you call p2pfl.gossip."
+            )
+        self._epochs.end_round()
 
     def count_steps(self, steps: int) -> None:
         """Count optimizer steps, and average once there are `every` of them. A given optimizer calls this itself."""
@@ -232,10 +279,14 @@ class LoopPeer:
             self.average()
 
     def _after_step(self, steps: int) -> None:
-        if self.optimizers.is_within_iteration:
-            self.pace.steps += steps
-        else:
-            self.count_steps(steps)
+        self.pace.steps += steps
+        due = self.pace.due
+        if (rounds := self._epochs.rounds) is not None:
+            rounds.record_step()
+            if rounds.is_in_epoch:  # the loader averages, unless the loop breaks off its epochs early
+                due *= 2
+        if self.pace.steps >= due and not self.optimizers.is_within_iteration:
+            self.average()
 
     @contextmanager
     def shared_weights(self) -> Iterator[None]:
@@ -245,7 +296,7 @@ class LoopPeer:
         once the peer has left the network.
         """
         average = self._roster.latest_average
-        if average is None or not self._is_open:
+        if average is None or not self.is_open:
             yield
             return
         with self._learner.weights.replaced_by(average), self.optimizers.keeping_modes(), self._saved_files.paused():
@@ -263,13 +314,12 @@ class LoopPeer:
     def check_result(self, cause: str) -> None:
         """Warn and correct `result` if the model no longer holds the common model. `cause` says what may change it."""
         result = self.result
-        if result is None or result.vector is None or not self._is_agreed:
+        if result is None or result.vector is None or not self._member.is_agreed:
             return
         if self._learner.weights.differs_from(result.vector):
-            text = f"the model no longer holds the common model: {cause}. peer.shared_state_dict() still returns it."
-            outcome = {**result.common_model, "agreed": False, "cause": cause, "text": text}
-            self.result = replace(result, extras={**result.extras, "common_model": outcome})
-            self.warn(text)
+            self.result = report_other_weights(
+                result, self._output, "the model no longer holds the common model", cause
+            )
 
     def log(self, **values: Any) -> None:
         """Record numbers or one-element tensors for the page and the run folder. They stay on this machine.
@@ -285,9 +335,9 @@ class LoopPeer:
 
     def add_final_scores(self, scores: Mapping[str, float]) -> None:
         """Add scores of the common model to `result` and to the run's summary, after the run has ended."""
-        if self.result is not None and self._is_agreed:
+        if self.result is not None and self._member.is_agreed:
             self.result = replace(self.result, tuned=Evaluation(metrics={**self.result.metrics, **scores}))
-            self._output.show_result(self._peer, self.result, "", encrypted=self._is_encrypted)
+            self._member.show_result()
 
     def leave(self, cause: str = "") -> None:
         """Leave the network at once, from any thread. The loop can continue alone, and the model is not changed.
@@ -295,20 +345,7 @@ class LoopPeer:
         Args:
             cause: What stopped the run, for summary.json.
         """
-        with self._lock:
-            if not self._is_open:
-                return
-            self._is_open = False
-            self._stopped_by = cause
-            self.optimizers.stop()
-            atexit.unregister(self.leave)
-            with self._stack:
-                if self._thread is not None:
-                    self._thread.close(_LEAVE_S)
-                self._learner.release_models()
-                if self.result is not None:  # a round's scores are not those of the final model
-                    self.result = replace(self.result, tuned=Evaluation(metrics=self._learner.logged.pop_means()))
-                    self._output.show_result(self._peer, self.result, cause, encrypted=self._is_encrypted)
+        self._member.leave(cause)
 
     @contextmanager
     def _leaving_on_error(self) -> Iterator[None]:
@@ -318,73 +355,6 @@ class LoopPeer:
             self.leave(type(error).__name__)
             raise
 
-    def _wait_for_result(self) -> None:
-        deadline = time.monotonic() + self._result_wait_s
-        share_remaining_training(self._learner, self.pace, deadline, self._report_standing_in)
-        if time.monotonic() < deadline:
-            self._learner.release_models()  # the closing rounds need the memory
-            self._learner.close()
-            self._learner.wait_for_round(min(deadline, time.monotonic() + _SILENT_WAIT_S))
-        if not self._learner.has_ended and time.monotonic() < deadline:
-            self._output.tell(f"the loop has ended. Waiting up to {self._result_wait_s:g} s for the common model.")
-            self._learner.wait_for_round(deadline)
-        self.leave("" if self._learner.has_ended else f"the wait exceeded result_wait_s = {self._result_wait_s:g}")
-
-    def _report_standing_in(self) -> None:
-        self.tell(
-            "the loop has ended before the others. Its last weights stay in the average until they finish, for up to "
-            f"{self._result_wait_s:g} s (result_wait_s). Keep this process running, or the common model may be poor "
-            f"on this site's data. A much shorter loop also limits the progress of the others. {EQUAL_ROUNDS_ADVICE}"
-        )
-        if not self.pace.is_in_last_round(self._learner.round) and self.optimizers.has_decayed_learning_rate():
-            self.warn(
-                "this loop's learning rate has decayed before the others' did, so the common model may be poor on this "
-                f"site's data. {EQUAL_ROUNDS_ADVICE}"
-            )
-
-    def _adopt_result(self) -> None:
-        """Put the agreed model into the user's module, and say what the module holds."""
-        result = self.result
-        if result is not None and result.vector is not None and self._is_agreed:
-            round_to_dtypes(self._learner.layout, result.vector)  # the agreed hash is that of the rounded weights
-            self._learner.write(result.vector, "result")
-            self._roster.last_shared = result.vector
-            report_common_model(result, self._output)
-            report_saved_files(self._saved_files, self._output)
-        elif result is None or result.common_model.get("required"):
-            self.warn(
-                f"the model keeps its own weights, and is not the common model: {without_period(self._cause)}. "
-                "peer.shared_state_dict() returns the last weights that were shared."
-            )
-
     @property
     def _run_id(self) -> str:
         return "" if self.result is None else str(self.result.extras.get("run_id") or "")
-
-    @property
-    def _is_agreed(self) -> bool:
-        return self.result is not None and bool(self.result.common_model.get("agreed"))
-
-    @property
-    def _cause(self) -> str:
-        """Why the peer has no common model."""
-        cause = self.result.common_model.get("cause") if self.result is not None else None
-        return str(self._stopped_by or self._error or cause or "the peer was stopped")
-
-    # In the peer's thread
-
-    async def _run_peer(self, stopped: asyncio.Event, ready: Callable[[], None]) -> None:
-        def stop(_: object) -> None:
-            self._peer.stop(self._stopped_by)
-            self._learner.close()  # second, or the other peers would take this for a regular end of the loop
-
-        waiting = asyncio.create_task(stopped.wait())
-        waiting.add_done_callback(stop)
-        ready()
-        try:
-            with errors_for_loop():
-                self.result = replace(result_for_loop(await self._peer.run()), model=self._model)
-        except Exception as error:  # raised or reported in the loop's thread
-            self._error = self._error or error
-        finally:
-            self._learner.end()

@@ -1,5 +1,6 @@
 """Tells the user of a loop what the common model lacks."""
 
+from dataclasses import replace
 from itertools import pairwise
 
 from p2pfl.live.result import Result
@@ -7,7 +8,10 @@ from p2pfl.loop.output import LoopOutput
 from p2pfl.loop.saved_files import SavedFiles
 from p2pfl.printable import format_names, pluralize
 
-EQUAL_ROUNDS_ADVICE = "To give all loops equally many rounds, choose `every` in proportion to each loop's steps."
+_OWN_DATA_NOTE = (
+    "the other sites' updates pull against this site's, so on this site's data only, a model trained alone may score "
+    "higher. To specialize the saved weights, train them briefly after the block."
+)
 _SAVE_ADVICE = (
     "save the model itself, once the block or the trainer has ended. An earlier file or copy, such as the best weights "
     "or an EMA, is not the common model, even if it is loaded or saved later."
@@ -16,7 +20,7 @@ _MAX_NAMES = 12
 _MAX_PATHS = 4
 
 
-def _count_rounds_since(result: Result, first_round: int) -> int:
+def count_rounds_since(result: Result, first_round: int) -> int:
     """Count the loop's rounds from a zero-based round on, without those that its history shows as skipped."""
     count = result.round - first_round
     for earlier, later in pairwise(result.history):
@@ -34,12 +38,14 @@ def report_common_model(result: Result, output: LoopOutput) -> None:
             "the model was averaged in only one round. Lower `every`, and check that the loop steps the given "
             "optimizer or calls average()."
         )
-    if (unused := _count_rounds_since(result, outcome["round"])) > 0:
-        output.warn(f"the common model lacks this loop's last {pluralize(unused, 'round')}. {EQUAL_ROUNDS_ADVICE}")
+    if (unused := count_rounds_since(result, outcome["round"])) > 0:
+        output.warn(
+            f"the common model lacks this loop's last {pluralize(unused, 'round')}, because the other loops had ended."
+        )
     if similar := outcome["finished_early"]:
         output.tell(
             f"the last rounds lack the data of {format_names(similar, _MAX_NAMES)}, which finished early after updates "
-            f"that resembled the others'. {EQUAL_ROUNDS_ADVICE}"
+            "that resembled the others'."
         )
     if absent := [name for name in outcome["missing"] if name not in similar]:
         output.warn(
@@ -48,10 +54,25 @@ def report_common_model(result: Result, output: LoopOutput) -> None:
         )
 
 
-def report_saved_files(files: SavedFiles, output: LoopOutput) -> None:
-    """Name the files that the script has saved with this peer's own weights, or give advice if none is known."""
+def report_other_weights(result: Result, output: LoopOutput, finding: str, cause: str) -> Result:
+    """Warn that the user's model is not the agreed one, and return a result that says so too."""
+    text = f"{finding}: {cause}. peer.shared_state_dict() still returns the common model."
+    output.warn(text)
+    outcome = {**result.common_model, "agreed": False, "cause": cause, "text": text}
+    return replace(result, extras={**result.extras, "common_model": outcome})
+
+
+def report_saved_files(files: SavedFiles, output: LoopOutput, *, is_distinct: bool) -> None:
+    """Say which weights the files have that the script has saved inside the block, or give advice if none is known."""
     if not files.writes:
         output.tell(_SAVE_ADVICE)
-        return
-    names = f" ({format_names(files.paths, _MAX_PATHS)})" if files.paths else ""  # the script may have renamed them
-    output.warn(f"the common model is not in the files saved during training{names}. To keep it, {_SAVE_ADVICE}")
+    elif not all(files.epochs.values()):
+        paths = [path for path in files.paths if not files.epochs[path]]  # the script may have renamed them
+        names = f" ({format_names(paths, _MAX_PATHS)})" if paths else ""
+        output.warn(f"the common model is not in the files saved during training{names}. To keep it, {_SAVE_ADVICE}")
+    if shared := [f"{path} (epoch {files.epochs[path]})" for path in files.paths if files.epochs[path]]:
+        output.tell(
+            f"saved with shared weights: {format_names(shared, _MAX_PATHS)}. Other sites may keep other epochs."
+        )
+    if shared and is_distinct:
+        output.tell(_OWN_DATA_NOTE)

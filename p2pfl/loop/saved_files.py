@@ -6,7 +6,7 @@ therefore wrapped while a block is open. The wrapper changes neither the argumen
 
 import os
 import threading
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
@@ -15,9 +15,11 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
+from p2pfl.loop.optimizers.structure import is_dense_float
 from p2pfl.loop.wrapping import wrap_method
 
 _MAX_DEPTH = 4  # of a `state_dict` inside a checkpoint
+_Signature = tuple[str, tuple[int, ...]]
 
 _observers: list["SavedFiles"] = []
 _wrapper = ExitStack()  # closing it restores `torch.save`
@@ -27,10 +29,15 @@ _lock = threading.Lock()
 class SavedFiles:
     """The files with a model's weights that one thread has written with `torch.save`."""
 
-    def __init__(self, model: nn.Module) -> None:
-        self._signatures = {_signature(name, parameter) for name, parameter in model.named_parameters()}
+    def __init__(self, model: nn.Module, averaged_epoch: Callable[[], int] = lambda: 0) -> None:
+        """`averaged_epoch` returns the number of the epoch whose average the model has at the time, or 0."""
+        self._averaged_epoch = averaged_epoch
+        self._parameters: defaultdict[_Signature, list[Tensor]] = defaultdict(list)
+        for name, parameter in model.named_parameters():
+            self._parameters[_signature(name, parameter)].append(parameter)
         self._thread: int | None = None
         self.writes: Counter[str] = Counter()  # by path, as the script gave it
+        self.epochs: dict[str, int] = {}  # by path: the epoch whose average the file has, or 0
 
     @property
     def paths(self) -> list[str]:
@@ -67,22 +74,36 @@ class SavedFiles:
 
     def record(self, content: object, path: str) -> None:
         """Record a file if it has tensors with the names and shapes of the model's parameters."""
-        if threading.get_ident() == self._thread and self._has_weights(content, _MAX_DEPTH):
+        if threading.get_ident() != self._thread:
+            return
+        if weights := list(self._find_weights(content, _MAX_DEPTH)):
             self.writes[path] += 1
+            epoch = self._averaged_epoch()
+            self.epochs[path] = epoch if epoch and all(self._is_current(*entry) for entry in weights) else 0
 
-    def _has_weights(self, content: object, depth: int, name: str = "") -> bool:
-        if isinstance(content, Tensor):
-            return _signature(name, content) in self._signatures
+    def _find_weights(self, content: object, depth: int, name: str = "") -> Iterator[tuple[str, Tensor]]:
+        if isinstance(content, Tensor) and _signature(name, content) in self._parameters:
+            yield name, content
         if depth == 0:
-            return False
+            return
         if isinstance(content, nn.Module):
             content = dict(content.named_parameters())
         if isinstance(content, dict):  # other mappings, such as Hydra's configurations, compute their values
-            return any(self._has_weights(value, depth - 1, str(key)) for key, value in content.items())
-        return isinstance(content, list | tuple) and any(self._has_weights(item, depth - 1) for item in content)
+            for key, value in content.items():
+                yield from self._find_weights(value, depth - 1, str(key))
+        elif isinstance(content, list | tuple):
+            for item in content:
+                yield from self._find_weights(item, depth - 1)
+
+    def _is_current(self, name: str, saved: Tensor) -> bool:
+        """Return whether a saved tensor has the values of a parameter, and not those of a copy such as an EMA."""
+        parameters = self._parameters[_signature(name, saved)]
+        if not all(map(is_dense_float, (saved, *parameters))):
+            return True  # quantized weights are not averaged
+        return any(torch.equal(parameter.detach().to(saved.device, saved.dtype), saved) for parameter in parameters)
 
 
-def _signature(name: str, tensor: Tensor) -> tuple[str, tuple[int, ...]]:
+def _signature(name: str, tensor: Tensor) -> _Signature:
     """Return a tensor's shape, and its name without the prefixes that wrappers add."""
     has_shape = not (tensor.is_nested or nn.parameter.is_lazy(tensor))
     return name.rpartition(".")[2], tuple(tensor.shape) if has_shape else ()

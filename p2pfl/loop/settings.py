@@ -15,7 +15,7 @@ from p2pfl.recipe.read_options import READ_SETTINGS
 from p2pfl.recipe.settings import DATA, SETTINGS, TRAINING
 from p2pfl.vectors.layout import persistent_float_buffers
 
-_NEIGHBOR_WAIT_S = 600.0  # a neighbor may be validating, and one that is left behind would finish its loop alone
+NEIGHBOR_WAIT_S = 600.0  # a neighbor may be validating, and one that is left behind would finish its loop alone
 _NO_EPSILON = (
     "p2pfl.gossip sees neither the samples nor the steps of your loop, so it cannot guarantee an epsilon. Use "
     "p2pfl.Peer for differential privacy."
@@ -46,7 +46,7 @@ def check_options(options: Mapping[str, Any]) -> None:
 def default_settings(model: nn.Module, every: int) -> Settings:
     """Return the settings that a loop's run has unless a peer asks for others."""
     buffers = "mix" if persistent_float_buffers(model) else "refuse"
-    return {"model": "own", "rounds": 0, "steps": every, "buffers": buffers, "min_deadline_s": _NEIGHBOR_WAIT_S}
+    return {"model": "own", "rounds": 0, "steps": every, "buffers": buffers, "min_deadline_s": NEIGHBOR_WAIT_S}
 
 
 def complete_settings(defaults: Settings, settings: Settings) -> Settings:
@@ -66,8 +66,11 @@ def complete_settings(defaults: Settings, settings: Settings) -> Settings:
         "prox must correct each optimizer step": recipe.prox,
         f"algorithm {recipe.algorithm} changes the model while it trains": algorithm.exchange == "pairs",
         f"robust {recipe.robust} must compute losses on the training data": rule is not None and rule.asks_losses,
-        "weighting by examples must count the training samples": recipe.weighting == "examples",
+        f"algorithm {recipe.algorithm} must count the examples before the run starts": recipe.method.multiplied,
     }
     if reason := next((reason for reason, applies in reasons.items() if applies), ""):
         raise RecipeError(f"{reason}, which p2pfl cannot do in your own loop. Remove the setting, or use p2pfl.Peer.")
+    if recipe.weighting == "examples" and recipe.mixing == "auto" and settings.get("topology") in (None, "complete"):
+        # With other mixing weights, a large site would end each epoch near its own model.
+        return {"topology": "complete", "exact_average": True, **completed}
     return completed

@@ -32,11 +32,8 @@ from p2pfl.vectors.layout import (
 )
 from p2pfl.vectors.quantized import is_quantized, quantized_state
 
-DISTRIBUTED_REASON = (
-    "Its processes must keep identical weights, but a peer averages the weights of one process. Train in one process "
-    "for each peer, for example with one peer for each GPU."
-)
-_DISTRIBUTED_CLASSES = {"DistributedDataParallel", "FullyShardedDataParallel", "FSDPModule", "DeepSpeedEngine"}
+SHARDED_REASON = "No process has the whole model, so none can average it. Use DistributedDataParallel."
+_SHARDED_CLASSES = {"FullyShardedDataParallel", "FSDPModule", "DeepSpeedEngine"}
 _MASK_VALUE = -1e4  # attention masks hold this value or a lower one, which an average could overflow
 
 
@@ -44,19 +41,21 @@ def as_module(model: nn.Module | Iterable[nn.Module]) -> nn.Module:
     """Return the one module whose weights are averaged, without the wrappers that would rename its tensors.
 
     Raises:
-        ModelError: If `model` is not a module or a list of modules, is distributed, or has no weights yet.
+        ModelError: If `model` is not a module or a list of modules, is sharded, or has no weights yet.
     """
     if isinstance(model, list | tuple):
         return nn.ModuleList(map(as_module, model))
     if not isinstance(model, nn.Module):
         raise ModelError(f"the model must be a torch.nn.Module or a list of them, but got {type(model).__name__}.")
-    kinds = {kind.__name__ for layer in model.modules() for kind in type(layer).__mro__} & _DISTRIBUTED_CLASSES
+    kinds = {kind.__name__ for layer in model.modules() for kind in type(layer).__mro__} & _SHARDED_CLASSES
     kinds |= {type(parameter).__name__ for parameter in model.parameters()} & {"DTensor"}
     if kinds:
-        raise ModelError(f"the model uses {min(kinds)}, which p2pfl.gossip does not support. {DISTRIBUTED_REASON}")
+        raise ModelError(f"the model uses {min(kinds)}, which p2pfl.gossip does not support. {SHARDED_REASON}")
     if lazy := lazy_tensor_names(model):
         raise ModelError(f"the lazy tensor {lazy[0]!r} has no shape yet. Run one batch through the model first.")
-    inner = model.module if isinstance(model, nn.DataParallel) else getattr(model, "_orig_mod", None)  # torch.compile
+    if isinstance(model, nn.DataParallel | nn.parallel.DistributedDataParallel):
+        return as_module(model.module)
+    inner = getattr(model, "_orig_mod", None)  # torch.compile
     return model if inner is None else as_module(inner)
 
 

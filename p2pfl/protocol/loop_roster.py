@@ -10,7 +10,28 @@ from p2pfl.protocol.messages import MAX_ROUND
 from p2pfl.protocol.messages.fields import Count, ShortText
 from p2pfl.vectors.layout import Vector
 
+_MAX_BATCHES = 1 << 40
 Rounds: TypeAlias = Annotated[float, msgspec.Meta(ge=0, le=MAX_ROUND)]
+
+
+class EpochNotice(msgspec.Struct, frozen=True, omit_defaults=True):
+    """What a loop publishes so that all loops can give their epochs one length. A trainer's batch is one step.
+
+    Attributes:
+        batches: The batches in one pass over the loop's data.
+        every: The optimizer steps after which the loop wants to average.
+        epochs: The number of epochs of a trainer, or 0 for a loop that has called `prepare`.
+        length: The batches in the loop's epoch, or 0 until it has heard from the other loops.
+        accumulation: The batches in one optimizer step, or 0 until the loop has observed that.
+        has_default_every: Whether the script has left the choice of `every` to p2pfl.
+    """
+
+    batches: Annotated[int, msgspec.Meta(ge=1, le=_MAX_BATCHES)]
+    every: Annotated[int, msgspec.Meta(ge=1)]
+    epochs: Annotated[float, msgspec.Meta(ge=0, le=MAX_ROUND)] = 0.0
+    length: Annotated[int, msgspec.Meta(ge=0, le=_MAX_BATCHES)] = 0
+    accumulation: Count = 0
+    has_default_every: bool = False
 
 
 class LoopNotice(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -26,6 +47,11 @@ class LoopNotice(msgspec.Struct, frozen=True, omit_defaults=True):
         is_distinct: Whether the finished loop has found that the others' training would undo its own.
         shared: The number of the run's rounds up to the last one to which the finished loop has contributed.
         diverged_round: The latest round whose average lacks the loop's training because it has diverged, or 0.
+        first_round: The index of the round in which the loop has entered the run.
+        may_prepare: Whether the loop may still publish `epoch`. Earlier releases never do.
+        epoch: The loop's epoch, or None if it does not adapt to the other loops' epochs.
+        rate: The learning rate that the loop's script has set, as a fraction of its peak.
+        rate_round: The position at which the loop had that rate, or 0 if it has published none.
     """
 
     script: ShortText = ""
@@ -37,6 +63,11 @@ class LoopNotice(msgspec.Struct, frozen=True, omit_defaults=True):
     is_distinct: bool = False
     shared: Count = 0
     diverged_round: Count = 0
+    first_round: Count = 0
+    may_prepare: bool = False
+    epoch: EpochNotice | None = None
+    rate: Annotated[float, msgspec.Meta(ge=0, le=1)] = 1.0
+    rate_round: Count = 0
 
 
 @dataclass
@@ -47,9 +78,11 @@ class LoopRoster:
         own: The notice to publish. The loop writes it, and the protocol writes the fields from `others` on.
         shares_init: Whether the run should start from this loop's weights.
         completed_runs: The runs of this process's earlier blocks, which this block must not join.
+        examples: The number of the loop's training samples, or 0 if it is unknown.
         wake_loop: Called when `others` has changed.
         wake_peer: Makes the protocol read `own`. It may be called from any thread.
         others: The notices of the other present members of the current round. Earlier releases publish none.
+        has_all_notices: Whether `others` has a notice of each of those members.
         latest_average: The result of the latest round, or the run's initial weights.
         last_shared: The latest of those that another member has contributed to.
     """
@@ -57,9 +90,11 @@ class LoopRoster:
     own: LoopNotice
     shares_init: bool = False
     completed_runs: tuple[str, ...] = ()
+    examples: int = 0
     wake_loop: Callable[[], None] = lambda: None
     wake_peer: Callable[[], None] = lambda: None
     others: tuple[LoopNotice, ...] = ()
+    has_all_notices: bool = False
     latest_average: Vector | None = None
     last_shared: Vector | None = None
 

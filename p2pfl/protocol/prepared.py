@@ -192,6 +192,12 @@ class Prepared:
     # With `auto`, the fields above describe this peer's provisional choices. Those of the peer that starts the run win.
     request_fingerprint: str = ""  # fingerprint of `settings`, if `auto` was resolved
     suits_peers: Callable[[int], bool] = lambda count: True  # whether the choices suit a number of peers
+    count_examples: Callable[[], int] | None = None  # replaces `examples` in a user's loop, which learns it later
+
+    @property
+    def sample_count(self) -> int:
+        """The number of samples by which this peer's model is weighted, or 0 if all models count alike."""
+        return self.examples if self.count_examples is None else self.count_examples()
 
     @property
     def lobby_fingerprint(self) -> str:

@@ -9,8 +9,6 @@ import torch
 from safetensors.torch import load_file
 from torch import nn
 
-from p2pfl.errors import UsageError
-from tests.support.messages import naming
 from tests.support.trainers import add_weight, count_warnings, neighbor
 
 pytestmark = [pytest.mark.exhaustive, pytest.mark.filterwarnings("ignore")]
@@ -137,12 +135,30 @@ def test_last_checkpoint_has_the_common_adapters(train, tmp_path):
     torch.testing.assert_close(saved, peft.get_peft_model_state_dict(other), rtol=0, atol=0)
 
 
-def test_load_best_model_at_end_is_refused_with_advice(transformers, tmp_path):
+@pytest.mark.parametrize(("scores", "best"), [(WORSENING, 8), ({}, 30)])
+def test_load_best_model_at_end_loads_an_average_after_the_run(train, scores, best, tmp_path):
+    other = add_weight(nn.Module())
+    settings = {"eval_strategy": "epoch", "save_strategy": "epoch", "load_best_model_at_end": True, **scores}
+    model, peer = train(15, other=other, **settings)
+    assert (model.weight.item(), other.weight.item()) == (best, 30)
+    assert saved_weights(tmp_path) == {5: 8, 10: 16, 15: 30}
+    assert peer.result.common_model["agreed"] == (best == 30)
+
+
+def test_resumed_trainer_keeps_the_epochs_of_its_checkpoint(transformers, tmp_path):
     from p2pfl.huggingface import GossipCallback
 
-    arguments = transformers.TrainingArguments(str(tmp_path), eval_strategy="steps", load_best_model_at_end=True)
-    with pytest.raises(UsageError, match=naming("EarlyStoppingCallback", "metric_for_best_model")):
-        GossipCallback().on_train_begin(arguments, None, None)
+    def train(other, checkpoint=None):
+        settings = {"per_device_train_batch_size": 1, "report_to": [], "save_steps": 14, **SETTINGS}
+        arguments = transformers.TrainingArguments(str(tmp_path), **settings)
+        trainer = transformers.Trainer(Module(), arguments, train_dataset=[SAMPLE] * 5)
+        with other as options:
+            trainer.add_callback(GossipCallback(**options))
+            trainer.train(checkpoint)
+        return trainer.model
+
+    assert train(neighbor(12, epochs=3)).weight.item() == 72
+    assert len(train(neighbor(22), str(tmp_path / "checkpoint-14")).trained) == 36 - 14
 
 
 def test_search_for_a_batch_size_stays_in_the_run(train, tmp_path):

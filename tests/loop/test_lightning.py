@@ -230,3 +230,24 @@ def test_trainer_of_the_other_lightning_package_saves_the_last_step(model, tmp_p
         trainer = pytorch_lightning.Trainer(callbacks=callbacks, max_steps=9, logger=False, accelerator="cpu")
         trainer.fit(add_weight(Module(), -100.0), FIVE_BATCHES)
     assert saved_weights(tmp_path) == {"epoch=1-step=9": 18}
+
+
+@pytest.mark.parametrize(("repeat", "accumulation", "steps"), [(True, 1, 30), (True, 2, 30), (False, 1, 15)])
+def test_small_trainer_keeps_up_with_a_prepared_loop(model, repeat, accumulation, steps):
+    import lightning
+
+    from p2pfl.lightning import GossipCallback
+
+    planned = []
+
+    def configure_optimizers():
+        planned.append(trainer.estimated_stepping_batches)
+        return torch.optim.SGD([model.weight], lr=1)
+
+    model.configure_optimizers = configure_optimizers
+    with neighbor(10, epochs=3) as options:
+        settings = {"max_epochs": 3, "accumulate_grad_batches": accumulation, "barebones": True}
+        trainer = lightning.Trainer(callbacks=[GossipCallback(repeat=repeat, **options)], **settings)
+        trainer.fit(model, FIVE_BATCHES, ONE_BATCH)
+    assert planned == [trainer.global_step] == [steps]
+    assert (model.scored == [20, 40, 60]) == repeat

@@ -328,7 +328,6 @@ def test_network_with_other_kind_of_training_is_refused(settings, word):
         ({"epsilon": 4}, ("epsilon", "Peer")),
         ({"algorithm": "quasi-global-momentum"}, ("quasi-global-momentum", "step")),
         ({"prox": 0.1}, ("prox", "step")),
-        ({"weighting": "examples"}, ("examples",)),
         ({"lr": 0.1}, ("lr", "loop")),
         ({"rounds": 5}, ("rounds", "loop")),
         ({"resume": True}, ("resume", "rejoins")),
@@ -345,8 +344,8 @@ def test_unsuitable_option_is_refused_before_the_block(options, words):
 @pytest.mark.fast
 def test_unsuitable_model_or_optimizer_is_refused():
     site = Site(0)
-    distributed = type("DistributedDataParallel", (nn.Sequential,), {})(site.model)
-    with pytest.raises(ModelError, match=naming("DistributedDataParallel", "one process")):
+    distributed = type("FullyShardedDataParallel", (nn.Sequential,), {})(site.model)
+    with pytest.raises(ModelError, match=naming("FullyShardedDataParallel", "DistributedDataParallel")):
         p2pfl.gossip(distributed, site.optimizer)
     with pytest.raises(ModelError, match=naming("optimizer", "no parameter")):
         p2pfl.gossip(copy.deepcopy(site.model), site.optimizer)

@@ -7,7 +7,6 @@ import threading
 
 import pytest
 import torch
-from torch import nn
 
 import p2pfl
 from p2pfl.live.driver import computation
@@ -18,42 +17,31 @@ from p2pfl.protocol.loop_roster import LoopNotice, LoopRoster
 from p2pfl.protocol.rounds.synchronous.waiting import WaitPolicy
 from p2pfl.vectors import borrowed
 from p2pfl.vectors.layout import ModelLayout
-from tests.support.loops import TIMEOUT_S, Loops, Site, have_same_weights, results, start, train_together
+from tests.support.loops import TIMEOUT_S, Loops, have_same_weights, results, start, train_together
 from tests.support.messages import line_mentions
+from tests.support.target_sites import LR, TargetSite, assert_balanced, distinct_sites
 
 pytestmark = pytest.mark.exhaustive
-LR = 0.1
-
-
-class TargetSite(Site):
-    def __init__(self, number, target):
-        super().__init__(number, nn.Linear(len(target), 1, bias=False), torch.float32)
-        self.model.weight.data.zero_()
-        self.optimizer = torch.optim.SGD(self.model.parameters(), lr=LR)
-        self.target = target
-
-    def loss(self):
-        return (self.model.weight - self.target).square().sum() / 2
-
-
-def distinct_sites(count):
-    return [TargetSite(number, target) for number, target in enumerate(torch.eye(count))]
-
-
-def assert_balanced(sites, tolerance=0.02):
-    assert have_same_weights(sites)
-    assert sites[0].weights.tolist() == pytest.approx([1 / len(sites)] * len(sites), abs=tolerance)
 
 
 @pytest.mark.system
 @pytest.mark.sampled(1)
-@pytest.mark.parametrize("steps", [(41, 80, 80), (40, 80, 80), (76, 80, 80), (40, 62, 81), (40, 80)], ids=str)
+@pytest.mark.parametrize("steps", [(41, 80, 80), (40, 80, 80), (76, 80, 80), (41, 62, 81), (40, 80)], ids=str)
 def test_result_has_equal_parts_of_all_sites(steps):
     sites = distinct_sites(len(steps))
     peers = train_together(sites, steps, every=5)
     assert_balanced(sites)
     assert all(peer.result.common_model["missing"] == [] for peer in peers)
     assert {peer.result.round for peer in peers} == {-(-max(steps) // 5)}
+
+
+def test_much_shorter_loop_does_not_hold_the_run_back_and_all_sites_are_told(caplog):
+    sites = [TargetSite(0, torch.tensor([1.0, 1.0])), TargetSite(1, torch.tensor([1.0, -1.0]))]
+    train_together(sites, (4, 80))
+    assert have_same_weights(sites)
+    assert sites[0].weights[0].item() == pytest.approx(1, abs=0.01)  # on which both sites agree
+    for site in sites:
+        assert line_mentions(caplog.text, f"p2pfl {site.name}", "of site-0", "prepare")
 
 
 def test_borrowed_weights_give_the_same_bits_as_copies(monkeypatch):
@@ -91,6 +79,17 @@ def test_secure_run_ends_with_the_last_sum_of_all_and_sums_no_constant_weights(c
     assert line_mentions(caplog.text, "site-1", "lacks", "8 rounds")
 
 
+def test_barely_trained_secure_sum_does_not_replace_a_long_training(caplog):
+    sites = [TargetSite(number, torch.ones(1)) for number in range(4)]
+    peers = train_together(sites, (10, 10, 10, 40), every=5, secure=True, topology="complete")
+    assert [site.weights.item() for site in sites] == pytest.approx(
+        [1 - (1 - LR) ** n for n in (10, 10, 10, 40)], abs=1e-3
+    )
+    assert [peer.result.common_model["agreed"] for peer in peers] == [True, True, True, False]
+    assert torch.equal(peers[3].shared_state_dict()["weight"][0], sites[0].weights)
+    assert line_mentions(caplog.text, "site-3", "own weights", "round 2 of 8")
+
+
 def test_skipped_round_does_not_count_as_lost_training(caplog, monkeypatch):
     next_round = WaitPolicy.next_round
     monkeypatch.setattr(
@@ -114,7 +113,7 @@ def test_failed_site_is_named_to_all_and_rolls_nothing_back(caplog):
     loops = Loops(min_peers=3)
     sites = distinct_sites(3)
     failing = start(loops.train, sites[0], 40, after_step=lambda peer, step: 1 / (step - 20))
-    peers = results(start(loops.train, sites[1], 10), start(loops.train, sites[2], 40))
+    peers = results(start(loops.train, sites[1], 24), start(loops.train, sites[2], 40))
     assert isinstance(failing.exception(TIMEOUT_S), ZeroDivisionError)
     for peer in peers:
         assert (peer.result.common_model["round"], peer.result.common_model["missing"]) == (20, ["site-0"])
@@ -136,7 +135,7 @@ def test_schedule_that_ends_early_is_paced_or_reported(is_paced, caplog):
                 schedule.step()
 
     results(start(loop, sites[0], 140), start(loop, sites[1], 200))
-    assert bool(line_mentions(caplog.text, "site-0", "learning rate", "every")) != is_paced
+    assert bool(line_mentions(caplog.text, "site-0", "prepare")) != is_paced
     if is_paced:
         assert_balanced(sites, tolerance=0.08)
 
@@ -144,11 +143,11 @@ def test_schedule_that_ends_early_is_paced_or_reported(is_paced, caplog):
 @pytest.mark.fast
 @pytest.mark.parametrize(("is_distinct", "expected"), [(True, [6, 6, 6, 6, 6]), (False, [10, 10, 10])])
 def test_pace_spreads_the_steps_over_the_rounds_of_the_longest_loop(is_distinct, expected):
-    pace = Pace(10, LoopRoster(LoopNotice(), others=(LoopNotice(planned=5.0),)))
+    pace = Pace(10, LoopRoster(LoopNotice()))
     pace.remaining = 30
     rounds = []
     while sum(rounds) < 30:
-        pace.start_round(len(rounds), is_distinct=is_distinct)
+        pace.start_round(len(rounds), [LoopNotice(planned=5.0)], is_distinct=is_distinct)
         pace.steps = pace.due
         rounds.append(pace.due)
     assert rounds == expected

@@ -25,7 +25,7 @@ _FIRST_HELD_STEP = 100
 def without_p2pfl(name):
     """Return a script as it was before it became a peer, and the number of lines that differ apart from indentation."""
     source = (EXAMPLES / f"{name}.py").read_text(encoding="utf-8")
-    source, blocks = re.subn(r"^with p2pfl.*\n    ", "", source, flags=re.M)
+    source, blocks = re.subn(r"^with p2pfl.*", "if True:", source, flags=re.M)
     source, lines = re.subn(r"^.*(p2pfl|GossipCallback|peer\.).*\n", "", source, flags=re.M)
     return source, blocks + lines
 

@@ -5,6 +5,7 @@ every 4 steps, so the average after n steps is 2n, and so is the common model of
 """
 
 from contextlib import contextmanager
+from itertools import chain
 
 import torch
 from torch import nn
@@ -22,16 +23,20 @@ def add_weight(module, value=0.0):
 
 
 @contextmanager
-def neighbor(steps, model=None):
-    """Run the neighbor, whose weights start the run, and yield the keywords of the trainer's callback."""
+def neighbor(steps, model=None, epochs=0):
+    """Run the neighbor, whose weights start the run, and yield the keywords of the trainer's callback.
+
+    With `epochs`, the neighbor prepares a loader with `steps` batches.
+    """
     loops = Loops(quorum_wait=0)
     model = model or add_weight(nn.Module())
     trained = [parameter for parameter in model.parameters() if parameter.requires_grad]
     optimizer = torch.optim.SGD(trained, lr=3)
 
     def train():
-        with p2pfl.gossip(model, optimizer, every=EVERY, **loops.options("neighbor")):
-            for _ in range(steps):
+        with p2pfl.gossip(model, optimizer, every=EVERY, **loops.options("neighbor")) as peer:
+            loaders = [peer.prepare(range(steps))] * epochs if epochs else [range(steps)]
+            for _ in chain.from_iterable(loaders):
                 trained[0].grad = -torch.ones_like(trained[0])
                 optimizer.step()
 

@@ -7,6 +7,7 @@ import msgspec
 from msgspec.structs import replace
 
 from p2pfl.extensions.loops.arrivals import Arrivals
+from p2pfl.extensions.loops.lengths import LengthMonitor
 from p2pfl.printable import format_names
 from p2pfl.protocol.extension.hooks import ProtocolExtension
 from p2pfl.protocol.loop_roster import LoopNotice, LoopRoster
@@ -30,6 +31,7 @@ class LoopExchange(ProtocolExtension):
         self._components = components
         self._me = components.table.me.peer
         self._arrivals = Arrivals(components, roster, has_run_name=has_run_name)
+        self._lengths = LengthMonitor(self._me)
         self._context: RoundContext | None = None
         self._run = ""
         self._notices: dict[PeerId, LoopNotice] = {}  # they stay when their authors depart
@@ -84,6 +86,7 @@ class LoopExchange(ProtocolExtension):
             self.waiting_reason = ""
         if has_news and self._context is not None:
             self._effects += map(Emit, self._arrivals.describe_changes(own, self._current_notices()))
+            self._effects += map(Emit, self._lengths.describe(self._notices_by_name()))
         if has_news and not components.table.is_large:  # a finished loop waits for a notice in every round
             self._effects += components.gossip.flush()
         effects = effects + self._effects
@@ -93,13 +96,19 @@ class LoopExchange(ProtocolExtension):
     def _own_notice(self) -> LoopNotice:
         diverged_round = 0 if self._context is None else self._context.history.diverged_round
         own = replace(self._roster.own, run=self._run, diverged_round=diverged_round)
-        is_awaited = own.is_finished or any(notice.is_distinct for notice in self._notices.values())
+        is_awaited = own.is_finished or any(notice.is_finished for notice in self._notices.values())
         return own if is_awaited else replace(own, trained=0.0)
 
     def _current_notices(self) -> dict[PeerId, LoopNotice]:
         """Return the notices whose authors have neither departed nor restarted since."""
         authors = self._components.notices.bodies(_TOPIC)
         return {peer: notice for peer, notice in self._notices.items() if peer in authors}
+
+    def _notices_by_name(self) -> dict[str, LoopNotice]:
+        """Return the last notice of each member that has taken part, including this one."""
+        notices = {**self._notices, self._me: self._own_notice()}
+        names = display_names(self._participants.values())
+        return {name: notices[peer] for peer, name in names.items() if peer in notices}
 
     def _record_average(self, context: RoundContext) -> None:
         latest = self._components.lifecycle.final_model
@@ -114,9 +123,11 @@ class LoopExchange(ProtocolExtension):
         view = components.table.view(self._round)
         others = {peer: notice for peer, notice in self._current_notices().items() if peer in view.positions}
         self._roster.others = tuple(others.values())
+        present = [member.peer for member in components.table if member.state == "member" and member.peer != self._me]
+        self._roster.has_all_notices = all(peer in others for peer in present if peer in view.positions)
+        self._roster.wake_loop()
         if not own.is_distinct:
             return
-        self._roster.wake_loop()
         training = [components.table.display_name(peer) for peer, notice in others.items() if not notice.is_finished]
         self.waiting_reason = f"waiting for {format_names(training, _MAX_NAMES)} to finish training" if training else ""
         # Only on the complete graph do all members have the same sum, so that an earlier one reveals nothing new.

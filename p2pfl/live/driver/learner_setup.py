@@ -3,6 +3,7 @@
 import secrets
 from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass, field, replace
+from functools import partial
 from pathlib import Path
 from typing import Protocol, TypeAlias, TypedDict, runtime_checkable
 from weakref import WeakSet
@@ -376,6 +377,7 @@ class LearnerSetup:
             slice_bytes=build_slice_sizes(recipe, shared.layout),
             encoded=averaging.is_compressed,
             examples=sample_count,
+            count_examples=partial(_sample_count, learner, recipe) if isinstance(learner, OpenEndedBuilder) else None,
             relayed=averaging.forwarded_neighbors,
             local_schema=self.model.local_schema if isinstance(self.model, HasSchema) else None,
             frozen=frozen,

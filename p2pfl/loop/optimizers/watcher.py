@@ -65,6 +65,16 @@ class OptimizerWatcher:
             self._warn_about_outside_tensors(given)
             self.add(optimizer)
 
+    @property
+    def known(self) -> list[Optimizer]:
+        """The optimizers that were given, or have taken a step."""
+        return list(self._finders)
+
+    @property
+    def counts_steps(self) -> bool:
+        """Whether an optimizer was given."""
+        return self._counter is not None
+
     def start(self) -> None:
         """Start watching steps."""
         hooks.add_listener(self)
@@ -132,11 +142,6 @@ class OptimizerWatcher:
                 "data. The common model may be far worse than with SGD or Adam, so compare it with one of them."
             )
 
-    def has_decayed_learning_rate(self) -> bool:
-        """Return whether a scheduler has at least halved a learning rate."""
-        groups = [group for optimizer in self._finders for group in optimizer.param_groups]
-        return any(2 * group["lr"] <= group["initial_lr"] for group in groups if group.get("initial_lr"))
-
     def before_step(self, optimizer: Optimizer) -> None:
         """Discover an optimizer that is about to step, and its wrappers."""
         if self._is_new(optimizer):
@@ -155,10 +160,11 @@ class OptimizerWatcher:
         stepped = self._stepped.pop(thread)
         for known in stepped:
             self._finders[known].after_step(known)
+        steps = 0
         if self._counter is not None:
             steps = 0 if has_skipped_step(optimizer) else self._counter.count(stepped)
             self._iteration.record_step(parameters_of(stepped[-1]), steps)
-            self._on_step(steps)
+        self._on_step(steps)
 
     def _is_new(self, optimizer: Optimizer) -> bool:
         return optimizer not in self._finders and not self._parameters.isdisjoint(parameters_of(optimizer))

@@ -8,11 +8,11 @@ from typing import Any
 
 from torch import Tensor, nn
 
-from p2pfl.errors import UsageError
 from p2pfl.loop.logged_values import RESERVED_NAMES
 from p2pfl.loop.peer import DEFAULT_EVERY, LoopPeer
 from p2pfl.loop.trainers.patience import PatienceGuard
-from p2pfl.loop.weights import DISTRIBUTED_REASON
+from p2pfl.loop.trainers.peer import CallbackPeer
+from p2pfl.specs.arguments import FLAG
 
 _LOSSES = ("val_loss", "eval_loss")
 _ACCURACIES = ("val_acc", "val_accuracy", "eval_accuracy")
@@ -27,30 +27,35 @@ class TrainerPeer:
 
     _patience: PatienceGuard  # set at the start of a training
 
-    def __init__(self, *, every: int = DEFAULT_EVERY, **options: Any) -> None:
-        """Average after every `every` optimizer steps. The other keywords are those of `p2pfl.gossip`."""
+    def __init__(self, *, every: int = DEFAULT_EVERY, repeat: bool = True, **options: Any) -> None:
+        """Average after every `every` optimizer steps. The other keywords are those of `p2pfl.gossip`.
+
+        A site with fewer steps in an epoch than another repeats its data. Pass `repeat=False` if each row must be
+        used only once in an epoch, as with differential privacy of your own.
+        """
+        FLAG.check(repeat=repeat)
+        self._may_repeat = repeat
         self._every = every
         self._options = options
         self._step = 0
+        self._examples = 0  # in the training data, if known
         self._wrappers = ExitStack()  # closing it restores the trainer's methods
+        self._loading_wrappers = ExitStack()  # likewise, for those that load the training data
         self._is_training = False
         self._is_scoring_or_saving = False
-        self.peer: LoopPeer | None = None
+        self.peer: CallbackPeer | None = None
 
-    def _start(
-        self, model: nn.Module, optimizers: Sequence[Any], step: int, total_steps: float, processes: int
-    ) -> LoopPeer:
-        """Join a run at the trainer's current step. `total_steps` is infinite or not positive if it is unknown."""
-        if processes > 1:
-            raise UsageError(f"the trainer is distributed over {processes} processes. {DISTRIBUTED_REASON}")
+    def _start(self, model: nn.Module, processes: int, optimizers: Sequence[Any]) -> CallbackPeer:
+        """Join a run. The trainer needs the agreed length of an epoch before it builds its schedule."""
         self._leave("a new start")
-        self.peer = LoopPeer(model, None, self._every, **self._options)
-        self._follow_training(self.peer, optimizers, step, total_steps)
-        self.peer._join()  # not as a block, because the peer of a failed training may still be leaving
+        self.peer = CallbackPeer(model, self._every, processes, **self._options)
+        for optimizer in optimizers:
+            self.peer.optimizers.add(optimizer)
+        self.peer.join()
         return self.peer
 
-    def _follow_training(self, peer: LoopPeer, optimizers: Sequence[Any], step: int, total_steps: float) -> None:
-        """Count from the trainer's current step, and forget an earlier attempt of the trainer."""
+    def _follow_training(self, peer: CallbackPeer, optimizers: Sequence[Any], step: int, total_steps: float) -> None:
+        """Count from the trainer's current step. `total_steps` is infinite or not positive if it is unknown."""
         self._detach()
         self._step = step
         self._patience = PatienceGuard(peer, self._wrappers)
@@ -58,6 +63,7 @@ class TrainerPeer:
             peer.optimizers.add(optimizer)
         if step < total_steps < inf:
             peer.pace.plan(int(total_steps) - step)
+        peer.start_training(self._examples)
         self._is_training = True
 
     def _advance(self, step: int) -> None:

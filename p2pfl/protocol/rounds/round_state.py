@@ -171,7 +171,7 @@ class RoundState:
             return
         # Count at least one sample per peer, because a claim of zero would cause a division by zero.
         sample_counts = {self.view.positions[peer]: max(1, offer.examples) for peer, offer in self.offers.items()}
-        weights = weigh(self.neighbors.topology, node, {**sample_counts, node: prepared.examples})
+        weights = weigh(self.neighbors.topology, node, {**sample_counts, node: prepared.sample_count})
         self.neighbors = replace(self.neighbors, weights=weights)
 
     def build_mix(self, reclaimed: tuple[tuple[float, Vector], ...] = ()) -> Mix:

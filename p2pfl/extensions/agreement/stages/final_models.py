@@ -96,7 +96,7 @@ class FinalModels:
         is_copy = model.vector is context.history.downloaded
         contributors = () if is_copy else context.history.contributors(model.round, context.me)
         tags = join_tags(map(tag_of, contributors))
-        return self.offer(NamedModel(model.vector, model.round, tags, context.prepared.examples))
+        return self.offer(NamedModel(model.vector, model.round, tags, context.prepared.sample_count))
 
     def offer(self, model: NamedModel) -> list[Effect]:
         """Replace the model that this peer offers, once its hash is known."""

@@ -114,7 +114,7 @@ class SliceExchange:
         counts = dict.fromkeys(contributors, 1)
         if prepared.rules.sample_weights is not None:
             counts = {peer: max(1, offer.examples) for peer, offer in self.parts.offers.items()}
-            counts[self._me] = prepared.examples
+            counts[self._me] = prepared.sample_count
         total = sum(counts[peer] for peer in contributors)
         weights = tuple(counts[peer] / total for peer in contributors)
         self.parts.weight_by_samples(prepared)

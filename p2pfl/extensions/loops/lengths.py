@@ -1,0 +1,75 @@
+"""Reports to every loop of a run that their lengths differ much, as soon as their notices show it."""
+
+from collections.abc import Mapping
+
+from p2pfl.events import Told, Warned
+from p2pfl.printable import format_names
+from p2pfl.protocol.loop_roster import LoopNotice
+from p2pfl.types import PeerId
+
+_SIMILAR_RATIO = 4 / 3  # up to this ratio of lengths, a finished loop stays in all averages
+_DECAYED_RATE = 0.5
+_MAX_NAMES = 12
+_PREPARE_ADVICE = "To give all loops one length, add `loader = peer.prepare(loader)` inside the block at every site."
+_EPOCHS_ADVICE = "Train for the same number of epochs at every site, and keep the best epoch instead of stopping early."
+_STEPS_ADVICE = "Give all trainers the same `every` and the same number of steps."
+
+
+class LengthMonitor:
+    """Compares the lengths of the loops, and reports the first difference that matters."""
+
+    def __init__(self, me: PeerId) -> None:
+        self._me = me
+        self._has_reported = False
+
+    def describe(self, notices: Mapping[str, LoopNotice]) -> list[Told | Warned]:
+        """Return the messages that are due, given the notices of all loops by name."""
+        if self._has_reported or any(notice.may_prepare for notice in notices.values()):
+            return []
+        message = self._describe_unprepared(notices) or self._describe_short(notices)
+        if message is None:
+            return []
+        self._has_reported = True
+        return [message]
+
+    def _describe_unprepared(self, notices: Mapping[str, LoopNotice]) -> Warned | None:
+        is_prepared = any(notice.epoch and not notice.epoch.epochs for notice in notices.values())
+        unprepared = sorted(name for name, notice in notices.items() if notice.epoch is None)
+        if not (is_prepared and unprepared):
+            return None
+        names = format_names(unprepared, _MAX_NAMES)
+        return Warned(peer=self._me, text=f"the length of an epoch is agreed without {names}. {_PREPARE_ADVICE}")
+
+    def _describe_short(self, notices: Mapping[str, LoopNotice]) -> Told | Warned | None:
+        longest = max(map(_known_length, notices.values()), default=0.0)
+        short = {name: notice for name, notice in notices.items() if _is_short(notice, longest)}
+        if not short:
+            return None
+        text = (
+            f"the training of {format_names(sorted(short), _MAX_NAMES)} ends well before that of other sites, so the "
+            f"common model may be poor on that data. {_choose_advice(notices)}"
+        )
+        is_harmless = all(notice.is_finished and not notice.is_distinct for notice in short.values())
+        return Told(peer=self._me, text=text) if is_harmless else Warned(peer=self._me, text=text)
+
+
+def _known_length(notice: LoopNotice) -> float:
+    """Return the number of rounds that a loop has trained, or plans to train."""
+    end = notice.trained if notice.is_finished else max(notice.trained, notice.planned)
+    return end - notice.first_round
+
+
+def _is_short(notice: LoopNotice, longest: float) -> bool:
+    if notice.first_round or not (notice.is_finished or notice.planned):  # a resumed loop is short for a good reason
+        return False
+    length = _known_length(notice)
+    has_faded = notice.is_distinct and notice.rate <= _DECAYED_RATE  # its last weights have little of its own data
+    return longest > length + 1 and (has_faded or longest > _SIMILAR_RATIO * length)
+
+
+def _choose_advice(notices: Mapping[str, LoopNotice]) -> str:
+    if all(notice.epoch for notice in notices.values()):
+        return _EPOCHS_ADVICE
+    if all(notice.planned for notice in notices.values()):
+        return _STEPS_ADVICE
+    return _PREPARE_ADVICE

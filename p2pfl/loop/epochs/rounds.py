@@ -1,0 +1,123 @@
+"""Averages a loop at the same points of its epochs as the other loops, and at the end of each epoch."""
+
+import threading
+from collections import Counter
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass
+from math import sqrt
+from typing import Any
+
+from p2pfl.loop.epochs.agreement import EpochAgreement
+from p2pfl.loop.members.member import LoopMember
+
+_MAX_GAIN = 2.0  # a larger factor can overshoot the optimum by more than the update has gained
+
+
+@dataclass
+class _Pass:
+    """One iteration over a prepared loader. It is an epoch if the loop takes steps in it."""
+
+    length: int
+    thread: int
+    position: int = 0  # the number of the current batch, from 1
+    stepped_at: int = 0  # the position of the latest step
+    rounds: int = 0
+    has_ended: bool = False
+
+
+class EpochRounds:
+    """Follows the batches of a prepared loader, and the optimizer steps between them.
+
+    Rounds are measured in batches, so that neither a skipped step nor gradient accumulation moves the loops apart.
+
+    Attributes:
+        averaged_epoch: The number of the epoch whose average the model has, or 0 once the loop has taken another step.
+        has_trained: Whether the loop has taken a step.
+    """
+
+    def __init__(self, agreement: EpochAgreement, member: LoopMember, average: Callable[[], None]) -> None:
+        self.agreement = agreement
+        self._member = member
+        self._average = average
+        self._current: _Pass | None = None
+        self._gaps: Counter[int] = Counter()  # the batches between two steps; 0 for a further step on one batch
+        self._least_accumulation = 0  # of all loops, once it is known
+        self._epochs = 0
+        self.averaged_epoch = 0
+        self.has_trained = False
+
+    @property
+    def accumulation(self) -> int:
+        """The usual number of batches in one of this loop's steps."""
+        return max(sorted(self._gaps.keys() - {0}), key=self._gaps.__getitem__, default=1)
+
+    @property
+    def gain(self) -> float:
+        """The factor for the updates of a loop that takes fewer steps than another. See `Pace.gain`."""
+        if not 0 < self._least_accumulation < self.accumulation:
+            return 1.0
+        return min(_MAX_GAIN, sqrt(self.accumulation / self._least_accumulation))
+
+    @property
+    def is_in_epoch(self) -> bool:
+        """Whether the calling thread iterates over the loader. A thread that only prefetches must not average."""
+        return self._current is not None and self._current.thread == threading.get_ident()
+
+    def follow(self, batches: Iterator[Any], length: int) -> Iterator[Any]:
+        """Yield the batches of one pass, and average between them."""
+        epoch = _Pass(length, threading.get_ident())
+        try:
+            for batch in batches:
+                epoch.position += 1
+                self._current = epoch
+                yield batch
+                if epoch.stepped_at == epoch.position < length and self._is_round_complete(epoch):
+                    epoch.rounds += 1
+                    self._average()
+            if epoch.stepped_at and not self.averaged_epoch:
+                self._end_epoch(epoch)
+        finally:
+            if self._current is epoch:
+                self._current = None
+
+    def record_step(self) -> None:
+        """Record a step of any optimizer, and end the epoch if it is the last one."""
+        self.has_trained = True
+        self.averaged_epoch = 0
+        epoch = self._current
+        if epoch is None or not self.is_in_epoch:
+            return
+        is_last_batch = epoch.position == epoch.length
+        gap = epoch.position - epoch.stepped_at
+        if epoch.stepped_at and not (is_last_batch and gap):  # the last step may have fewer batches
+            self._gaps[gap] += 1
+        epoch.stepped_at = epoch.position
+        has_one_step_per_batch = epoch.length > 1 and 0 not in self._gaps
+        if is_last_batch and has_one_step_per_batch:  # the loop may never ask for another batch
+            self._end_epoch(epoch)
+
+    def _is_round_complete(self, epoch: _Pass) -> bool:
+        def has_reached_end(rounds: int) -> bool:
+            return epoch.position * rounds >= (epoch.rounds + 1) * epoch.length
+
+        # The steps are observed for as long as possible, which is until a round without accumulation would end.
+        is_observed = bool(self._gaps) or self.agreement.every == 1
+        return is_observed and has_reached_end(self.agreement.count_rounds()) and has_reached_end(self._count_rounds())
+
+    def _count_rounds(self) -> int:
+        if not self._least_accumulation and self._member.is_open:
+            self.agreement.publish_accumulation(self.accumulation)
+            self._least_accumulation = self.agreement.wait_for_least_accumulation()
+        return self.agreement.count_rounds(self._least_accumulation or 1)
+
+    def _end_epoch(self, epoch: _Pass) -> None:
+        rounds = max(1, self._count_rounds() - epoch.rounds)  # a loop with very few steps catches up
+        if self._member.state.has_overlap:  # each round sends the training of the previous one
+            rounds += 1
+        for _ in range(rounds):
+            self._average()
+        epoch.rounds += rounds
+        if not epoch.has_ended:
+            epoch.has_ended = True
+            self._epochs += 1
+        self.averaged_epoch = self._epochs

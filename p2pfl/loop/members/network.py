@@ -1,0 +1,214 @@
+"""Runs the peer of a user's loop in a thread, and takes it through the rounds."""
+
+import asyncio
+import atexit
+import threading
+import time
+from collections.abc import Callable
+from dataclasses import dataclass, replace
+from pathlib import Path
+
+from torch import nn
+
+from p2pfl.errors import NetworkError
+from p2pfl.learning.learner import Evaluation
+from p2pfl.live.peer import Peer
+from p2pfl.live.result import Result
+from p2pfl.loop.finishing import share_remaining_training
+from p2pfl.loop.keywords import errors_for_loop, result_for_loop
+from p2pfl.loop.learner import LoopLearner
+from p2pfl.loop.members.member import LoopMember, RunState
+from p2pfl.loop.output import LoopOutput
+from p2pfl.loop.pace import Pace
+from p2pfl.loop.report import count_rounds_since, report_common_model, report_other_weights
+from p2pfl.loop.settings import NEIGHBOR_WAIT_S
+from p2pfl.printable import without_period
+from p2pfl.protocol.loop_roster import LoopNotice
+from p2pfl.protocol.peer.newcomer import RUN_ENDED_ERROR
+from p2pfl.runtime.run_sync import LoopThread
+from p2pfl.vectors.wire import round_to_dtypes
+
+_SILENT_WAIT_S = 3.0  # a longer wait for the result is reported
+_NOTICE_WAIT_S = 15.0  # a longer wait for notices is reported. A member that has sent none runs an earlier release.
+_LEAVE_S = 10.0  # time allowed for notifying the other peers
+
+
+@dataclass(frozen=True)
+class MemberSetup:
+    """The parts of a `NetworkMember`. `p2pfl.gossip` describes `out`, `page` and `result_wait_s`."""
+
+    model: nn.Module
+    peer: Peer
+    learner: LoopLearner
+    output: LoopOutput
+    out: Path | str | None
+    page: int | str | None
+    result_wait_s: float
+    is_encrypted: bool
+
+
+class NetworkMember(LoopMember):
+    """The member in the process that is the site's peer."""
+
+    def __init__(self, setup: MemberSetup) -> None:
+        super().__init__(setup.learner.roster)
+        self._setup = setup
+        self._peer = setup.peer
+        self._learner = setup.learner
+        self._output = setup.output
+        self._lock = threading.Lock()
+        self._thread: LoopThread | None = None
+        self._error: BaseException | None = None
+        self._stopped_by = ""
+
+    def join(self) -> None:
+        self.is_open = True
+        self._output.open(self.resources, self._peer.network, self._setup.out, self._setup.page)
+        self._thread = LoopThread("p2pfl-loop", self._run_peer)
+        atexit.register(self.leave)
+        self._learner.wait_for_round()
+        if self._learner.has_ended:
+            raise self._error or NetworkError(RUN_ENDED_ERROR)
+        self._update_state()
+
+    def wait_for_others(self, is_ready: Callable[[LoopNotice], bool]) -> None:
+        def are_ready() -> bool:
+            return all(map(is_ready, self.roster.others))
+
+        self.roster.wake_peer()
+        self._wait_until(lambda: self.roster.has_all_notices and are_ready(), _NOTICE_WAIT_S)
+        if not are_ready():
+            self._output.tell("waiting for the other loops to start training, to agree on the length of an epoch")
+            self._wait_until(are_ready, NEIGHBOR_WAIT_S)
+        if not (are_ready() or self._learner.has_ended):
+            self._output.warn(
+                f"another loop has not started training within {NEIGHBOR_WAIT_S:g} s, so its epochs may have another "
+                "length. Load the data before the block."
+            )
+        self._update_state()
+
+    def _wait_until(self, condition: Callable[[], bool], timeout_s: float) -> None:
+        deadline = time.monotonic() + timeout_s
+        while not (condition() or self._learner.has_ended) and time.monotonic() < deadline:
+            self._learner.wait_for_news(deadline)
+
+    def average(self, steps: int, gain: float) -> None:
+        self.roster.publish(trained=self._learner.round + 1.0)
+        self._learner.end_round(steps, gain=gain)
+        self._update_state()
+        if self._learner.has_ended:
+            self._disconnect("")
+            if self.is_agreed:  # that model lacks this loop's remaining steps
+                self.result = None
+                self._error = NetworkError("the other peers have ended the run")
+            self._output.warn(f"the loop continues alone, and will not end with the common model: {self._cause}")
+
+    def _update_state(self) -> None:
+        learner = self._learner
+        self.state = RunState(
+            learner.round,
+            self.roster.others,
+            is_distinct=learner.drift.is_distinct,
+            has_overlap=bool(learner.recipe.overlap),
+            needs_examples=learner.recipe.weighting == "examples",
+        )
+
+    def finish(self, pace: Pace) -> None:
+        try:
+            self._wait_for_result(pace)
+        except KeyboardInterrupt:  # lets the script save its model; a second Ctrl-C still raises
+            self._output.tell("the script continues after the block. Press Ctrl-C again to stop it.")
+            self._disconnect("Ctrl-C ended the wait")
+        self._adopt_result()
+
+    def _wait_for_result(self, pace: Pace) -> None:
+        wait_s = self._setup.result_wait_s
+        deadline = time.monotonic() + wait_s
+        share_remaining_training(self._learner, pace, deadline, self._report_standing_in)
+        if time.monotonic() < deadline:
+            self._learner.release_models()  # the closing rounds need the memory
+            self._learner.close()
+            self._learner.wait_for_round(min(deadline, time.monotonic() + _SILENT_WAIT_S))
+        if not self._learner.has_ended and time.monotonic() < deadline:
+            self._output.tell(f"the loop has ended. Waiting up to {wait_s:g} s for the common model.")
+            self._learner.wait_for_round(deadline)
+        self._disconnect("" if self._learner.has_ended else f"the wait exceeded result_wait_s = {wait_s:g}")
+
+    def _report_standing_in(self) -> None:
+        self._output.tell(
+            "the loop has ended before the others, and its last weights stay in the next averages. Keep this process "
+            "running."
+        )
+
+    def _adopt_result(self) -> None:
+        """Put the agreed model into the user's module, and say what the module holds."""
+        result = self.result
+        if result is not None and result.vector is not None and self.is_agreed:
+            round_to_dtypes(self._learner.layout, result.vector)  # the agreed hash is that of the rounded weights
+            self.roster.last_shared = result.vector
+            if self._is_barely_trained(result):
+                cause = (
+                    f"secure averaging ended with the shorter loops, after round {result.common_model['round']} of "
+                    f"{result.round}, so the common model lacks most of this loop's training"
+                )
+                self.result = report_other_weights(result, self._output, "the model keeps its own weights", cause)
+                return
+            self._learner.write(result.vector, "result")
+            report_common_model(result, self._output)
+        elif result is None or result.common_model.get("required"):
+            self._output.warn(
+                f"the model keeps its own weights, and is not the common model: {without_period(self._cause)}. "
+                "peer.shared_state_dict() returns the last weights that were shared."
+            )
+
+    def _is_barely_trained(self, result: Result) -> bool:
+        """Return whether the common model of a secure run, which must be a sum, is too early to replace the own one."""
+        shared_rounds: int = result.common_model["round"]
+        factor = 2 if self._learner.drift.is_opposed else 1  # the own weights then lack much more
+        return bool(self._learner.recipe.secure) and count_rounds_since(result, shared_rounds) > factor * shared_rounds
+
+    def leave(self, cause: str = "") -> None:
+        self._disconnect(cause)
+
+    def _disconnect(self, cause: str) -> None:
+        with self._lock:
+            if not self.is_open:
+                return
+            self.is_open = False
+            self._stopped_by = cause
+            atexit.unregister(self.leave)
+            with self.resources:
+                if self._thread is not None:
+                    self._thread.close(_LEAVE_S)
+                self._learner.release_models()
+                if self.result is not None:  # a round's scores are not those of the final model
+                    self.result = replace(self.result, tuned=Evaluation(metrics=self._learner.logged.pop_means()))
+                self.show_result()
+
+    def show_result(self) -> None:
+        if self.result is not None:
+            self._output.show_result(self._peer, self.result, self._stopped_by, encrypted=self._setup.is_encrypted)
+
+    @property
+    def _cause(self) -> str:
+        """Why the peer has no common model."""
+        cause = self.result.common_model.get("cause") if self.result is not None else None
+        return str(self._stopped_by or self._error or cause or "the peer was stopped")
+
+    # In the peer's thread
+
+    async def _run_peer(self, stopped: asyncio.Event, ready: Callable[[], None]) -> None:
+        def stop(_: object) -> None:
+            self._peer.stop(self._stopped_by)
+            self._learner.close()  # second, or the other peers would take this for a regular end of the loop
+
+        waiting = asyncio.create_task(stopped.wait())
+        waiting.add_done_callback(stop)
+        ready()
+        try:
+            with errors_for_loop():
+                self.result = replace(result_for_loop(await self._peer.run()), model=self._setup.model)
+        except Exception as error:  # raised or reported in the loop's thread
+            self._error = self._error or error
+        finally:
+            self._learner.end()
