@@ -13,6 +13,8 @@ from pathlib import Path
 from types import FrameType
 from typing import Any, Self
 
+import torch
+
 from p2pfl.errors import UsageError
 from p2pfl.loop.epochs.loader import RepeatedLoader, count_batches, count_examples
 from p2pfl.loop.peer import LoopPeer
@@ -82,7 +84,7 @@ class GossipCallback(TrainerPeer, _Callback):  # type: ignore[misc]  # transform
     def on_train_begin(self, args: Any, state: Any, control: Any, **objects: Any) -> None:
         optimizer = objects.get("optimizer")
         peer = self._join(objects["model"], args, optimizer)
-        call = self._call
+        call = self._call  # which the next line resets
         self._follow_training(peer, _unwrap(optimizer), state.global_step, state.max_steps)
         self._has_final_checkpoint = False
         self._is_ending = False
@@ -90,6 +92,7 @@ class GossipCallback(TrainerPeer, _Callback):  # type: ignore[misc]  # transform
         self._call = call
         trainer = None if call is None else call.f_locals.get("self")  # no hook receives the trainer
         if isinstance(trainer, _transformers.Trainer):
+            peer.adapt_scheduler(getattr(trainer.lr_scheduler, "scheduler", trainer.lr_scheduler))
             self._attach(trainer)
         else:
             peer.warn(f"this trainer's evaluations and checkpoints use only this peer's weights. {_SAVE_ADVICE}")
@@ -168,10 +171,8 @@ class GossipCallback(TrainerPeer, _Callback):  # type: ignore[misc]  # transform
         if not self._can_save_checkpoint(trainer, ("_get_output_dir", "_save_checkpoint"), _SAVE_ADVICE):
             return
         folder = Path(trainer._get_output_dir(trial), f"checkpoint-{state.global_step}")
-        trainer.accelerator.wait_for_everyone()  # all ranks must see the same files
-        is_saved = self._has_final_checkpoint and folder.exists()
-        trainer.accelerator.wait_for_everyone()
-        if is_saved:
+        is_saved = torch.tensor([int(self._has_final_checkpoint and folder.exists())], device=args.device)
+        if trainer.accelerator.gather(is_saved)[0]:  # all ranks save, but only rank 0 may have the folder
             return
         if args.save_strategy in ("steps", "epoch") or state.best_global_step == state.global_step:
             trainer._save_checkpoint(trainer.model, trial)

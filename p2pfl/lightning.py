@@ -38,6 +38,7 @@ class GossipCallback(TrainerPeer, _Callback):  # type: ignore[misc]  # Lightning
     _checkpoints: LastCheckpoints  # likewise
     _copies: Sequence[AveragedCopy] = ()
     _has_joined = False
+    _has_missed_loading = False
     _is_in_batch = False
     _has_reached_limit = False
 
@@ -54,6 +55,7 @@ class GossipCallback(TrainerPeer, _Callback):  # type: ignore[misc]  # Lightning
 
     def _set_up_strategy(self, trainer: Any, set_up: Callable[..., None], /, *arguments: Any) -> None:
         """Watch the loading of the training data from now on, because the model has its checkpoint and its layers."""
+        self._has_missed_loading = trainer.train_dataloader is not None
         wrap_method(self._loading_wrappers, trainer.fit_loop, "setup_data", partial(self._load_data, trainer))
         set_up(*arguments)
 
@@ -84,6 +86,11 @@ class GossipCallback(TrainerPeer, _Callback):  # type: ignore[misc]  # Lightning
 
     def on_train_start(self, trainer: Any, pl_module: Any) -> None:
         peer = self._join(trainer)
+        if self._has_missed_loading and self._may_repeat and _count_epochs(trainer):
+            peer.warn(
+                "the trainer has loaded its data in setup(), before the sites could agree on the length of an epoch. "
+                "Read estimated_stepping_batches in configure_optimizers instead."
+            )
         total_steps = trainer.estimated_stepping_batches if pl_module.automatic_optimization else trainer.max_steps
         self._follow_training(peer, trainer.optimizers, trainer.global_step, total_steps)
         self._trainer = trainer
@@ -99,6 +106,7 @@ class GossipCallback(TrainerPeer, _Callback):  # type: ignore[misc]  # Lightning
         for callback in trainer.early_stopping_callbacks:
             self._patience.guard_method(callback, "_run_early_stopping_check")
         for config in trainer.lr_scheduler_configs:
+            peer.adapt_scheduler(config.scheduler)
             self._patience.guard_scheduler(config.scheduler)
 
     def on_train_batch_start(self, trainer: Any, pl_module: Any, batch: Any, batch_idx: int) -> None:
@@ -124,7 +132,7 @@ class GossipCallback(TrainerPeer, _Callback):  # type: ignore[misc]  # Lightning
         for copy in self._copies:  # later validations and checkpoints use the copy
             copy.load_model()
         self._copies = ()
-        self._checkpoints.rewrite(trainer.global_step)
+        self._checkpoints.rewrite(trainer)
         checkpoint_class = _package_of(trainer).callbacks.ModelCheckpoint
         for callback in trainer.checkpoint_callbacks:
             if isinstance(callback, checkpoint_class) and not trainer.fast_dev_run:
@@ -177,7 +185,10 @@ def _package_of(trainer: Any) -> Any:
 def _count_epochs(trainer: Any) -> float:
     """Return the number of epochs, or 0 if none is left, or if the steps or batches have a limit."""
     uses_all_batches = isinstance(trainer.limit_train_batches, float) and trainer.limit_train_batches == 1
-    if trainer.max_steps >= 0 or not uses_all_batches:
+    built_in = _package_of(trainer).callbacks
+    tuners = (built_in.LearningRateFinder, built_in.BatchSizeFinder)  # their trials must not join a run
+    is_tuning = any(isinstance(callback, tuners) for callback in trainer.callbacks)
+    if is_tuning or trainer.max_steps >= 0 or not uses_all_batches:
         return 0
     epochs = inf if trainer.max_epochs in (None, -1) else float(trainer.max_epochs)
     return epochs if trainer.current_epoch < epochs else 0

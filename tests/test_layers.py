@@ -80,6 +80,7 @@ EXTENSION_LAYERS = {
     "protocol": 2,
     "monitor": 2,
     "arrivals": 2,
+    "lengths": 2,
     "record": 2,
     "live": 5,
     "saved_votes": 5,

@@ -12,7 +12,8 @@ from math import ceil
 from p2pfl.loop.learner import LoopLearner
 from p2pfl.loop.pace import Pace
 
-_STAND_IN_FRACTION = 1 / 3  # of the loop's own rounds; a loop that opposes the others stands in for as many again
+_STAND_IN_FRACTION = 1 / 3  # of the loop's own rounds; an opposed loop stands in for as many again
+_MIN_ESSENTIAL_ROUNDS = 16  # with fewer, the average of opposed sites is often worse than the largest site alone
 
 
 def share_remaining_training(
@@ -35,6 +36,10 @@ def share_remaining_training(
         while needed and learner.round < last_round:
             _share(learner, 0, needed, deadline)
             needed = _needed_part(learner, deadline)
+    is_essential = learner.drift.is_opposed and trained >= _MIN_ESSENTIAL_ROUNDS
+    if not is_essential:
+        learner.roster.idle_rounds = max(0, learner.round - round(trained))
+        learner.roster.wake_peer()
     if learner.recipe.overlap:  # each round sends the training of the previous one
         _share(learner, 0, 0.0, deadline)
 

@@ -4,18 +4,21 @@ from dataclasses import replace
 from itertools import pairwise
 
 from p2pfl.live.result import Result
+from p2pfl.loop.member import RunState
 from p2pfl.loop.output import LoopOutput
 from p2pfl.loop.saved_files import SavedFiles
 from p2pfl.printable import format_names, pluralize
 
 _OWN_DATA_NOTE = (
-    "the other sites' updates pull against this site's, so on this site's data only, a model trained alone may score "
-    "higher. To specialize the saved weights, train them briefly after the block."
+    "the model has learned from all sites. Tested only on this site's own mix of data, it may score below a model "
+    "trained here alone. To specialize a copy, train it for one epoch at a tenth of the initial learning rate."
 )
+_COPY_NOTE = "a copy from the end of an epoch has that epoch's average. An EMA of all steps favors this site's data."
 _SAVE_ADVICE = (
     "save the model itself, once the block or the trainer has ended. An earlier file or copy, such as the best weights "
     "or an EMA, is not the common model, even if it is loaded or saved later."
 )
+_LARGE_FRACTION = 0.25  # of the largest site; a smaller site gains on its own data too
 _MAX_NAMES = 12
 _MAX_PATHS = 4
 
@@ -62,17 +65,28 @@ def report_other_weights(result: Result, output: LoopOutput, finding: str, cause
     return replace(result, extras={**result.extras, "common_model": outcome})
 
 
-def report_saved_files(files: SavedFiles, output: LoopOutput, *, is_distinct: bool) -> None:
+def report_saved_files(files: SavedFiles, output: LoopOutput, state: RunState, *, is_prepared: bool) -> None:
     """Say which weights the files have that the script has saved inside the block, or give advice if none is known."""
     if not files.writes:
-        output.tell(_SAVE_ADVICE)
+        output.tell(_COPY_NOTE if is_prepared and state.is_complete else _SAVE_ADVICE)
     elif not all(files.epochs.values()):
         paths = [path for path in files.paths if not files.epochs[path]]  # the script may have renamed them
         names = f" ({format_names(paths, _MAX_PATHS)})" if paths else ""
         output.warn(f"the common model is not in the files saved during training{names}. To keep it, {_SAVE_ADVICE}")
-    if shared := [f"{path} (epoch {files.epochs[path]})" for path in files.paths if files.epochs[path]]:
-        output.tell(
-            f"saved with shared weights: {format_names(shared, _MAX_PATHS)}. Other sites may keep other epochs."
+    shared = [f"{path} (epoch {files.epochs[path]})" for path in files.paths if files.epochs[path]]
+    if not shared:
+        return
+    names = format_names(shared, _MAX_PATHS)
+    if state.is_complete:
+        output.tell(f"saved with shared weights: {names}. Other sites may keep other epochs.")
+    else:
+        output.warn(
+            f"saved with the average of only this site and its neighbors: {names}. To end each epoch with the average "
+            'of all sites, pass topology="complete".'
         )
-    if shared and is_distinct:
+
+
+def report_own_data(output: LoopOutput, state: RunState, relative_size: float) -> None:
+    """Explain to a site with much data of its own kind why its own validation score may not show a gain."""
+    if state.is_distinct and relative_size >= _LARGE_FRACTION:
         output.tell(_OWN_DATA_NOTE)

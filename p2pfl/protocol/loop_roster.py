@@ -33,6 +33,10 @@ class EpochNotice(msgspec.Struct, frozen=True, omit_defaults=True):
     accumulation: Count = 0
     has_default_every: bool = False
 
+    @property
+    def is_trainer(self) -> bool:
+        return self.epochs > 0
+
 
 class LoopNotice(msgspec.Struct, frozen=True, omit_defaults=True):
     """What one loop publishes about itself. Positions count the run's rounds, and a part of a round as a fraction.
@@ -79,10 +83,12 @@ class LoopRoster:
         shares_init: Whether the run should start from this loop's weights.
         completed_runs: The runs of this process's earlier blocks, which this block must not join.
         examples: The number of the loop's training samples, or 0 if it is unknown.
+        idle_rounds: The finished loop's last rounds, in which it has hardly trained or has held the model back.
         wake_loop: Called when `others` has changed.
         wake_peer: Makes the protocol read `own`. It may be called from any thread.
         others: The notices of the other present members of the current round. Earlier releases publish none.
         has_all_notices: Whether `others` has a notice of each of those members.
+        is_complete: Whether the latest round has averaged with all members.
         latest_average: The result of the latest round, or the run's initial weights.
         last_shared: The latest of those that another member has contributed to.
     """
@@ -91,10 +97,12 @@ class LoopRoster:
     shares_init: bool = False
     completed_runs: tuple[str, ...] = ()
     examples: int = 0
+    idle_rounds: int = 0
     wake_loop: Callable[[], None] = lambda: None
     wake_peer: Callable[[], None] = lambda: None
     others: tuple[LoopNotice, ...] = ()
     has_all_notices: bool = False
+    is_complete: bool = True
     latest_average: Vector | None = None
     last_shared: Vector | None = None
 

@@ -251,3 +251,33 @@ def test_small_trainer_keeps_up_with_a_prepared_loop(model, repeat, accumulation
         trainer.fit(model, FIVE_BATCHES, ONE_BATCH)
     assert planned == [trainer.global_step] == [steps]
     assert (model.scored == [20, 40, 60]) == repeat
+
+
+def fit_beside_longer_loop(model):
+    import lightning
+
+    from p2pfl.lightning import GossipCallback
+
+    with neighbor(10, epochs=3) as options:
+        lightning.Trainer(callbacks=[GossipCallback(**options)], max_epochs=3, barebones=True).fit(model, FIVE_BATCHES)
+
+
+def test_one_cycle_of_the_old_length_equals_one_of_the_new_length(model):
+    short, long = (torch.optim.lr_scheduler.OneCycleLR(torch.optim.SGD([model.weight]), 1, steps) for steps in (15, 30))
+
+    def compare(*_):
+        assert short.get_last_lr() == pytest.approx(long.get_last_lr())
+        long.step()
+
+    model.configure_optimizers = lambda: ([short.optimizer], [{"scheduler": short, "interval": "step"}])
+    model.on_train_batch_start = compare
+    fit_beside_longer_loop(model)
+    assert long.last_epoch == 30
+
+
+def test_weights_that_a_hook_sets_after_the_start_are_averaged_at_once(model, caplog):
+    model.configure_optimizers = lambda: torch.optim.SGD([model.weight], 30 / model.trainer.estimated_stepping_batches)
+    model.on_fit_start = lambda: model.weight.data.fill_(100)
+    fit_beside_longer_loop(model)
+    assert model.trained[0] == (100 + 4 * 3) / 2
+    assert count_warnings(caplog, "hook") == 1

@@ -132,6 +132,40 @@ def test_other_ways_to_iterate_still_average(batches):
     assert_balanced(sites)
 
 
+def test_step_after_the_last_batch_is_averaged_too():
+    def script(site, peer, loader):
+        train_epochs(site, peer, loader, epochs=1)
+        site.step()
+        return site.weights
+
+    torch.testing.assert_close(*results(*run_sites(script, (7, 3))[1]))
+
+
+def test_unused_result_of_prepare_is_reported(caplog):
+    results(*run_sites(lambda site, peer, loader: [peer.prepare(loader), site.step()], (7, 3))[1])
+    assert line_mentions(caplog.text, "site-1", "does not use the prepared loader")
+
+
+def test_one_site_cannot_stop_a_robust_run_with_its_learning_rate():
+    def script(site, peer, loader):
+        site.target = torch.ones(4)
+        if len(loader) == 21:
+            site.optimizer.param_groups[0]["lr"] = 0.0
+        return train_epochs(site, peer, loader)[-1].tolist()
+
+    _, futures = run_sites(script, (20, 20, 20, 21), robust="median", topology="complete")
+    assert results(*futures)[0] == pytest.approx([1] * 4, abs=0.01)
+
+
+def test_file_with_the_average_of_a_neighborhood_is_reported(tmp_path, caplog):
+    def script(site, peer, loader):
+        train_epochs(site, peer, loader, epochs=1)
+        torch.save(site.model.state_dict(), tmp_path / f"{site.name}.pt")
+
+    results(*run_sites(script, (6, 2, 2, 2))[1])
+    assert line_mentions(caplog.text, "site-1.pt", "neighbors", "complete")
+
+
 def test_pass_without_steps_is_not_averaged():
     def script(site, peer, loader):
         train_epochs(site, peer, loader, epochs=1)
@@ -182,8 +216,8 @@ def test_one_cycle_from_before_prepare_is_refused():
     results(large)
 
 
-@pytest.mark.parametrize("late_size", [3, 21])
-def test_late_joiner_gets_the_length_and_the_learning_rate_of_the_run(late_size):
+@pytest.mark.parametrize("late_size", [3, 21, 100])
+def test_late_joiner_gets_the_length_and_the_learning_rate_of_the_run(late_size, caplog):
     loops = Loops(every=5)
     sites = distinct_sites(3)
     has_decayed = threading.Event()
@@ -204,7 +238,9 @@ def test_late_joiner_gets_the_length_and_the_learning_rate_of_the_run(late_size)
     early = [start(run, sites[0], 20), start(run, sites[1], 7)]
     assert has_decayed.wait(TIMEOUT_S)
     assert results(*early, start(run, sites[2], late_size)) == [20, 20, max(20, late_size)]
-    assert_balanced(sites, 0.06)
+    is_much_larger = late_size == 100
+    assert_balanced(sites, 0.4 if is_much_larger else 0.06)  # five times the steps give at most 5/7 of the weight
+    assert bool(line_mentions(caplog.text, "p2pfl site-0", "site-2", "min_peers")) == is_much_larger
     assert sites[2].optimizer.param_groups[0]["lr"] == LR
 
 
@@ -245,7 +281,9 @@ def test_saved_files_and_restored_weights_are_described(tmp_path, caplog, capsys
         site.model.load_state_dict(first)
 
     results(*run_sites(script, (6, 2), progress=None)[1])
-    assert line_mentions(capsys.readouterr().err, "site-1-best.pt", "epoch 2")
+    printed = capsys.readouterr().err
+    assert line_mentions(printed, "site-1-best.pt", "epoch 2")
+    assert line_mentions(printed, "site-0", "own mix", "alone")
     assert line_mentions(caplog.text, "site-1-copy.pt")
     assert line_mentions(caplog.text, "site-1", "load it after the block")
     assert "best.pt" not in caplog.text

@@ -44,6 +44,11 @@ def test_much_shorter_loop_does_not_hold_the_run_back_and_all_sites_are_told(cap
         assert line_mentions(caplog.text, f"p2pfl {site.name}", "of site-0", "prepare")
 
 
+def test_rounds_with_constant_weights_do_not_outvote_a_much_longer_loop():
+    peers = train_together(distinct_sites(2), (8, 20))  # the first trains 4 of 10 rounds, and stands in for more
+    assert [peer.result.common_model["round"] for peer in peers] == [10, 10]
+
+
 def test_borrowed_weights_give_the_same_bits_as_copies(monkeypatch):
     copying = distinct_sites(2)
     train_together(copying, (21, 40), every=5)

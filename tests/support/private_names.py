@@ -42,6 +42,7 @@ EFFECTS = {
     "_monitor_candidates _save_topk_checkpoint _save_last_checkpoint": "a warning instead of a further checkpoint",
     "_get_output_dir _save_checkpoint": "a warning instead of a further checkpoint",
     "_load_best_model": "load_best_model_at_end is refused",
+    "_schedule_phases": "a trainer that repeats its data refuses a OneCycleLR of the old length",
     "_can_stop_early": "the validation at an early stop scores the latest average, not the common model",
     "_run_early_stopping_check": "GossipCallback refuses early stopping",
     "_average_model _init_n_averaged": "GossipCallback refuses weight averaging",

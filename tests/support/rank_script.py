@@ -14,7 +14,7 @@ from torch.utils.data import DataLoader, DistributedSampler
 
 import p2pfl
 from p2pfl.live.access.discovery import no_discovery
-from p2pfl.loop.members import rank_channel
+from p2pfl.loop.peer import rank_channel
 
 SAMPLES = [{"labels": torch.ones(1)}] * 6
 

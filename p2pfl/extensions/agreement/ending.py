@@ -402,6 +402,7 @@ class Ending:
                 finished_in=lifecycle.round,
                 rounds_alone=history.rounds_alone,
                 is_indispensable=history.is_indispensable,
+                idle_rounds=history.idle_rounds,
             )
         return status
 

@@ -26,19 +26,31 @@ class LengthMonitor:
         """Return the messages that are due, given the notices of all loops by name."""
         if self._has_reported or any(notice.may_prepare for notice in notices.values()):
             return []
-        message = self._describe_unprepared(notices) or self._describe_short(notices)
+        message = self._describe_unprepared(notices) or self._describe_late(notices) or self._describe_short(notices)
         if message is None:
             return []
         self._has_reported = True
         return [message]
 
     def _describe_unprepared(self, notices: Mapping[str, LoopNotice]) -> Warned | None:
-        is_prepared = any(notice.epoch and not notice.epoch.epochs for notice in notices.values())
+        is_prepared = any(notice.epoch and not notice.epoch.is_trainer for notice in notices.values())
         unprepared = sorted(name for name, notice in notices.items() if notice.epoch is None)
         if not (is_prepared and unprepared):
             return None
         names = format_names(unprepared, _MAX_NAMES)
         return Warned(peer=self._me, text=f"the length of an epoch is agreed without {names}. {_PREPARE_ADVICE}")
+
+    def _describe_late(self, notices: Mapping[str, LoopNotice]) -> Warned | None:
+        lengths = {name: notice.epoch.length for name, notice in notices.items() if notice.epoch}
+        agreed = max((length for name, length in lengths.items() if not notices[name].first_round), default=0)
+        larger = sorted(name for name, length in lengths.items() if length > _SIMILAR_RATIO * agreed > 0)
+        if not larger:
+            return None
+        text = (
+            f"the length of an epoch was agreed before {format_names(larger, _MAX_NAMES)} joined with more data, so "
+            "the model will favor that data. Set min_peers to the number of sites, and start again."
+        )
+        return Warned(peer=self._me, text=text)
 
     def _describe_short(self, notices: Mapping[str, LoopNotice]) -> Told | Warned | None:
         longest = max(map(_known_length, notices.values()), default=0.0)
@@ -46,7 +58,7 @@ class LengthMonitor:
         if not short:
             return None
         text = (
-            f"the training of {format_names(sorted(short), _MAX_NAMES)} ends well before that of other sites, so the "
+            f"the training of {format_names(sorted(short), _MAX_NAMES)} ends before that of other sites, so the "
             f"common model may be poor on that data. {_choose_advice(notices)}"
         )
         is_harmless = all(notice.is_finished and not notice.is_distinct for notice in short.values())

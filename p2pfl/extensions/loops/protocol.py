@@ -80,6 +80,7 @@ class LoopExchange(ProtocolExtension):
             components.notices.post(_TOPIC, msgspec.msgpack.encode(own))
         if self._context is not None and components.lifecycle.state == "running":
             self._record_average(self._context)
+            self._context.history.idle_rounds = self._roster.idle_rounds
             if has_news or self._round != components.lifecycle.round:
                 self._update_roster(self._context, own)
         else:
@@ -125,14 +126,14 @@ class LoopExchange(ProtocolExtension):
         self._roster.others = tuple(others.values())
         present = [member.peer for member in components.table if member.state == "member" and member.peer != self._me]
         self._roster.has_all_notices = all(peer in others for peer in present if peer in view.positions)
+        self._roster.is_complete = len(context.history.senders(context.history.round)) + 1 >= len(view)
         self._roster.wake_loop()
         if not own.is_distinct:
             return
         training = [components.table.display_name(peer) for peer, notice in others.items() if not notice.is_finished]
         self.waiting_reason = f"waiting for {format_names(training, _MAX_NAMES)} to finish training" if training else ""
         # Only on the complete graph do all members have the same sum, so that an earlier one reveals nothing new.
-        is_complete = len(context.history.senders(context.history.round)) + 1 >= len(view)
-        context.history.is_indispensable = context.rules.secure and is_complete
+        context.history.is_indispensable = context.rules.secure and self._roster.is_complete
 
     def find_missing(self, round: int, contributors: Collection[str]) -> Iterator[tuple[str, LoopNotice]]:
         """Yield the name and the last notice of each member whose training is not in the average of a round."""

@@ -1,10 +1,12 @@
 """Derives the length of an epoch, and its number of rounds, from the notices of all loops."""
 
+from fractions import Fraction
 from math import ceil
+from typing import Self
 
 from msgspec.structs import replace
 
-from p2pfl.loop.members.member import LoopMember
+from p2pfl.loop.member import LoopMember
 from p2pfl.protocol.loop_roster import EpochNotice, LoopNotice
 
 # Without `every`, a short epoch has this many rounds. A site that repeats few rows drifts far within 50 steps.
@@ -18,25 +20,36 @@ class EpochAgreement:
     Attributes:
         batches: The batches in one pass over this loop's data.
         length: The batches in this loop's epoch.
-        every: The optimizer steps between two averages that the loop with the most batches has asked for.
+        every: The optimizer steps between two averages that the loop with the most batches has asked for. A late
+            joiner with longer epochs has longer rounds, so that it has equally many.
         notices: Those of all loops that take part, including this one.
     """
 
     def __init__(self, member: LoopMember, own: EpochNotice) -> None:
-        """Wait until every other loop has published its epoch, or has begun to average without one."""
         self._member = member
-        member.roster.publish(epoch=own, may_prepare=False)
-        if member.is_open:
-            member.wait_for_others(lambda notice: not notice.may_prepare)
         self.notices = [own, *self._others]
         self.batches = own.batches
         self.length = max(_matching_length(own, notice) for notice in self.notices)
-        longest = min(self.notices, key=lambda notice: (-notice.batches, notice.every, notice.has_default_every))
-        self.every = longest.every
-        if longest.has_default_every and all(notice.epoch for notice in member.state.others):
-            self.every = min(longest.every, max(_MIN_DEFAULT_EVERY, ceil(self.length / _DEFAULT_ROUNDS)))
         self._own = replace(own, length=self.length)
-        member.roster.publish(epoch=self._own)
+        loops = (member.roster.own, *member.state.others)
+        first_round = min(loop.first_round for loop in loops if loop.epoch)
+        founders = [loop.epoch for loop in loops if loop.epoch and loop.first_round == first_round]
+        longest = min(founders, key=lambda notice: (-notice.batches, notice.every, notice.has_default_every))
+        run_length = max(longest.batches, longest.length)
+        every = longest.every
+        if longest.has_default_every and all(loop.epoch for loop in loops):
+            every = min(every, max(_MIN_DEFAULT_EVERY, ceil(run_length / _DEFAULT_ROUNDS)))
+        self.every = Fraction(every * max(self.length, run_length), run_length)
+
+    @classmethod
+    def negotiate(cls, member: LoopMember, own: EpochNotice) -> Self:
+        """Wait until every other loop has published its epoch, or has begun to average without one."""
+        member.roster.publish(epoch=own, may_prepare=False)
+        if member.is_open:
+            member.wait_for_others(lambda notice: not notice.may_prepare)
+        agreement = cls(member, own)
+        member.roster.publish(epoch=agreement._own)
+        return agreement
 
     @property
     def repeats(self) -> bool:

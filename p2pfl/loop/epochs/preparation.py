@@ -12,7 +12,7 @@ from p2pfl.loop.epochs.guards import PRIVACY_REASON, check_one_cycle, is_private
 from p2pfl.loop.epochs.loader import RepeatedLoader, count_batches, count_examples
 from p2pfl.loop.epochs.rates import RateFollower
 from p2pfl.loop.epochs.rounds import EpochRounds
-from p2pfl.loop.members.member import LoopMember
+from p2pfl.loop.member import LoopMember
 from p2pfl.loop.optimizers.watcher import OptimizerWatcher
 from p2pfl.loop.pace import Pace
 from p2pfl.protocol.loop_roster import EpochNotice
@@ -76,9 +76,9 @@ class EpochPreparation:
         else:
             own = EpochNotice(batches, every=batches)
         self._member.roster.examples = count_examples(loader)
-        agreement = EpochAgreement(self._member, own)
+        agreement = EpochAgreement.negotiate(self._member, own)
         self._check_privacy(agreement, loader)
-        self._pace.set_every(Fraction(agreement.every))
+        self._pace.set_every(agreement.every)
         self.rates.shares_epochs = True
         if agreement.repeats:
             check_one_cycle(self._optimizers.known, batches, agreement.length)
@@ -98,14 +98,14 @@ class EpochPreparation:
     def prepare_trainer(self, steps: int, epochs: float) -> EpochAgreement:
         """Agree on the epoch of a trainer that has `steps` optimizer steps in each of its `epochs`."""
         every = self._pace.due
-        agreement = EpochAgreement(
+        agreement = EpochAgreement.negotiate(
             self._member, EpochNotice(steps, every, float(min(epochs, MAX_ROUND)), accumulation=1)
         )
-        if not all(notice.epochs for notice in agreement.notices):  # a prepared loop ends each epoch with a round
+        if not all(notice.is_trainer for notice in agreement.notices):  # a prepared loop ends each epoch with a round
             self._pace.set_every(Fraction(agreement.length, agreement.count_rounds()))
             self.rates.shares_epochs = True
         elif any(notice.batches != steps for notice in agreement.notices):
-            self._pace.set_every(Fraction(agreement.every))
+            self._pace.set_every(agreement.every)
             self.rates.shares_epochs = True
         if self._pace.due != every:
             self._tell(f"this site averages every {self._pace.due} steps instead of {every}, as the other sites do.")

@@ -14,7 +14,7 @@ from weakref import WeakKeyDictionary
 from torch import nn
 from torch.optim import Optimizer
 
-from p2pfl.loop.members.member import LoopMember
+from p2pfl.loop.member import LoopMember, RunState
 from p2pfl.loop.optimizers.structure import parameters_of
 from p2pfl.protocol.loop_roster import LoopNotice
 
@@ -25,8 +25,8 @@ _LATE_NOTE = (
     "this loop has joined late, so its learning rate is lowered to the point that the run's schedule has reached."
 )
 _FOLLOWING_NOTE = (
-    "this loop's learning rate schedule differs from that of the site with the most batches, and follows that one from "
-    "now on. Otherwise, the site with the higher rate would take over the model."
+    "this loop's learning rate schedule differs from the run's, and follows the run's from now on. Otherwise, the site "
+    "with the higher rate would take over the model."
 )
 
 
@@ -64,7 +64,7 @@ class RateFollower:
         """Choose the round's rate from those of the leading loops."""
         self._optimizer_id = 0
         own = self._member.roster.own
-        leader = max((own, *self._member.state.others), key=lambda notice: (_seniority(notice), notice.rate))
+        leader = _choose_leader(own, self._member.state)
         is_late = leader.first_round < own.first_round
         self._limit = leader.rate if is_late else 1.0
         if is_late or leader is own or not self.shares_epochs:
@@ -118,6 +118,14 @@ class RateFollower:
                 if peaks[index] > 0:
                     found.append((group, peaks[index]))
         return found
+
+
+def _choose_leader(own: LoopNotice, state: RunState) -> LoopNotice:
+    """Return the loop whose schedule counts. In a robust run, that is the one with the median rate."""
+    loops = (own, *state.others)
+    if state.is_robust:
+        return sorted(loops, key=lambda notice: notice.rate)[len(loops) // 2]
+    return max(loops, key=lambda notice: (_seniority(notice), notice.rate))
 
 
 def _seniority(notice: LoopNotice) -> tuple[int, int]:

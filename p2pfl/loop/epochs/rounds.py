@@ -8,7 +8,7 @@ from math import sqrt
 from typing import Any
 
 from p2pfl.loop.epochs.agreement import EpochAgreement
-from p2pfl.loop.members.member import LoopMember
+from p2pfl.loop.member import LoopMember
 
 _MAX_GAIN = 2.0  # a larger factor can overshoot the optimum by more than the update has gained
 
@@ -33,6 +33,7 @@ class EpochRounds:
     Attributes:
         averaged_epoch: The number of the epoch whose average the model has, or 0 once the loop has taken another step.
         has_trained: Whether the loop has taken a step.
+        is_used: Whether the loop has iterated over the loader.
     """
 
     def __init__(self, agreement: EpochAgreement, member: LoopMember, average: Callable[[], None]) -> None:
@@ -40,11 +41,13 @@ class EpochRounds:
         self._member = member
         self._average = average
         self._current: _Pass | None = None
+        self._just_ended: _Pass | None = None  # until the next step or pass
         self._gaps: Counter[int] = Counter()  # the batches between two steps; 0 for a further step on one batch
         self._least_accumulation = 0  # of all loops, once it is known
         self._epochs = 0
         self.averaged_epoch = 0
         self.has_trained = False
+        self.is_used = False
 
     @property
     def accumulation(self) -> int:
@@ -66,6 +69,8 @@ class EpochRounds:
     def follow(self, batches: Iterator[Any], length: int) -> Iterator[Any]:
         """Yield the batches of one pass, and average between them."""
         epoch = _Pass(length, threading.get_ident())
+        self._just_ended = None
+        self.is_used = True
         try:
             for batch in batches:
                 epoch.position += 1
@@ -76,6 +81,7 @@ class EpochRounds:
                     self._average()
             if epoch.stepped_at and not self.averaged_epoch:
                 self._end_epoch(epoch)
+            self._just_ended = epoch if epoch.has_ended else None
         finally:
             if self._current is epoch:
                 self._current = None
@@ -84,6 +90,10 @@ class EpochRounds:
         """Record a step of any optimizer, and end the epoch if it is the last one."""
         self.has_trained = True
         self.averaged_epoch = 0
+        ended = self._just_ended
+        self._just_ended = None
+        if ended is not None and ended.thread == threading.get_ident():  # a step for leftover or prefetched batches
+            self._end_epoch(ended)
         epoch = self._current
         if epoch is None or not self.is_in_epoch:
             return

@@ -24,12 +24,12 @@ class LastCheckpoints:
         if not is_final:
             self._outdated[path] = save
 
-    def rewrite(self, step: int) -> None:
+    def rewrite(self, trainer: Any) -> None:
         """Write the checkpoints of the last step again, if they preceded the end of the run."""
-        self._advance(step)
+        self._advance(trainer.global_step)
         for path, save in self._outdated.items():
             is_remote = "://" in path
-            if is_remote or Path(path).exists():
+            if trainer.strategy.broadcast(is_remote or Path(path).exists()):  # all ranks save, but only rank 0 writes
                 save()
 
     def complete(self, trainer: Any, callback: Any) -> None:

@@ -1,15 +1,26 @@
 """Adapts the peer of a user's loop to a trainer, which knows its processes and its length in advance."""
 
+from dataclasses import dataclass
+from fractions import Fraction
 from math import ceil
 from typing import Any
 
 from torch import distributed, nn
+from torch.optim.lr_scheduler import OneCycleLR
 
 from p2pfl.errors import UsageError
 from p2pfl.loop.epochs.agreement import EpochAgreement
 from p2pfl.loop.epochs.guards import PRIVACY_REASON, is_private
 from p2pfl.loop.epochs.loader import count_batches
 from p2pfl.loop.peer import LoopPeer
+from p2pfl.private_names import require_private
+
+
+@dataclass(frozen=True)
+class _Repetition:
+    own_steps: int  # in one pass over the data
+    steps: int  # in an epoch
+    epochs: float
 
 
 class CallbackPeer(LoopPeer):
@@ -20,7 +31,7 @@ class CallbackPeer(LoopPeer):
             raise UsageError(f"the trainer has {processes} processes, but no process group. Use its DDP strategy.")
         self._processes = processes
         self._agreement: EpochAgreement | None = None
-        self._repeats = False
+        self._repetition: _Repetition | None = None
         super().__init__(model, None, every, **options)
 
     def _find_process_group(self) -> Any:
@@ -46,21 +57,44 @@ class CallbackPeer(LoopPeer):
                 return None
             with self._leaving_on_error():
                 self._agreement = self._epochs.prepare_trainer(own_steps, epochs)
-        steps = resumed_steps or self._agreement.scale(own_steps)
+        # A trainer may combine several loaders, and a later one must not extend the epoch that the first has set.
+        steps = resumed_steps or min(self._agreement.scale(own_steps), self._agreement.length)
         if steps <= own_steps:
             return None
-        if not self._repeats:
-            self._repeats = True
+        if self._repetition is None:
+            self._repetition = _Repetition(own_steps, steps, epochs)
             self.tell(
-                f"this site repeats its data to keep up with the others: an epoch has {steps} steps, not {own_steps}."
+                f"this site repeats its data to keep up with the others, so an epoch has {steps} steps instead of "
+                f"{own_steps}. If you add noise for privacy, pass repeat=False."
             )
         return steps * accumulation
 
+    def adapt_scheduler(self, scheduler: object) -> None:
+        """Stretch a `OneCycleLR` that was built from the loader's own length, because it would fail at its end."""
+        repetition = self._repetition
+        if repetition is None or not isinstance(scheduler, OneCycleLR):
+            return
+        is_stepped_per_epoch = scheduler.total_steps <= repetition.epochs + 1
+        if is_stepped_per_epoch or scheduler.total_steps >= repetition.steps * repetition.epochs:
+            return
+        factor = Fraction(repetition.steps, repetition.own_steps)
+        for phase in require_private(scheduler, "_schedule_phases", "OneCycleLR at a site that repeats its data"):
+            phase["end_step"] = float((phase["end_step"] + 1) * factor - 1)
+        scheduler.total_steps = ceil(scheduler.total_steps * factor)
+
     def start_training(self, examples: int) -> None:
-        """Stop other loops from waiting for this one's epoch, and check the optimizers that the trainer has created."""
+        """Stop other loops from waiting for this one's epoch, and check what the trainer has done since `join`."""
         self._roster.examples = examples
         self._roster.publish(may_prepare=False)
         self._roster.wake_peer()
         with self._leaving_on_error():
-            if self._repeats and is_private(self._model, self.optimizers.known):
+            if self._repetition is not None and is_private(self._model, self.optimizers.known):
                 raise UsageError(f"{PRIVACY_REASON} Pass repeat=False to GossipCallback.")
+        start = self._roster.latest_average
+        has_trained = self.averages > 0 or self.pace.steps > 0
+        if start is not None and not has_trained and self._learner.weights.differs_from(start):
+            self.warn(
+                "a hook has changed the weights after the run started, so the sites start from the average of their "
+                "weights. To start from one site's weights, set them before the training."
+            )
+            self.average()

@@ -53,6 +53,7 @@ class ModelHistory:
             `last_complete_sum`. The peer could still subtract it from a result.
         partial_sums: The rounds in which the peer recovered a secure sum without some of its senders.
         is_indispensable: Whether the peer has finished a secure run early, and later rounds would undo its training.
+        idle_rounds: See `LoopRoster.idle_rounds`.
     """
 
     def __init__(self) -> None:
@@ -61,6 +62,7 @@ class ModelHistory:
         self.diverged_round = 0
         self.unscored_rounds: tuple[tuple[int, int], ...] = ()
         self.is_indispensable = False
+        self.idle_rounds = 0
         self.downloaded: Vector | None = None
         self.partial_sums: list[int] = []
         self._senders: dict[int, tuple[PeerId, ...]] = {}

@@ -140,6 +140,7 @@ class Status(msgspec.Struct, frozen=True, array_like=True):
         private_sum: A secure sum that the member knows but does not offer, because it has diverged or is noise.
         sum_digest: A digest of all contributors to the offered secure sum, if the list in `model` may be truncated.
         unscored_rounds: The ranges of zero-based rounds that the member could not consider for its best round.
+        idle_rounds: How many of the finished member's last rounds do not count as progress of the run.
     """
 
     run: ShortText
@@ -161,6 +162,7 @@ class Status(msgspec.Struct, frozen=True, array_like=True):
     private_sum: Record | None = None
     sum_digest: ShortText = ""
     unscored_rounds: Annotated[tuple[tuple[Count, Count], ...], msgspec.Meta(max_length=MAX_LISTED)] = ()
+    idle_rounds: Count = 0
 
     def has_considered(self, model: Record) -> bool:
         """Return whether the member could have chosen the round of a model as its best round."""

@@ -123,13 +123,15 @@ def _last_useful_round(rounds: Mapping[Tag, int], offers: Mapping[Tag, Status]) 
 
     The extra rounds that one member trains alone at the end pull its model towards its own data. They are left out,
     unless they are most of the run, or at least half of them were averaged with members that have since failed.
+    Rounds in which all other members were idle count towards "most of the run".
     """
     latest_round = max(rounds.values(), default=0)
     if len(rounds) < 2:
         return latest_round
     second_latest_round = sorted(rounds.values())[-2]
     extra_rounds = latest_round - second_latest_round
-    are_most_of_run = extra_rounds > second_latest_round
+    jointly_trained_rounds = sorted(rounds[tag] - offers[tag].idle_rounds for tag in rounds)[-2]
+    are_most_of_run = latest_round > 2 * jointly_trained_rounds
     if are_most_of_run:
         return latest_round
     rounds_alone = max(offers[tag].rounds_alone for tag in rounds if rounds[tag] == latest_round)

@@ -21,14 +21,14 @@ from p2pfl.loop.blocks import completed_runs, describe_block, exclusive_block
 from p2pfl.loop.epochs.preparation import EpochPreparation
 from p2pfl.loop.keywords import errors_for_loop
 from p2pfl.loop.learner import LoopLearner
-from p2pfl.loop.members.network import MemberSetup
-from p2pfl.loop.members.rank_channel import find_process_group
-from p2pfl.loop.members.ranks import create_member
 from p2pfl.loop.optimizers import hooks
 from p2pfl.loop.optimizers.watcher import OptimizerWatcher
 from p2pfl.loop.output import LoopOutput
 from p2pfl.loop.pace import Pace
-from p2pfl.loop.report import report_other_weights, report_saved_files
+from p2pfl.loop.peer.network import MemberSetup
+from p2pfl.loop.peer.rank_channel import find_process_group
+from p2pfl.loop.peer.ranks import create_member
+from p2pfl.loop.report import report_other_weights, report_own_data, report_saved_files
 from p2pfl.loop.saved_files import SavedFiles
 from p2pfl.loop.settings import check_options, default_settings
 from p2pfl.loop.weights import as_module, find_uncounted_statistics
@@ -204,7 +204,10 @@ class LoopPeer:
                 )
             self._member.finish(self.pace)
         if self._member.is_agreed:
-            report_saved_files(self._saved_files, self._output, is_distinct=self._member.state.is_distinct)
+            rounds = self._epochs.rounds
+            report_saved_files(self._saved_files, self._output, self._member.state, is_prepared=rounds is not None)
+            if rounds is not None:
+                report_own_data(self._output, self._member.state, rounds.agreement.batches / rounds.agreement.length)
 
     @property
     def is_open(self) -> bool:
@@ -227,7 +230,7 @@ class LoopPeer:
     def prepare(self, loader: _Loader) -> _Loader:
         """Return the training loader with as many batches in an epoch as the largest site has.
 
-        A smaller site repeats its data. Every epoch ends with an average, so the code after it sees shared weights.
+        A smaller site repeats its data. Every epoch ends with an average of the peer and its neighbors.
         The result has a `len`, and the attributes of `loader`. Call this at the start of the block, at every site. The
         members learn each other's number of batches.
 
@@ -270,6 +273,9 @@ class LoopPeer:
                 "the model was wrapped in DistributedDataParallel inside the block, so its ranks would drift apart. "
                 "Wrap it before you call p2pfl.gossip."
             )
+        rounds = self._epochs.rounds
+        if not self.averages and rounds is not None and rounds.has_trained and not rounds.is_used:
+            self.warn("the loop does not use the prepared loader. Write `loader = peer.prepare(loader)`.")
         self._epochs.end_round()
 
     def count_steps(self, steps: int) -> None:

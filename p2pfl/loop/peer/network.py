@@ -17,7 +17,7 @@ from p2pfl.live.result import Result
 from p2pfl.loop.finishing import share_remaining_training
 from p2pfl.loop.keywords import errors_for_loop, result_for_loop
 from p2pfl.loop.learner import LoopLearner
-from p2pfl.loop.members.member import LoopMember, RunState
+from p2pfl.loop.member import LoopMember, RunState
 from p2pfl.loop.output import LoopOutput
 from p2pfl.loop.pace import Pace
 from p2pfl.loop.report import count_rounds_since, report_common_model, report_other_weights
@@ -111,6 +111,8 @@ class NetworkMember(LoopMember):
             is_distinct=learner.drift.is_distinct,
             has_overlap=bool(learner.recipe.overlap),
             needs_examples=learner.recipe.weighting == "examples",
+            is_robust=learner.recipe.method.rule is not None,
+            is_complete=self.roster.is_complete,
         )
 
     def finish(self, pace: Pace) -> None:

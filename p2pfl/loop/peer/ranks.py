@@ -10,12 +10,12 @@ from torch import nn
 
 from p2pfl.errors import UsageError
 from p2pfl.live.result import Result
-from p2pfl.loop.members.member import LoopMember, RunState
-from p2pfl.loop.members.network import MemberSetup, NetworkMember
-from p2pfl.loop.members.rank_channel import RankChannel
+from p2pfl.loop.member import LoopMember, RunState
 from p2pfl.loop.optimizers.copies import Replacement
 from p2pfl.loop.optimizers.structure import is_dense_float
 from p2pfl.loop.pace import Pace
+from p2pfl.loop.peer.network import MemberSetup, NetworkMember
+from p2pfl.loop.peer.rank_channel import RankChannel
 from p2pfl.loop.weights import LoopWeights
 from p2pfl.protocol.loop_roster import LoopNotice
 from p2pfl.types import Buffers

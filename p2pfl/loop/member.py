@@ -20,6 +20,8 @@ class RunState(msgspec.Struct, frozen=True):
         is_distinct: Whether the loop's data pulls the model in another direction than the others' data.
         has_overlap: Whether each round sends the training of the previous one.
         needs_examples: Whether models are weighted by their number of samples.
+        is_robust: Whether the run guards against false models, so that no single member may be trusted.
+        is_complete: Whether every member averages with all others.
     """
 
     round: int = 0
@@ -27,6 +29,8 @@ class RunState(msgspec.Struct, frozen=True):
     is_distinct: bool = False
     has_overlap: bool = False
     needs_examples: bool = False
+    is_robust: bool = False
+    is_complete: bool = True
 
 
 class LoopMember(ABC):
