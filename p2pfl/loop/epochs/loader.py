@@ -11,13 +11,11 @@ EpochObserver = Callable[[Iterator[Any], int], Iterator[Any]]  # takes an epoch'
 class RepeatedLoader:
     """A loader that passes over another one again and again until its epoch is full, and shares its attributes."""
 
-    __wrapped__: Any
-    _length: int
-    _is_repeated: bool
-    _observe: EpochObserver | None
-
     def __init__(self, loader: Any, length: int, observe: EpochObserver | None = None) -> None:
-        vars(self).update(__wrapped__=loader, _length=length, _is_repeated=length != len(loader), _observe=observe)
+        self._length = length
+        self._is_repeated = length != len(loader)
+        self._observe = observe
+        self.__wrapped__ = loader  # last, because later attributes are set on the loader
 
     def __len__(self) -> int:
         return self._length if self._is_repeated else len(self.__wrapped__)
@@ -32,7 +30,10 @@ class RepeatedLoader:
         return getattr(self.__wrapped__, name)
 
     def __setattr__(self, name: str, value: Any) -> None:
-        setattr(self.__wrapped__, name, value)
+        if "__wrapped__" in vars(self):
+            setattr(self.__wrapped__, name, value)
+        else:
+            super().__setattr__(name, value)
 
     def _repeat(self) -> Iterator[Any]:
         loader = self.__wrapped__
