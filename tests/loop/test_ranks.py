@@ -3,6 +3,7 @@
 import os
 import socket
 import subprocess
+import sys
 from contextlib import ExitStack
 from queue import SimpleQueue
 
@@ -11,7 +12,7 @@ import torch
 
 import p2pfl
 from p2pfl.events import Listening
-from tests.support import forked, rank_script
+from tests.support import rank_script
 from tests.support.loops import TIMEOUT_S, Loops, results, start
 from tests.support.messages import mentions
 
@@ -28,7 +29,8 @@ def start_ranks(tmp_path):
         processes = []
         for rank in "01":
             environment = {**os.environ, **group, "RANK": rank, "LOCAL_RANK": rank, "GLOO_SOCKET_IFNAME": "lo"}
-            command = [forked.python(), "-m", rank_script.__name__, kind, address]
+            # A forked interpreter would inherit the locks and descriptors of the running neighbor.
+            command = [sys.executable, "-m", rank_script.__name__, kind, address]
             processes.append(stack.enter_context(subprocess.Popen(command, cwd=tmp_path, env=environment, **streams)))
             stack.callback(processes[-1].terminate)
         return processes
@@ -80,7 +82,7 @@ def test_failure_of_one_rank_ends_the_other(rank, failure, start_ranks):
     other = start_ranks(f"rank {rank} {failure}", address)[1 - rank]
     assert mentions(output_of(other), "NetworkError", "ZeroDivisionError" if failure == "raises" else "another rank")
     assert other.returncode == 1
-    results(neighbor)
+    assert results(neighbor) == [60]  # the ranks have trained until the planned failure
 
 
 def test_block_on_one_rank_is_refused(start_ranks):

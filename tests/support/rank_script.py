@@ -1,6 +1,6 @@
 """Runs one rank of a site with two processes, and prints its weights. `trainers.py` describes the model.
 
-python rank_script.py KIND ADDRESS_OF_THE_NEIGHBOR, with the environment variables of torchrun
+python -m tests.support.rank_script KIND ADDRESS_OF_THE_NEIGHBOR, with the environment variables of torchrun
 """
 
 import os
