@@ -12,7 +12,9 @@ from math import ceil
 from p2pfl.loop.learner import LoopLearner
 from p2pfl.loop.pace import Pace
 
-_STAND_IN_FRACTION = 1 / 3  # of the loop's own rounds; an opposed loop stands in for as many again
+# The rounds in which a finished loop resends its last weights, as a fraction of the rounds that it has trained.
+_RESEND_FRACTION = 1 / 3
+_OPPOSED_RESEND_FRACTION = 1.0
 _MIN_ESSENTIAL_ROUNDS = 16  # with fewer, the average of opposed sites is often worse than the largest site alone
 
 
@@ -30,7 +32,8 @@ def share_remaining_training(
     if part:
         _share(learner, pace.steps, max(0.0, _needed_part(learner, deadline) - part), deadline)
     needed = _needed_part(learner, deadline)
-    last_round = ceil(trained + trained * (1 if learner.drift.is_opposed else _STAND_IN_FRACTION))
+    fraction = _OPPOSED_RESEND_FRACTION if learner.drift.is_opposed else _RESEND_FRACTION
+    last_round = ceil(trained + trained * fraction)
     if needed and learner.round < last_round and learner.can_stand_in():
         on_standing_in()
         while needed and learner.round < last_round:

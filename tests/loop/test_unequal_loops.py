@@ -45,7 +45,7 @@ def test_much_shorter_loop_does_not_hold_the_run_back_and_all_sites_are_told(cap
 
 
 def test_rounds_with_constant_weights_do_not_outvote_a_much_longer_loop():
-    peers = train_together(distinct_sites(2), (8, 20))  # the first trains 4 of 10 rounds, and stands in for more
+    peers = train_together(distinct_sites(2), (8, 20))  # the first loop ends after 4 of 10 rounds
     assert [peer.result.common_model["round"] for peer in peers] == [10, 10]
 
 
