@@ -16,7 +16,8 @@ from p2pfl.analysis.loading.run import load_run
 from p2pfl.analysis.measures import curves
 from p2pfl.analysis.study import find_runs, study
 from p2pfl.cli.app import app
-from p2pfl.cli.experiments.analyze import ComparisonTables, print_comparison, print_run_summary
+from p2pfl.cli.experiments.analyze import print_run_summary
+from p2pfl.cli.experiments.analyze_comparison import ComparisonTables, print_comparison
 from p2pfl.cli.output import printing
 from p2pfl.errors import P2pflError
 from tests.support.messages import line_mentions, mentions, naming

@@ -1,0 +1,194 @@
+"""The part of `p2pfl analyze` that compares several runs."""
+
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Any
+
+from rich.console import Console
+from rich.text import Text
+
+from p2pfl.analysis.display_labels import for_display
+from p2pfl.cli.experiments.analyze_output import AnalysisOutput, Drawing, print_frame
+from p2pfl.cli.experiments.topology import print_legend
+from p2pfl.telemetry.csv_text import dataframe_to_csv
+
+if TYPE_CHECKING:
+    import pandas as pd
+
+    from p2pfl.analysis.loading.find import RunSearchResult
+    from p2pfl.analysis.loading.run import Run
+    from p2pfl.analysis.report.sweep_overview import SweepOverview
+    from p2pfl.analysis.study import Agreement, Comparison, Study
+
+
+@dataclass(frozen=True)
+class ComparisonTables:
+    """The result tables of a comparison of several runs."""
+
+    study: "Study"
+    target: float | None
+    comparisons: "list[Comparison]"
+    agreements: "list[Agreement]"
+    groups: "pd.DataFrame"
+    tests: "pd.DataFrame"
+    ranks: "pd.DataFrame"
+
+    @classmethod
+    def from_study(cls, study: "Study", target: float | None) -> "ComparisonTables":
+        from p2pfl.analysis import tables
+
+        comparisons, agreements = study.comparisons(), study.agreements()
+        tests, ranks = (
+            tables.tests_table(comparisons, study),
+            for_display(tables.agreements_table(agreements, study), study.names),
+        )
+        return cls(study, target, comparisons, agreements, tables.comparison_table(study, target), tests, ranks)
+
+    @property
+    def labels(self) -> list[str]:
+        """The names of the columns that identify a group of runs."""
+        return self.study.labels
+
+
+def compare_runs(
+    output: AnalysisOutput, found: "RunSearchResult", best: str, color: str, panel: str, csv: bool, latex: bool
+) -> dict[str, Any]:
+    """Print and write the comparison of several runs, and return it for the JSON output."""
+    from p2pfl.analysis import tables
+    from p2pfl.analysis.report import compose
+    from p2pfl.analysis.report.sweep_overview import SweepOverview
+    from p2pfl.analysis.study import study as build_study
+
+    runs = found.runs
+    study = build_study(runs, found.failed, best, color=color or "auto", panel=panel)
+    overviews = [SweepOverview(study, output.target)]
+    if any(run.summary.get("own_test") for run in runs):
+        own = build_study(runs, found.failed, best, color=color or "auto", panel=panel, on_own_data=True)
+        overviews.append(SweepOverview(own))
+    if not (color or panel or study.methods):  # the names of the other files depend on the default grouping
+        study = build_study(runs, found.failed, best)
+    comparison = ComparisonTables.from_study(study, output.target)
+    if study.within:  # otherwise the overview repeats the tables that follow
+        _print_overview(output, overviews[0])
+    print_comparison(output.console, comparison, with_tests=not study.within)
+    for overview in overviews[1:]:
+        _print_overview(output, overview)
+    output.draw(lambda: _plot_comparison(overviews, comparison, runs))
+    if csv:
+        output.written.append(tables.write(output.folder / "comparison.csv", dataframe_to_csv(comparison.groups)))
+        tests = tables.exact_tests_table(comparison.comparisons, study)
+        output.written.append(tables.write(output.folder / "tests.csv", dataframe_to_csv(tests)))
+    if latex:
+        target = overviews[0].reachable_target
+        columns = tables.BRIEF if study.ranking_metric == "accuracy" else tables.REACHED_LOSS
+        brief = for_display(tables.format_comparison(comparison.groups, comparison.labels, columns))
+        failure_note = " Failed runs are left out." if comparison.groups["failed"].notna().any() else ""
+        for name, table in (("comparison", brief), ("tests", comparison.tests), ("prediction", comparison.ranks)):
+            if len(table):
+                caption = tables.caption(compose.title(study), name, table, target) + failure_note
+                brief, constant_note = tables.drop_constant_columns(for_display(table, study.names), comparison.labels)
+                key_columns = sum(label in brief for label in comparison.labels)
+                text = tables.to_latex(brief, caption + constant_note, f"tab:{name}", key_columns)
+                output.written.append(tables.write(output.folder / f"{name}.tex", text))
+    exported = {each.name.replace("-", "_"): _export_overview(output, each, csv, latex) for each in overviews}
+    return {
+        "runs": len(runs),
+        **exported,
+        "compared": study.compared,
+        "within": list(study.within),
+        "best": None if study.best is None else {**vars(study.best), "notes": study.best.notes},
+        "groups": comparison.groups.to_dict("records"),
+        "tests": [
+            {study.compared: c.label, **_block_settings(study, c.within), "against": c.against, **vars(c.test)}
+            for c in comparison.comparisons
+        ],
+        "spearman": [
+            {**_block_settings(study, a.within), "distance": vars(a.distance), "accuracy": vars(a.accuracy)}
+            for a in comparison.agreements
+        ],
+        **output.files(),
+    }
+
+
+def _print_overview(output: AnalysisOutput, overview: "SweepOverview") -> None:
+    print_frame(output.console, overview.title, overview.formatted, len(overview.study.labels))
+    output.console.print(Text(f"\n{overview.notes}"))
+
+
+def _export_overview(output: AnalysisOutput, overview: "SweepOverview", csv: bool, latex: bool) -> dict[str, Any]:
+    """Write the requested tables of an overview, and return its entry in the JSON output."""
+    from p2pfl.analysis import tables
+
+    figure_name = f"{overview.name}.{output.format}"
+    paths = []
+    if csv:
+        paths.append(tables.write(output.folder / f"{overview.name}.csv", dataframe_to_csv(overview.table)))
+    if latex:
+        paths.append(tables.write(output.folder / f"{overview.name}.tex", overview.to_latex(output.width)))
+    output.written += paths
+    return {
+        "color": overview.study.compared,
+        "panels": list(overview.study.within),
+        "caption": overview.caption,
+        "figure_caption": output.record.captions[figure_name],
+        "cells": overview.table.to_dict("records"),
+        "files": [str(path) for path in (output.folder / figure_name, *paths)],
+    }
+
+
+def _plot_comparison(overviews: "list[SweepOverview]", comparison: ComparisonTables, runs: "list[Run]") -> "Drawing":
+    from p2pfl.analysis import tables
+    from p2pfl.analysis.report import compose, figures
+    from p2pfl.analysis.report.html import ReportSection
+    from p2pfl.page import standalone
+
+    study = comparison.study
+    blocks = figures.plot_study(study)
+    overview_figures = [overview.plot() for overview in overviews]
+
+    def compose_report() -> str:
+        first = []
+        for overview, figure in zip(overviews, overview_figures, strict=True):
+            title = "Overview on own test data" if overview.study.on_own_data else "Overview"
+            first.append(ReportSection(title, [overview.caption], [overview.formatted], [figure]))
+        notes, tests = tables.notes(comparison.comparisons), for_display(comparison.tests, study.names)
+        folders, views = [str(run.folder) for run in runs], standalone.embed_study(study, compose.title(study))
+        return compose.of_study(
+            study, comparison.groups, tests, notes, comparison.ranks, blocks, comparison.target, folders, views, first
+        )
+
+    return [*(captioned for plots in blocks.values() for captioned in plots), *overview_figures], compose_report
+
+
+def _block_settings(study: "Study", values: tuple[Any, ...]) -> dict[str, Any]:
+    return dict(zip(study.within, values, strict=True))
+
+
+def print_comparison(console: Console, comparison: ComparisonTables, with_tests: bool = True) -> None:
+    from p2pfl.analysis import tables
+    from p2pfl.analysis.report import compose
+
+    study, labels = comparison.study, comparison.labels
+    has_accuracy = study.ranking_metric == "accuracy"
+    results = for_display(
+        tables.format_comparison(comparison.groups, labels, tables.main_columns(study)),
+        study.names,
+    )
+    shown = print_frame(console, compose.title(study), results, len(labels))
+    for line in (*compose.reference_lines(study), *compose.study_notes(study)):
+        console.print(Text(line))
+    print_legend(console, shown)
+    if comparison.target is not None and has_accuracy:
+        heading = f"Cost of first reaching a mean accuracy of {100 * comparison.target:g} %, over the seeds that did"
+        print_frame(
+            console,
+            heading,
+            for_display(tables.format_comparison(comparison.groups, labels, tables.TO_TARGET), study.names),
+            len(labels),
+        )
+    if with_tests and len(comparison.tests):
+        heading = f"Difference in mean {study.ranking_metric.replace('_', ' ')} from the best group, paired by seed"
+        print_frame(console, heading, for_display(comparison.tests, study.names), len(labels))
+        console.print(*(Text(f"{note}.") for note in tables.notes(comparison.comparisons)), sep="\n")
+    if len(comparison.ranks):
+        heading = "Rank correlation (Spearman's ρ) of the predicted noise floor with the results (1 = same ranking)"
+        print_frame(console, heading, comparison.ranks, len(labels))
