@@ -180,3 +180,10 @@ def html_table(title: str, headings: Sequence[str], rows: Iterable[Sequence[str]
     head = f"<thead>{line('th', headings, ' scope=col')}</thead>" if headings else ""
     body = "".join(line("td", row) for row in rows)
     return f"<table>{caption}{head}<tbody>{body}</tbody></table>"
+
+
+def format_percent(fraction: float | None, decimals: int = 1) -> str:
+    """Format a fraction as a percentage, with more decimals if it would otherwise be rounded up to 100 %."""
+    while fraction is not None and round(fraction, 7) < 1 and round(100 * fraction, decimals) == 100:
+        decimals += 1
+    return "–" if fraction is None else f"{100 * fraction:.{decimals}f} %"

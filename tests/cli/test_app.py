@@ -22,8 +22,9 @@ from p2pfl.cli import app
 from p2pfl.cli.options.checks import parse_part
 from p2pfl.cli.options.run_folders import create_run_folder, prepare_run_folder
 from p2pfl.cli.output.main_help import LEGACY_ALIASES
-from p2pfl.cli.output.printing import format_bytes, format_percent
+from p2pfl.cli.output.printing import format_bytes
 from p2pfl.errors import TopologyError, UnusedInput, UsageError
+from p2pfl.printable import format_percent
 from p2pfl.storage.keys.network_keys import create_network
 from p2pfl.telemetry.run_folder.summary import mean_and_worst
 from tests.support import programs

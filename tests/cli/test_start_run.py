@@ -6,10 +6,10 @@ from typing import Any
 import pytest
 from rich.console import Console
 
-from p2pfl.cli.output.printing import format_percent
 from p2pfl.cli.peer.start_run import _copy_previous_results, exit_status, print_summary
 from p2pfl.events import RoundFinished
 from p2pfl.live.result import Result
+from p2pfl.printable import format_percent
 from p2pfl.recipe.saved_rounds import BestRound
 from p2pfl.storage.models.model_files import RunTotals
 from p2pfl.types import Setting

@@ -113,9 +113,9 @@ class _UnrecordedRun(Run):
     """A run that failed without writing a summary, such as an algorithm that rejected its topology."""
 
     settings: Recipe
-    outcome: dict[str, Any]
+    entries: dict[str, Any]
     recipe = property(lambda self: self.settings)
-    summary = property(lambda self: self.outcome)
+    summary = property(lambda self: self.entries)
 
 
 def _unrecorded_failures(results: Path, finished: Mapping[Path, Run], warn: Callable[[str], None]) -> list[Run]:
@@ -142,10 +142,10 @@ def _unrecorded_failures(results: Path, finished: Mapping[Path, Run], warn: Call
             recipe = msgspec.convert(msgspec.structs.asdict(closest.recipe) | settings, Recipe, strict=False)
             same_topology = alike.get("topology") if "topology" in swept else closest
             topology = same_topology.summary.get("topology", "") if same_topology else ""
-            outcome = {"error": row["error"], "peers": recipe.peers, "topology": topology}
+            entries = {"error": row["error"], "peers": recipe.peers, "topology": topology}
             if record := read_record(folder):
-                outcome |= {"identity": record.identity, "labels": record.labels}
-            failures.append(_UnrecordedRun(folder, recipe, outcome))
+                entries |= {"identity": record.identity, "labels": record.labels}
+            failures.append(_UnrecordedRun(folder, recipe, entries))
     except (OSError, csv.Error, msgspec.ValidationError) as error:
         warn(f"cannot read {results} ({error}), so runs that failed before their first round are not counted")
         return []

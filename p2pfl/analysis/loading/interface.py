@@ -13,6 +13,7 @@ if TYPE_CHECKING:
 
     from p2pfl.graphs.schedule import Schedule
     from p2pfl.recipe.recipe import Recipe
+    from p2pfl.telemetry.run_folder.outcome import Outcome
 
 _MAX_LABEL_LENGTH = 40
 
@@ -24,6 +25,8 @@ class Measured(Protocol):
     def recipe(self) -> "Recipe": ...
     @property
     def summary(self) -> Mapping[str, Any]: ...
+    @property
+    def outcome(self) -> "Outcome": ...
     @property
     def metrics(self) -> "pd.DataFrame": ...
     @property

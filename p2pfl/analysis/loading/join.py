@@ -9,6 +9,7 @@ from p2pfl.analysis.loading.run import Run
 from p2pfl.events import Listening, PeerJoined, RunEvent, Started
 from p2pfl.storage.run_layout import ROUNDS_FILE
 from p2pfl.telemetry.run_folder.folder import RunFolder
+from p2pfl.telemetry.run_folder.outcome import Outcome, merge_outcomes
 from p2pfl.telemetry.run_folder.summary import mean_and_worst
 
 if TYPE_CHECKING:
@@ -42,6 +43,11 @@ class JoinedRun(Run):
             name: sum(peer_summary.get(name, 0) for peer_summary in summaries)
             for name in ("bytes_sent", "bytes_received")
         }
+
+    @cached_property
+    def outcome(self) -> Outcome:
+        """The outcome of the whole run. Each model file is relative to the folder of its peer."""
+        return merge_outcomes([part.outcome for part in self.parts])
 
     @cached_property
     def metrics(self) -> "pd.DataFrame":

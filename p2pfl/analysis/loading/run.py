@@ -8,6 +8,8 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 from urllib.parse import unquote
 
+from msgspec.structs import asdict
+
 from p2pfl.errors import DataError
 from p2pfl.events import RunEvent
 from p2pfl.printable import escape_html
@@ -23,6 +25,8 @@ from p2pfl.storage.run_layout import (
     SUMMARY_FILE,
 )
 from p2pfl.telemetry.run_folder.folder import RunFolder
+from p2pfl.telemetry.run_folder.outcome import Outcome
+from p2pfl.telemetry.run_folder.outcome_from_folder import load_outcome
 from p2pfl.telemetry.run_folder.summary import results_html
 
 if TYPE_CHECKING:
@@ -52,6 +56,11 @@ class Run:
         """The final results as printed by `--json`, or an empty dict if the run was killed."""
         with self._open_folder(SUMMARY_FILE) as files:
             return files.read_summary() if files.has_summary else {}
+
+    @cached_property
+    def outcome(self) -> Outcome:
+        """Why the run ended, which models it saved, and their scores. A killed run has its last checkpoint."""
+        return load_outcome(self.folder, self.summary, asdict(self.recipe))
 
     @cached_property
     def metrics(self) -> "pd.DataFrame":

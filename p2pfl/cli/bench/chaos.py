@@ -10,8 +10,9 @@ from rich.text import Text
 from p2pfl.cli.options import common as options
 from p2pfl.cli.options.run_folders import create_run_folder, lock_new_run_folder
 from p2pfl.cli.output import printing
-from p2pfl.cli.output.printing import format_percent, print_json
+from p2pfl.cli.output.printing import print_json
 from p2pfl.cli.output.tables import number_column, print_table, text_column
+from p2pfl.printable import format_percent
 
 EXAMPLES = """Examples:
 

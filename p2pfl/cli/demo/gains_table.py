@@ -6,10 +6,10 @@ from typing import Any
 from rich.console import Console
 from rich.text import Text
 
-from p2pfl.cli.output.printing import format_percent, print_prose
+from p2pfl.cli.output.printing import print_prose
 from p2pfl.cli.output.tables import TableColumn, number_column, print_table
 from p2pfl.demo.scenarios import Scenario
-from p2pfl.printable import format_names, pluralize, printable
+from p2pfl.printable import format_names, format_percent, pluralize, printable
 
 _MAX_ROWS = 16  # with more members, only summary statistics are printed
 _IMBALANCE_THRESHOLD = 0.85  # above this majority-class fraction, a model can hardly beat always predicting that class

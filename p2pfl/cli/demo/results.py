@@ -8,10 +8,10 @@ from rich.table import Table
 from rich.text import Text
 
 from p2pfl.cli.demo.gains_table import print_combined_gains, print_gains
-from p2pfl.cli.output.printing import format_bytes, format_percent, print_line, print_prose
+from p2pfl.cli.output.printing import format_bytes, print_line, print_prose
 from p2pfl.cli.output.tables import TableColumn, number_column, print_table
 from p2pfl.demo.scenarios import Scenario
-from p2pfl.printable import pluralize
+from p2pfl.printable import format_percent, pluralize
 from p2pfl.telemetry.run_folder.summary import DemoSummary
 
 

@@ -26,7 +26,6 @@ from p2pfl.cli.output.printing import (
     format_best_round,
     format_bytes,
     format_majority,
-    format_percent,
     print_json,
     print_line,
     print_prose,
@@ -34,7 +33,7 @@ from p2pfl.cli.output.printing import (
 )
 from p2pfl.cli.output.tables import number_column, print_table
 from p2pfl.errors import P2pflError, UsageError
-from p2pfl.printable import pluralize, shell_join, shell_quote
+from p2pfl.printable import format_percent, pluralize, shell_join, shell_quote
 from p2pfl.recipe.auto import is_auto, suggest_auto
 from p2pfl.recipe.read_options import read_options
 from p2pfl.recipe.settings import OUTPUT, SIMULATOR

@@ -10,7 +10,6 @@ from rich.progress_bar import ProgressBar
 from rich.table import Table
 from rich.text import Text
 
-from p2pfl.cli.output.printing import format_percent
 from p2pfl.events import (
     INCOMPATIBLE,
     Finished,
@@ -26,7 +25,7 @@ from p2pfl.events import (
     ViewTaken,
     Warned,
 )
-from p2pfl.printable import format_names, pluralize, printable
+from p2pfl.printable import format_names, format_percent, pluralize, printable
 from p2pfl.telemetry.peer_warnings import WarningSelector
 
 _DISTANCE_LEGEND = (

@@ -10,6 +10,7 @@ from rich.progress import Progress, ProgressColumn, TaskID
 from rich.text import Text
 
 from p2pfl.cli.output.terminal import Terminal
+from p2pfl.printable import format_percent
 
 OVERLAP_NOTICE = (
     "overlap is enabled: until the last round, metrics describe each peer's model after local training and before "
@@ -55,13 +56,6 @@ class _DeferredProgress(Progress):
     def add_task(self, *arguments: Any, **fields: Any) -> TaskID:
         self.start()
         return super().add_task(*arguments, **fields)
-
-
-def format_percent(fraction: float | None, decimals: int = 1) -> str:
-    """Format a fraction as a percentage, with more decimals if it would otherwise be rounded up to 100 %."""
-    while fraction is not None and round(fraction, 7) < 1 and round(100 * fraction, decimals) == 100:
-        decimals += 1
-    return "–" if fraction is None else f"{100 * fraction:.{decimals}f} %"
 
 
 def format_bytes(size: int) -> str:

@@ -9,11 +9,11 @@ from rich.console import Console
 from rich.text import Text
 
 from p2pfl.cli.options.monitoring import Telemetry
-from p2pfl.cli.output.printing import format_best_round, format_bytes, format_percent, print_line
+from p2pfl.cli.output.printing import format_best_round, format_bytes, print_line
 from p2pfl.cli.output.shutdown import on_shutdown_signal
 from p2pfl.cli.peer.start_extension import CommandExtension
 from p2pfl.cli.peer.start_output import PeerPrinter
-from p2pfl.printable import pluralize
+from p2pfl.printable import format_percent, pluralize
 from p2pfl.runtime.processes import raise_open_file_limit
 from p2pfl.storage.run_layout import CHECKPOINTS_DIR
 from p2pfl.telemetry.peer_warnings import describe_isolation, describe_undelivered

@@ -7,6 +7,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 import torch
+from msgspec.structs import asdict
 from torch import nn
 
 from p2pfl.averaging.shares.frozen_weights import complete_vector
@@ -30,6 +31,9 @@ from p2pfl.storage.run_layout import (
     ROUNDS_FILE,
 )
 from p2pfl.telemetry.run_folder.folder import RunFolder
+from p2pfl.telemetry.run_folder.outcome import Outcome
+from p2pfl.telemetry.run_folder.outcome_from_folder import model_files
+from p2pfl.telemetry.run_folder.outcome_from_summary import read_outcome
 from p2pfl.telemetry.run_folder.summary import TOGETHER, comparison_rows, describe_run, results_html
 from p2pfl.telemetry.run_folder.tables import PARTITION_COLUMNS, ROUNDS_COLUMNS
 from p2pfl.vectors.layout import ModelLayout, load_constants, load_vector_into_module
@@ -96,6 +100,11 @@ class SimulatedRun:
     def recipe(self) -> Recipe:
         """The recipe (training settings) that the run used, with every setting resolved."""
         return self.problem.recipe
+
+    @cached_property
+    def outcome(self) -> Outcome:
+        """Why the run ended, which models it saved, and their scores."""
+        return read_outcome(self.summary, asdict(self.recipe), () if self.folder is None else model_files(self.folder))
 
     @property
     def peers(self) -> tuple[str, ...]:

@@ -1,0 +1,199 @@
+"""Defines the record of a run's outcome, from which every output takes the final scores."""
+
+import math
+from collections.abc import Iterable, Mapping, Sequence
+from typing import Literal, TypeAlias, get_args
+
+import msgspec
+
+from p2pfl.printable import format_percent
+
+End: TypeAlias = Literal["completed", "converged", "stopped", "diverged", "failed", "unfinished"]
+ModelKind: TypeAlias = Literal["own", "common", "average", "fine-tuned", "personalized"]
+
+_FRACTIONS = ("accuracy", "sensitivity", "specificity")  # endings of the names of scores that are shown in percent
+_HIGHER_IS_BETTER = (*_FRACTIONS, "AUC", "R²")
+_LOWER_IS_BETTER = ("loss", "mae", "Brier score")
+_DECIMALS = {"AUC": 3, "R²": 3, "Brier score": 3, "O/E ratio": 2}
+_PRIVACY_BUDGET = ("epsilon", "epsilon_left")  # reported with the metrics, but no scores of a model
+
+
+class Score(msgspec.Struct, frozen=True):
+    """A test score of saved models.
+
+    Attributes:
+        mean: The mean over the peers whose scores are known.
+        worst: The score of the worst of those peers, or None for a single score, or if it is unknown whether
+            a higher score is better.
+    """
+
+    mean: float
+    worst: float | None = None
+
+
+class SavedModel(msgspec.Struct, frozen=True):
+    """A model that a run ended with, or one such model for each peer.
+
+    Attributes:
+        kind: How the weights were obtained.
+        round: The round that the weights are from, counting from 1.
+        scores: The test scores of these weights by name: `accuracy`, `loss`, and metrics such as `mae`. Names
+            that start with `validation_` or `own_` are scores on the validation set or on the clients' own data.
+        files: The model files, relative to the run folder. Empty if the weights were returned only in memory.
+        accuracies: The test accuracy of each peer's model, by name. Empty if it is unknown, and for a simulation whose
+            models are those of the last round, because metrics.csv has their accuracies.
+    """
+
+    kind: ModelKind
+    round: int
+    scores: dict[str, Score] = {}
+    files: tuple[str, ...] = ()
+    accuracies: dict[str, float] = {}
+
+
+class Participant(msgspec.Struct, frozen=True):
+    """How much one peer took part. A count is None if it is unknown or private."""
+
+    name: str
+    rounds: int | None = None
+    steps: int | None = None
+    planned_steps: int | None = None
+    averages: int | None = None
+    expected_averages: int | None = None
+    shortfall: Literal["late", "slow", "absent"] | None = None
+
+
+class Outcome(msgspec.Struct, frozen=True):
+    """Why a run ended, which models it saved, how they score, and who took part.
+
+    Attributes:
+        end: Why the run ended. `converged` means that `stop_after` ended it. An `unfinished` run was killed or is
+            still running.
+        reason: The error or other cause of an early end, or an empty string.
+        rounds: The number of completed rounds.
+        planned_rounds: The maximum number of rounds, or None if the run had no limit.
+        metric: The name of the score that describes the result best, or None if there is no score.
+        model: What the peers ended with, or None if the run left no model.
+        other_models: Further saved models, such as the average of a simulation's models.
+        baselines: The scores of the baselines that were run (`alone`, `pooled`, `fedavg`), by name.
+        participants: The peers that took part.
+    """
+
+    end: End
+    reason: str = ""
+    rounds: int = 0
+    planned_rounds: int | None = None
+    metric: str | None = None
+    model: SavedModel | None = None
+    other_models: tuple[SavedModel, ...] = ()
+    baselines: dict[str, dict[str, Score]] = {}
+    participants: tuple[Participant, ...] = ()
+
+    @property
+    def scores(self) -> Mapping[str, Score]:
+        """The scores of `model` by name, or an empty mapping if there is no model."""
+        return {} if self.model is None else self.model.scores
+
+    def mean(self, name: str) -> float | None:
+        """Return the mean of one of `scores`, or None if it was not measured on the saved model."""
+        return self.scores[name].mean if name in self.scores else None
+
+    def other_model(self, kind: ModelKind) -> SavedModel | None:
+        """Return the entry of `other_models` that is of a given kind, if there is one."""
+        return next((model for model in self.other_models if model.kind == kind), None)
+
+
+def is_higher_better(name: str) -> bool | None:
+    """Return whether a higher value of a score is better, or None if its name does not tell."""
+    if name.endswith(_HIGHER_IS_BETTER):
+        return True
+    return False if name.endswith(_LOWER_IS_BETTER) else None
+
+
+def format_score(name: str, value: float | None) -> str:
+    """Format a value of the score `name` for display: an accuracy in percent, and a loss with four digits."""
+    if value is None:
+        return "–"
+    if name.endswith(_FRACTIONS) and 0 <= value <= 1:  # a loop may log a percentage
+        return format_percent(value)
+    return f"{value:.{_DECIMALS[name]}f}" if name in _DECIMALS else f"{value:.4g}"
+
+
+def combine_scores(models: Iterable[Mapping[str, float | None]]) -> dict[str, Score]:
+    """Return the mean and the worst of each score, given the scores of each peer's model. Skip non-finite values."""
+    values: dict[str, list[float]] = {}
+    for scores in models:
+        for name, value in scores.items():
+            if isinstance(value, int | float) and math.isfinite(value) and name not in _PRIVACY_BUDGET:
+                values.setdefault(name, []).append(float(value))
+    return {name: Score(sum(each) / len(each), _worst(name, each)) for name, each in values.items()}
+
+
+def _worst(name: str, values: Sequence[float]) -> float | None:
+    prefers_high = is_higher_better(name)
+    if len(values) < 2 or prefers_high is None:
+        return None
+    return min(values) if prefers_high else max(values)
+
+
+def choose_metric(scores: Mapping[str, Score], preferred: Iterable[str] = ()) -> str | None:
+    """Return the name of the score that describes a result best. `preferred` lists the user's own metrics."""
+    return next((name for name in (*preferred, "mae", "accuracy", "loss") if name in scores), None)
+
+
+def merge_outcomes(outcomes: Sequence[Outcome]) -> Outcome:
+    """Return the outcome of a live run, given the outcomes of its peers.
+
+    The peers that completed the most rounds describe the run. Those that left earlier count only if they have saved
+    the common model.
+    """
+    rounds = max(outcome.rounds for outcome in outcomes)
+    finishers = [outcome for outcome in outcomes if _has_common_model(outcome)]
+    finishers = finishers or [outcome for outcome in outcomes if outcome.rounds == rounds]
+    first = min(finishers, key=lambda outcome: get_args(End).index(outcome.end))
+    model = _merge_models([outcome.model for outcome in finishers if outcome.model is not None])
+    others = [other for outcome in finishers for other in outcome.other_models]
+    by_kind = [_merge_models([other for other in others if other.kind == kind]) for kind in get_args(ModelKind)]
+    baselines = {  # a mean over fewer peers than the model's could not be compared with it
+        name: _merge_scores([outcome.baselines[name] for outcome in finishers])
+        for name in first.baselines
+        if all(name in outcome.baselines for outcome in finishers)
+    }
+    participants: dict[str, Participant] = {}
+    for participant in (each for outcome in outcomes for each in outcome.participants):
+        known = participants.setdefault(participant.name, participant)
+        if _completeness(participant) > _completeness(known):
+            participants[participant.name] = participant
+    return msgspec.structs.replace(
+        first,
+        rounds=rounds,
+        metric=choose_metric({} if model is None else model.scores, [each.metric for each in finishers if each.metric]),
+        model=model,
+        other_models=tuple(filter(None, by_kind)),
+        baselines=baselines,
+        participants=tuple(participants.values()),
+    )
+
+
+def _has_common_model(outcome: Outcome) -> bool:
+    return outcome.model is not None and outcome.model.kind == "common"
+
+
+def _completeness(participant: Participant) -> tuple[int, int]:
+    return participant.rounds or 0, participant.expected_averages or 0
+
+
+def _merge_models(models: Sequence[SavedModel]) -> SavedModel | None:
+    if not models:
+        return None
+    return SavedModel(
+        models[0].kind,
+        max(model.round for model in models),
+        _merge_scores([model.scores for model in models]),
+        tuple(file for model in models for file in model.files),
+        {name: accuracy for model in models for name, accuracy in model.accuracies.items()},
+    )
+
+
+def _merge_scores(peers: Sequence[Mapping[str, Score]]) -> dict[str, Score]:
+    return combine_scores({name: score.mean for name, score in scores.items()} for scores in peers)

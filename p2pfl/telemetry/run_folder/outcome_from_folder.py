@@ -1,0 +1,122 @@
+"""Reads the outcome of the run in a folder, and derives it from the tables and models if the run was killed."""
+
+from collections.abc import Mapping, Sequence
+from pathlib import Path
+from typing import Any
+
+from msgspec.structs import replace
+
+from p2pfl.errors import ModelError
+from p2pfl.storage.models.model_metadata import MODEL_METADATA_KEY, peek_model_metadata
+from p2pfl.storage.run_layout import (
+    CHECKPOINTS_DIR,
+    METRICS_FILE,
+    MODEL_SUFFIX,
+    MODELS_DIR,
+    PERSONALIZED_DIR,
+    ROUNDS_FILE,
+)
+from p2pfl.telemetry.run_folder.outcome import Outcome, SavedModel, Score, choose_metric, combine_scores
+from p2pfl.telemetry.run_folder.outcome_from_summary import read_outcome
+from p2pfl.telemetry.run_folder.tables import METRICS_COLUMNS, ROUNDS_COLUMNS, read_last_rows
+
+_Row = Mapping[str, str]
+_TAIL_BYTES = 1 << 20  # of a table, enough for the rounds since the last checkpoint
+
+
+def load_outcome(folder: Path, summary: Mapping[str, Any], settings: Mapping[str, Any]) -> Outcome:
+    """Return the outcome of the run in a folder, given its summary (empty if there is none) and its recipe."""
+    is_simulated = (folder / ROUNDS_FILE).exists()
+    table = folder / (ROUNDS_FILE if is_simulated else METRICS_FILE)
+    last_rows = read_last_rows(table)
+    rounds = max((int(row["round"]) + 1 for row in last_rows), default=0)
+    ended = None
+    if summary:
+        is_stored = "outcome" in summary
+        ended = read_outcome(summary, settings, () if is_stored else model_files(folder))
+        was_resumed = rounds > ended.rounds and "by_peer" not in summary  # a demo counts its slowest peer
+        if not was_resumed:
+            has_stale_scores = is_simulated and not is_stored and last_rows and not last_rows[-1].get("test_loss")
+            return _without_round_scores(ended) if has_stale_scores else ended
+    model = _newest_model(folder, read_last_rows(table, _TAIL_BYTES), settings, is_simulated=is_simulated)
+    if ended is not None and (model is None or model.round <= ended.rounds):  # nothing was saved since the resume
+        model = ended.model
+    metric = None if model is None else choose_metric(model.scores)
+    return Outcome("unfinished", "", rounds, settings.get("rounds") or None, metric, model)
+
+
+def model_files(folder: Path) -> list[str]:
+    """Return the final and the personalized model files of a run, relative to its folder."""
+    places = (folder / MODELS_DIR, folder / MODELS_DIR / PERSONALIZED_DIR)
+    return [file.relative_to(folder).as_posix() for place in places for file in sorted(place.glob(f"*{MODEL_SUFFIX}"))]
+
+
+def _without_round_scores(outcome: Outcome) -> Outcome:
+    """Remove the scores that an earlier release took from an earlier round, because it did not evaluate the last."""
+    if outcome.model is None or outcome.model.kind != "own" or outcome.model.round != outcome.rounds:
+        return outcome
+    others = tuple(replace(other, scores={}) if other.kind == "average" else other for other in outcome.other_models)
+    own_scores = {name: score for name, score in outcome.scores.items() if name.startswith("own_")}
+    return replace(outcome, metric=None, model=replace(outcome.model, scores=own_scores), other_models=others)
+
+
+def _newest_model(
+    folder: Path, rows: Sequence[_Row], settings: Mapping[str, Any], *, is_simulated: bool
+) -> SavedModel | None:
+    """Return the models of the latest checkpoint, or the common model if the peers saved it before they were killed."""
+    checkpoints = _rounds_of(folder, CHECKPOINTS_DIR)
+    if not checkpoints:
+        return None
+    rounds_done = max(done for _, done, _ in checkpoints.values())
+    common = {
+        file: round
+        for file, (round, done, is_agreed) in _rounds_of(folder, MODELS_DIR).items()
+        if is_agreed and done >= rounds_done
+    }
+    if common:  # its scores are measured only at the very end
+        return SavedModel("common", max(common.values()), files=tuple(common))
+    newest = {file: round for file, (round, done, _) in checkpoints.items() if done == rounds_done}
+    round = max(newest.values())
+    is_smoothed = bool(settings.get("stop_after"))
+    if is_smoothed and not is_simulated:  # the rounds have scored a moving average instead
+        return SavedModel("own", round, files=tuple(newest))
+    rows = [row for row in rows if int(row["round"]) + 1 == round]
+    if len(checkpoints) > 1:  # a demo
+        rows = [row for row in rows if f"{CHECKPOINTS_DIR}/{row['peer']}{MODEL_SUFFIX}" in newest]
+    values = {row.get("peer", ""): _scores_in(row, is_validation_smoothed=is_smoothed) for row in rows}
+    scores = combine_scores(values.values())
+    if is_simulated and "accuracy" in scores:
+        scores["accuracy"] = Score(scores["accuracy"].mean, float(rows[-1]["worst_accuracy"]))
+    accuracies = {peer: each["accuracy"] for peer, each in values.items() if peer and "accuracy" in each}
+    return SavedModel("own", round, scores, tuple(newest), accuracies)
+
+
+def _rounds_of(folder: Path, subfolder: str) -> dict[str, tuple[int, int, bool]]:
+    """Return the round of each file's weights, the rounds of its run, and whether the members agreed on it."""
+    found = {}
+    for file in sorted((folder / subfolder).glob(f"*{MODEL_SUFFIX}")):
+        if file.stem.endswith(".previous"):
+            continue
+        try:
+            metadata = peek_model_metadata(file, MODEL_METADATA_KEY) or peek_model_metadata(file)
+        except (ModelError, OSError):
+            continue
+        if metadata is not None and metadata.round:
+            found[f"{subfolder}/{file.name}"] = metadata.round, metadata.rounds_done, bool(metadata.result_of)
+    return found
+
+
+def _scores_in(row: _Row, *, is_validation_smoothed: bool) -> dict[str, float]:
+    """Return the scores in a row of metrics.csv or rounds.csv, under their names in an outcome."""
+    standard = METRICS_COLUMNS if "peer" in row else ROUNDS_COLUMNS
+    scores = {}
+    for column, cell in row.items():
+        if column in standard and not column.startswith("test_"):
+            continue
+        if is_validation_smoothed and column.startswith("validation_"):  # measured on the moving average
+            continue
+        try:
+            scores[column.removeprefix("test_") if column in standard else column] = float(cell)
+        except ValueError:
+            continue
+    return scores
