@@ -63,6 +63,7 @@ if TYPE_CHECKING:
     from p2pfl.simulation.simulate import simulate
     from p2pfl.simulation.sweeps.sweep import sweep
     from p2pfl.storage.keys.network_keys import create_network, join_network
+    from p2pfl.telemetry.run_folder.outcome import Outcome
 
 # Public names are imported on first use, so that the command line starts without importing torch.
 _HOMES = {
@@ -94,6 +95,7 @@ _HOMES = {
     "Topology": "p2pfl.graphs.topology",
     "TorchLearner": "p2pfl.learning.training.torch_learner",
     "Verdict": "p2pfl.learning.verdict.record",
+    "Outcome": "p2pfl.telemetry.run_folder.outcome",
     "average": "p2pfl.simulation.scalars.engine",
     "build_model": "p2pfl.learning.models.named",
     "connect": "p2pfl.grid.client",
@@ -131,6 +133,7 @@ __all__ = [
     "LocalNetwork",
     "LocalResult",
     "LoopPeer",
+    "Outcome",
     "P2pflError",
     "Peer",
     "Recipe",

@@ -401,11 +401,14 @@ class Told(_Event, frozen=True):
         text: The message, such as a sentence about the progress of a training run or the admission of a new member.
         auto_choices: The settings that `auto` has chosen, as a phrase, if the message reports them. Empty otherwise.
         slow_member: The name of the member that the run waits for, if the message reports one. Empty otherwise.
+        pause: Why the run is paused, if the message reports that a pause has begun. An empty string if it reports that
+            the pause has ended, and None for other messages.
     """
 
     text: str
     auto_choices: str = ""
     slow_member: str = ""
+    pause: str | None = None
 
 
 RunEvent: TypeAlias = (

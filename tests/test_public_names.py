@@ -25,6 +25,7 @@ NAMES = [
     "LocalNetwork",
     "LocalResult",
     "LoopPeer",
+    "Outcome",
     "P2pflError",
     "Peer",
     "Recipe",

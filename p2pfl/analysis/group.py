@@ -13,7 +13,7 @@ from p2pfl.analysis.loading.interface import Measured, schedule_of
 from p2pfl.graphs.prediction import Prediction
 from p2pfl.printable import pluralize
 from p2pfl.recipe.folds import parse_fold
-from p2pfl.telemetry.run_folder.final_scores import scores_after_training
+from p2pfl.telemetry.run_folder.final_scores import final_scores
 
 if TYPE_CHECKING:
     import pandas as pd
@@ -69,13 +69,13 @@ class RunGroup:
     def ended_with(self, column: str) -> dict[Hashable, float]:
         """Return each run's last value of a metric, keyed by seeds, omitting runs that never measured it.
 
-        For runs that fine-tune or personalize their models, scores are those of the adapted models.
+        Scores are those of the saved models, which may differ from the last round's.
         """
         final_values = {}
         for seeds, curve in self.curves.items():
-            adapted = scores_after_training(self.runs[seeds].summary)
-            if column in adapted:
-                if (score := adapted[column]) is not None:
+            scores = final_scores(self.runs[seeds].outcome)
+            if column in scores:
+                if (score := scores[column]) is not None:
                     final_values[seeds] = score
             elif column in curve and len(values := curve[column].dropna()):
                 final_values[seeds] = float(values.iloc[-1])

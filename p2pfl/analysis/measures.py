@@ -20,6 +20,7 @@ if TYPE_CHECKING:
     from p2pfl.graphs.schedule import Schedule
 
 ROUNDING = 1e-9  # a consensus distance below this fraction of the largest one counts as 0
+_CSV_TOLERANCE = 1e-6  # of an accuracy that was written with six digits
 _FLOAT32_TOLERANCE = 1e-6  # float32 rounding error, relative to the norm of the averaged model
 REFERENCES = ("alone", "fedavg", "pooled")  # the baselines, typically from worst to best
 COSTS = ("rounds", "steps", "bytes", "wall_s", "simulated_s")  # columns of `curves` that measure cost
@@ -190,13 +191,24 @@ def _averaged_model_metrics(run: Measured, index: "pd.Index[int]") -> "pd.DataFr
 
 
 def final_accuracy(run: Measured) -> "pd.Series[float]":
-    """Return the test accuracy of each peer at the last evaluation, indexed by peer name in seat order.
+    """Return the test accuracy of each peer's saved model, indexed by peer name in seat order.
 
-    Peers that crashed or left earlier are excluded. The result is empty if the run was never evaluated.
+    Peers that crashed or left earlier are excluded. The result is empty if the accuracies are unknown.
     """
-    rows = run.metrics.dropna(subset=["test_accuracy"])
-    last: pd.Series[float] = rows[rows["round"] == rows["round"].max()].set_index("peer")["test_accuracy"]
-    return last.reindex([name for name in members(run) if name in last.index])
+    import pandas as pd
+
+    model = run.outcome.model
+    if model is None or "accuracy" not in model.scores:
+        return pd.Series(dtype=float)
+    accuracies = model.accuracies
+    if not accuracies:  # the table has them if the models are those of a round
+        score, rows = model.scores["accuracy"], run.metrics.dropna(subset=["test_accuracy"])
+        of_round = rows[rows["round"] == model.round - 1].set_index("peer")["test_accuracy"]
+        if abs(of_round.mean() - score.mean) < _CSV_TOLERANCE:
+            accuracies = {str(peer): accuracy for peer, accuracy in of_round.items()}
+        elif score.worst is not None and abs(score.worst - score.mean) < _CSV_TOLERANCE:
+            accuracies = dict.fromkeys(of_round.index, score.mean)
+    return pd.Series({name: accuracies[name] for name in members(run) if name in accuracies}, dtype=float)
 
 
 def models_are_identical(curve: "pd.DataFrame") -> bool:

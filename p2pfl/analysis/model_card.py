@@ -17,6 +17,7 @@ from p2pfl.recipe.settings import SETTINGS, NetworkSettings
 from p2pfl.storage.models.model_metadata import ModelMetadata
 from p2pfl.storage.run_layout import MODELS_DIR, PARTITION_FILE
 from p2pfl.telemetry.run_folder.folder import RunFolder
+from p2pfl.telemetry.run_folder.outcome_from_folder import load_outcome
 from p2pfl.telemetry.run_folder.summary import comparison_rows
 
 _UNKNOWN = "not recorded"
@@ -96,7 +97,9 @@ def model_card(file: Path, facts: ModelMetadata, trained_on: ReleaseSource) -> s
             and "Anyone with the model can look up the effect of a hashed code, even of one that a single row has.",
             facts.decision_weights and "The decision weights in the ONNX and model files show how rare a class is.",
         ],
-        "Results": ["withheld, because epsilon does not cover test scores"] if is_private else _results(file, summary),
+        "Results": ["withheld, because epsilon does not cover test scores"]
+        if is_private
+        else _results(file, summary, settings),
         "Limits": [
             "The run ended early." if has_ended_early else "",
             "Test results hold for data like the test samples. Test the model again for another site, period or group.",
@@ -113,7 +116,7 @@ def _selected_round(best: dict[str, Any] | None, *, is_secure_result: bool) -> s
     return f"from round {best['round']} (the best by validation{caveat}), " if best and best.get("final") else ""
 
 
-def _results(file: Path, summary: dict[str, Any]) -> list[str]:
+def _results(file: Path, summary: dict[str, Any], settings: dict[str, Any]) -> list[str]:
     """Return the test results, which a summary records only for the final models."""
     if file.resolve().parent.name != MODELS_DIR or not summary:
         return [_UNKNOWN]
@@ -122,7 +125,7 @@ def _results(file: Path, summary: dict[str, Any]) -> list[str]:
         (_, *metrics), *rows = verdict.table()
         scores = [f"{name}: {', '.join(map(' '.join, zip(metrics, cells, strict=True)))}" for name, *cells in rows]
         return [verdict.sentence, f"Test samples at this site: {verdict.rows}", *scores, *verdict.notes]
-    metric, results = comparison_rows(summary)
+    metric, results = comparison_rows(summary, load_outcome(file.parent.parent, summary, settings))
     scope = "at this site" if "peer" in summary else "in the whole run, not of one peer"
     return [f"{name}: {metric} {mean} ({scope})" for name, mean, _ in results] or [_UNKNOWN]
 

@@ -17,7 +17,8 @@ from p2pfl.analysis.ranking import RANKING_METRICS
 from p2pfl.analysis.statistics import mean_std
 from p2pfl.errors import DataError
 from p2pfl.old_names import renamed_getattr
-from p2pfl.telemetry.run_folder.final_scores import scores_after_training
+from p2pfl.telemetry.run_folder.final_scores import final_scores
+from p2pfl.telemetry.run_folder.outcome import PRIVACY_BUDGET
 
 if TYPE_CHECKING:
     import pandas as pd
@@ -119,22 +120,14 @@ def final_metrics(run: Measured, curve: "pd.DataFrame", target: float | None = N
     metrics = dict.fromkeys((name for name in HEADINGS if name not in _GROUP_ONLY_COLUMNS), math.nan)
     if len(accuracy):
         stats = measures.spread(accuracy)
-        metrics |= {"accuracy": stats.mean, "worst": stats.worst, "p5": stats.p5, "over_peers_std": stats.std}
-        metrics["jain"] = stats.jain
-    if own := run.summary.get("own_test", {}).get("accuracy"):
-        metrics["own_accuracy"] = own["mean"]
-    metrics["mean_model_accuracy"] = _last_value(curve["mean_model_accuracy"])
-    metrics["test_loss"] = _last_value(curve["test_loss"])
-    if run.summary.get("tuned") and len(accuracy):  # the summary has only the mean and the worst of the tuned models
-        metrics |= dict.fromkeys(("p5", "over_peers_std", "jain"), math.nan)
-        metrics["worst"] = run.summary["tuned"]["worst"]
-    for name, score in scores_after_training(run.summary).items():
-        if name in metrics:
-            metrics[name] = _none_to_nan(score)
-    if curve["test_loss"].isna().all() and not len(accuracy):
-        metrics["train_loss"] = _last_value(curve["train_loss"])
+        metrics |= {"p5": stats.p5, "over_peers_std": stats.std, "jain": stats.jain}
     metrics["suboptimality"] = _last_value(curve["suboptimality"])
     metrics["gradient_norm"] = _last_value(curve["gradient_norm"])
+    scores = final_scores(run.outcome)
+    metrics |= {name: _none_to_nan(score) for name, score in scores.items() if name in metrics}
+    metrics["worst"] = _none_to_nan(scores["accuracy_worst"])
+    if scores["test_loss"] is None and scores["accuracy"] is None:
+        metrics["train_loss"] = _last_value(curve["train_loss"])
     metrics["consensus_distance"] = (
         0.0 if measures.models_are_identical(curve) else measures.steady_state_mean(curve["consensus_distance"])
     )
@@ -144,7 +137,7 @@ def final_metrics(run: Measured, curve: "pd.DataFrame", target: float | None = N
     if traffic.analytic_per_round is not None:
         metrics["analytic_megabytes"] = traffic.analytic_per_round * len(traffic.by_round) / peers / 1e6
     if target is not None:
-        costs = measures.cost_to_target(curve, target) if len(accuracy) else {}
+        costs = measures.cost_to_target(curve, target) if curve["accuracy"].notna().any() else {}
         for name, cost in costs.items():
             column, unit = ("to_megabytes", 1e6) if name == "bytes" else (f"to_{name}", 1)
             metrics[column] = math.nan if cost is None else cost / unit
@@ -195,10 +188,21 @@ def comparison_table(study: "Study", target: float | None = None) -> "pd.DataFra
     return pd.DataFrame(rows)
 
 
+def _final_custom_metrics(run: Measured) -> dict[str, float]:
+    """Return the custom metrics of a run's saved models, with NaN for those measured only on other weights."""
+    outcome, values = run.outcome, {}
+    for name, last in measures.custom_metric_curves(run).ffill().iloc[-1].items():
+        score = outcome.mean(str(name))
+        if score is None and (outcome.has_last_round_model or name in PRIVACY_BUDGET):
+            score = last
+        values[str(name)] = _none_to_nan(score)
+    return values
+
+
 def _custom_metric_columns(group: "RunGroup") -> dict[str, float]:
     import pandas as pd
 
-    finals = pd.DataFrame([measures.custom_metric_curves(run).ffill().iloc[-1] for run in group.runs.values()])
+    finals = pd.DataFrame([_final_custom_metrics(run) for run in group.runs.values()])
     columns = {}
     for name, values in finals.items():
         columns[f"metric_{name}"] = values.mean()

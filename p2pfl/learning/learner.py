@@ -57,6 +57,12 @@ class Evaluation:
     accuracy: float | None = None
     metrics: Mapping[str, float] = field(default_factory=dict)
 
+    @property
+    def scores(self) -> dict[str, float]:
+        """All values that are known, by name."""
+        values = {"accuracy": self.accuracy, "loss": self.loss, **self.metrics}
+        return {name: value for name, value in values.items() if value is not None}
+
 
 class TrainingFinished(Exception):
     """Raised by the `train` method of a learner in an open-ended run, when it has no more steps to take."""

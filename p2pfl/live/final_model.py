@@ -85,6 +85,8 @@ def _build_result(run: RunState, outcome: RunOutcome) -> Result:
             tally.sent, run.recipe is not None and len(run.history) == run.recipe.rounds
         ),
         budget=_final_budget(run),
+        model_round=None if run.core is None or run.core.final_model is None else run.core.final_model.round,
+        stopped=run.driver.reporter.is_stopped,
     )
     for extension in run.extensions.values():
         result = extension.on_result(result)
@@ -96,8 +98,20 @@ def _final_model(run: RunState, outcome: RunOutcome) -> tuple[Vector | None, Eva
     if run.core is None or (final := run.core.final_model) is None:
         # Before training starts, the learner may be newer than the last model that the protocol knows.
         return _fine_tune(run, outcome, run.driver.loaded_vector) or (run.driver.loaded_vector, None)
-    other = None if final.vector is run.core.model else final.vector
-    return _fine_tune(run, outcome, final.vector) or _evaluate(run, other) or (final.vector, None)
+    if tuned := _fine_tune(run, outcome, final.vector):
+        return tuned
+    if final.vector is run.core.model and not _has_changed_since_evaluation(run, final.round):
+        return final.vector, None
+    return final.vector, _evaluate(run, final.vector)
+
+
+def _has_changed_since_evaluation(run: RunState, model_round: int) -> bool:
+    """Return whether the last round has scored other weights than the peer's current ones, which are of a round."""
+    if not run.history or run.recipe is None:
+        return False
+    is_averaged_between_rounds = run.recipe.method.algorithm.exchange == "pairs"
+    has_scored_moving_average = run.recipe.stops_early
+    return is_averaged_between_rounds or has_scored_moving_average or run.history[-1].round + 1 != model_round
 
 
 def _metadata(run: RunState, rounds: int) -> ModelMetadata:
@@ -184,12 +198,13 @@ def record_model_source(run: RunState, model: Path | None) -> None:
             run.warn(f"cannot record which data {model} was trained on: {error}")
 
 
-def _evaluate(run: RunState, model: Vector | None) -> tuple[Vector, Evaluation] | None:
+def _evaluate(run: RunState, model: Vector) -> Evaluation:
+    """Return the scores of a model, or none if a hanging step still occupies the learner."""
     learner = run.driver.learner
-    if learner is None or model is None or not run.driver.is_idle:
-        return None
+    if learner is None or not run.driver.is_idle:
+        return Evaluation()
     learner.load(model)
-    return model, learner.evaluate()
+    return learner.evaluate()
 
 
 def _fine_tune(run: RunState, outcome: RunOutcome, model: Vector | None) -> tuple[Vector, Evaluation] | None:

@@ -5,6 +5,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
+import msgspec
 from torch import nn
 
 from p2pfl.events import RoundFinished
@@ -12,7 +13,11 @@ from p2pfl.learning.learner import Evaluation
 from p2pfl.learning.verdict.record import Verdict
 from p2pfl.printable import html_table
 from p2pfl.recipe.saved_rounds import BestRound
+from p2pfl.recipe.settings import SETTINGS
 from p2pfl.storage.models.model_files import RunTotals
+from p2pfl.storage.run_layout import MODELS_DIR, PERSONALIZED_DIR
+from p2pfl.telemetry.run_folder.outcome import Outcome, format_score
+from p2pfl.telemetry.run_folder.outcome_from_summary import derive_outcome
 from p2pfl.types import JSON, Setting
 from p2pfl.vectors.layout import Vector
 
@@ -54,6 +59,10 @@ class Result:
         budget: `epsilon` and `epsilon_left` at the end of the run, including a round that was sent but not completed.
             Empty without differential privacy or a privacy ledger.
         extras: The entries that extensions add to summary.json.
+        model_round: The round that the final model's weights are from, or None if the peer entered no run.
+        stopped: Whether the peer left before the end of the run, for example because of `Peer.stop`.
+        unverified_metrics: The names in `metrics` whose values may have been measured on other weights. Only a loop
+            has them, and `outcome` omits them.
     """
 
     name: str
@@ -80,27 +89,64 @@ class Result:
     undelivered: bool = False
     budget: Mapping[str, float] = field(default_factory=dict)
     extras: Mapping[str, JSON] = field(default_factory=dict)
+    model_round: int | None = None
+    stopped: bool = False
+    unverified_metrics: frozenset[str] = frozenset()
+
+    @property
+    def outcome(self) -> Outcome:
+        """Why the run ended, which model this peer has, that model's scores, and who took part."""
+        evaluation = self._evaluation
+        entries = {
+            "peer": self.name,
+            "rounds": self.round,
+            "rounds_trained": self.tally.rounds,
+            "members": self.members,
+            "accuracy": {"mean": evaluation.accuracy},
+            "loss": evaluation.loss,
+            "metrics": {
+                name: value for name, value in evaluation.metrics.items() if name not in self.unverified_metrics
+            },
+            "verdict": msgspec.to_builtins(self.verdict),
+            "model": None if self.file is None else str(self.file),
+            "model_round": self.model_round,
+            "converged": self.converged,
+            "stopped": self.stopped,
+            "error": self.error,
+            **self.extras,
+        }
+        files = []
+        if self.personalized is not None and self.file is not None:
+            files.append(f"{MODELS_DIR}/{PERSONALIZED_DIR}/{self.file.name}")
+        return derive_outcome(entries, {"rounds": SETTINGS["rounds"].default, **self.settings}, files)
+
+    @property
+    def _evaluation(self) -> Evaluation:
+        if self.tuned is not None:
+            return self.tuned
+        if not self.history:
+            return Evaluation()
+        last = self.history[-1]
+        return Evaluation(last.test_loss, last.test_accuracy, last.metrics)
 
     @property
     def accuracy(self) -> float | None:
         """The test accuracy of the final model, between 0 and 1, or None if it was not measured."""
-        if self.tuned is not None:
-            return self.tuned.accuracy
-        return self.history[-1].test_accuracy if self.history else None
+        accuracy = self.outcome.mean("accuracy")  # the verdict has scored the saved file, with its decision rule
+        return self._evaluation.accuracy if accuracy is None else accuracy
 
     @property
     def loss(self) -> float | None:
         """The test loss of the final model, or None if it was not measured."""
-        if self.tuned is not None:
-            return self.tuned.loss
-        return self.history[-1].test_loss if self.history else None
+        return self._evaluation.loss
 
     @property
     def metrics(self) -> Mapping[str, float]:
         """The additional metrics that the learner computed for the final model, by name."""
-        if self.tuned is not None:
-            return {**self.tuned.metrics, **self.budget}
-        return {**(self.history[-1].metrics if self.history else {}), **self.budget}
+        metrics = {**self._evaluation.metrics, **self.budget}
+        if self.verdict is not None and "mae" in metrics:  # the verdict has scored the saved file
+            metrics["mae"] = self.outcome.mean("mae") or metrics["mae"]
+        return metrics
 
     @property
     def common_model(self) -> Mapping[str, Any]:
@@ -146,7 +192,7 @@ def _table_cells(result: Result) -> dict[str, str]:
     return {
         "peer": result.name,
         "rounds": str(result.round),
-        "accuracy": "" if result.accuracy is None else f"{100 * result.accuracy:.1f} %",
+        "accuracy": "" if result.accuracy is None else format_score("accuracy", result.accuracy),
         **{name: "" if value is None else f"{value:.4g}" for name, value in metrics.items()},
         _TRAILING_COLUMNS[0]: str(sum(result.failures.values()) or ""),
         _TRAILING_COLUMNS[1]: result.error or ("mixed with no other peer" if result.isolated else delivery_note),

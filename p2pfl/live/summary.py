@@ -1,7 +1,10 @@
 """Builds the contents of a live peer's summary.json."""
 
+from dataclasses import replace
 from pathlib import Path
 from typing import Any, cast
+
+import msgspec
 
 from p2pfl.live.peer import Peer
 from p2pfl.live.result import Result
@@ -11,9 +14,11 @@ from p2pfl.telemetry.version import installed_version
 
 
 def build_summary(
-    peer: Peer, result: Result, recipe: NetworkRecipe, folder: Path | None, *, encrypted: bool
+    peer: Peer, result: Result, recipe: NetworkRecipe, folder: Path | None, *, encrypted: bool, stopped_by: str = ""
 ) -> PeerSummary:
     """Return the summary of a peer's run, including the entries of its extensions."""
+    if stopped_by:
+        result = replace(result, extras={**result.extras, "stopped_by": stopped_by})
     tally = result.tally
     summary: PeerSummary = {
         "version": installed_version(),
@@ -54,6 +59,7 @@ def build_summary(
         "personalization": result.personalization,
         "error": result.error or None,
         "stopped_by": None,
+        "outcome": msgspec.to_builtins(result.outcome),
     }
     cast(dict[str, Any], summary).update(result.extras)
     return summary

@@ -31,13 +31,16 @@ class LoggedValues:
             self._sums[name] = self._sums.get(name, 0.0) + number
             self._counts[name] += 1
 
+    def means(self) -> dict[str, float]:
+        """Return the mean of each value since the last call of `pop_means`."""
+        return {name: float(total) / self._counts[name] for name, total in self._sums.items()}
+
     def pop_means(self) -> dict[str, float]:
-        """Return the mean of each value since the last call."""
-        sums = self._sums
-        counts = self._counts
+        """Return `means`, and start anew."""
+        means = self.means()
         self._sums = {}
         self._counts = Counter()
-        return {name: float(total) / counts[name] for name, total in sums.items()}
+        return means
 
 
 def _as_number(name: str, value: Any) -> torch.Tensor | float:

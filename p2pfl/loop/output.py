@@ -101,8 +101,8 @@ class LoopOutput:
     def show_result(self, peer: Peer, result: Result, stopped_by: str, *, encrypted: bool) -> None:
         """Write summary.json, and mark the run as ended on the page."""
         folder = self._files.folder if self._files is not None else None
-        summary = build_summary(peer, result, build_network_recipe(result.settings), folder, encrypted=encrypted)
-        summary["stopped_by"] = stopped_by or summary["stopped_by"]
+        recipe = build_network_recipe(result.settings)
+        summary = build_summary(peer, result, recipe, folder, encrypted=encrypted, stopped_by=stopped_by)
         if self._page is not None:
             self._page.show_result(summary, [])
         if self._files is not None and self._files.has_content:

@@ -4,6 +4,7 @@ from dataclasses import replace
 from itertools import pairwise
 
 from p2pfl.live.result import Result
+from p2pfl.loop.final_scores import without_scores
 from p2pfl.loop.member import RunState
 from p2pfl.loop.output import LoopOutput
 from p2pfl.loop.saved_files import SavedFiles
@@ -62,7 +63,7 @@ def report_other_weights(result: Result, output: LoopOutput, finding: str, cause
     text = f"{finding}: {cause}. peer.shared_state_dict() still returns the common model."
     output.warn(text)
     outcome = {**result.common_model, "agreed": False, "cause": cause, "text": text}
-    return replace(result, extras={**result.extras, "common_model": outcome})
+    return replace(without_scores(result), extras={**result.extras, "common_model": outcome})
 
 
 def report_saved_files(files: SavedFiles, output: LoopOutput, state: RunState, *, is_prepared: bool) -> None:

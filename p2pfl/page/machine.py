@@ -177,7 +177,6 @@ class MachineSite:
     def _run_entry(self, folder: Path) -> dict[str, Any]:
         id = _folder_id(folder)
         status = self._status_readers.setdefault(id, StatusReader(folder)).cached_status()
-        final_accuracy = status.summary.get("accuracy")
         return {
             "id": id,
             "title": status.title,
@@ -186,7 +185,7 @@ class MachineSite:
             "round": status.round,
             "rounds": status.rounds,
             "when": round(status.written),
-            "accuracy": final_accuracy.get("mean") if isinstance(final_accuracy, dict) else status.accuracy,
+            "accuracy": status.accuracy,
             "folder": str(folder),
         }
 

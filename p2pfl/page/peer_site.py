@@ -1,10 +1,13 @@
 """Defines the site that shows the progress of one running peer, for `p2pfl start` and `p2pfl.gossip`."""
 
+from msgspec.structs import replace
+
 from p2pfl.page.runs.event_feed import EventFeed
-from p2pfl.page.runs.member_metrics import parse_peer_results
+from p2pfl.page.runs.member_metrics import describe_results, parse_peer_results
 from p2pfl.page.runs.run_view import RunView
 from p2pfl.page.server import SingleRunSite
 from p2pfl.storage.open_pages import OpenPage
+from p2pfl.telemetry.run_folder.outcome_from_summary import read_outcome
 from p2pfl.telemetry.run_folder.summary import PeerSummary
 
 
@@ -25,6 +28,8 @@ class PeerSite(SingleRunSite):
         self.record = OpenPage(address="", kind="peer", name=name, network=network)
 
     def show_result(self, summary: PeerSummary, commands: list[str]) -> None:
-        """Mark the run as finished or stopped, and show its verdict and the follow-up commands."""
+        """Mark the run as finished or stopped, and show its scores, its verdict and the follow-up commands."""
         state = "stopped" if summary["stopped_by"] or summary["error"] else "finished"
-        self.run_view.update_run(state=state, next=commands, **parse_peer_results(summary))
+        outcome = replace(read_outcome(summary, {}), baselines={})  # the baseline is part of the verdict
+        results = describe_results(outcome, lambda name: 0)
+        self.run_view.update_run(state=state, next=commands, **results, **parse_peer_results(summary))

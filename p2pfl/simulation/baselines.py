@@ -17,6 +17,8 @@ from p2pfl.simulation.results.simulated_run import SimulatedRun
 from p2pfl.simulation.setup.problem import Problem
 from p2pfl.storage.run_layout import BASELINES_DIR
 from p2pfl.telemetry.run_folder.folder import RunFolder
+from p2pfl.telemetry.run_folder.outcome import Score
+from p2pfl.telemetry.run_folder.outcome_from_summary import network_scores, stored_outcome
 
 BASELINE_NAMES = ("alone", "pooled", "fedavg")
 
@@ -63,6 +65,14 @@ def baseline_scores(summary: Mapping[str, Any], baselines: Mapping[str, Mapping[
     if "own_test" in summary:
         own = {name: baseline["own_test"] for name, baseline in baselines.items() if "own_test" in baseline}
         results["own_test"] = summary["own_test"] | {name: own[name]["accuracy"] or own[name]["loss"] for name in own}
+    if (outcome := stored_outcome(summary)) is not None:
+        added = {name: network_scores(baseline) for name, baseline in baselines.items() if results[name]}
+        if "pooled" in added:  # a single model has no worst peer, except on the clients' own data
+            pooled = added["pooled"]
+            added["pooled"] = {
+                name: each if name.startswith("own_") else Score(each.mean) for name, each in pooled.items()
+            }
+        results["outcome"] = msgspec.to_builtins(msgspec.structs.replace(outcome, baselines=outcome.baselines | added))
     return results
 
 
@@ -76,4 +86,7 @@ def drop_incomplete_baselines(summary: Mapping[str, Any], folder: Path, rounds: 
         and (baseline_summary.get("rounds") == rounds or baseline_summary.get("converged"))
     }
     incomplete = dict.fromkeys((name for name in BASELINE_NAMES if summary.get(name) and name not in complete), None)
+    if (outcome := stored_outcome(summary)) is not None:
+        kept = {name: scores for name, scores in outcome.baselines.items() if name not in incomplete}
+        summary = {**summary, "outcome": msgspec.to_builtins(msgspec.structs.replace(outcome, baselines=kept))}
     return {**summary, **incomplete, **({"references": complete} if paths else {})}

@@ -18,7 +18,6 @@ from p2pfl.learning.training.torch_learner import TorchLearner
 from p2pfl.optimization.stopping import StoppingRule, reporting_seats
 from p2pfl.recipe.saved_rounds import BestRound
 from p2pfl.runtime.worker_pool import single_threaded
-from p2pfl.simulation.results.csv_rows import round_metrics
 from p2pfl.simulation.results.record import SimulationRecorder
 from p2pfl.simulation.setup.engine_interface import (
     Engine,
@@ -166,7 +165,7 @@ class _Supervisor:
         self._record.report(replace(report, metrics={**report.metrics, **scores}), known)
 
     def with_best_models(self, ending: FinalState) -> FinalState:
-        """Return the final state with the best or common models, whose test results replace the last round's."""
+        """Return the final state with the best or common models."""
         record = self._record
         last = self._record.last
         recipe = self._problem.recipe
@@ -184,13 +183,7 @@ class _Supervisor:
             rows = [*read_rounds_before(record.folder, record.first_round), *rows]
         best_round = max(rule.best_round for _, rule in self._rules)
         row = next((dict(row) for row in rows if row["round"] == best_round), {})
-        if (test := self._problem.test) is not None:
-            accuracies, losses = self._per_peer({peer: self._evaluate(best[peer], test) for peer in present})
-            mean = self._evaluate(best[present].mean(0), test)
-            record.last_evaluated = replace(
-                last, test_accuracy=accuracies, test_loss=losses, mean_accuracy=mean.accuracy, mean_loss=mean.loss
-            )
-            row |= {name: round_metrics(record.last_evaluated)[name] for name in ("test_accuracy", "test_loss")}
+        record.has_replaced_models = True
         if has_best:
             record.best = BestRound.of(row, is_final=True)
             record.has_converged = self._has_converged and ending.round < recipe.rounds
@@ -230,8 +223,7 @@ class _Supervisor:
 
     def _evaluate(self, model: torch.Tensor, examples: Examples) -> Evaluation:
         self._learner.load(model)
-        is_test = examples is self._problem.test
-        return self._learner.evaluate_on(examples) if is_test else self._learner.validate(examples)
+        return self._learner.validate(examples)
 
     def _training_loss(self, model: torch.Tensor) -> float:
         self._learner.load(model)

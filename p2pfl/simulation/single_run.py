@@ -8,6 +8,7 @@ from pathlib import Path
 from typing import Any
 from zipfile import ZipFile
 
+import msgspec
 import numpy as np
 import torch
 from torch import nn
@@ -30,8 +31,10 @@ from p2pfl.simulation.early_stopping import run_supervised
 from p2pfl.simulation.engines import describe_engine_reason, is_built_in_engine, select_engine
 from p2pfl.simulation.event.engine import EventEngine
 from p2pfl.simulation.results.drift_correction import drift_correction_warnings
+from p2pfl.simulation.results.final_evaluation import score_final_models
 from p2pfl.simulation.results.fine_tuning import TunedModels, fine_tune_models, personalize_models
 from p2pfl.simulation.results.model_snapshots import ModelSnapshotWriter
+from p2pfl.simulation.results.outcome import build_outcome
 from p2pfl.simulation.results.record import SimulationProgress, SimulationRecorder
 from p2pfl.simulation.results.running_statistics import running_statistics_warning
 from p2pfl.simulation.results.simulated_run import SimulatedRun, each_is_written, write_models
@@ -180,6 +183,7 @@ def _run_once(problem: Problem, options: SimulationOptions, records: list[Simula
     try:
         with explain_device_errors():  # so that the summary records the error
             ending = run_supervised(engine, problem, record, begin, layout)
+            score_final_models(record, ending, layout)
         if not problem.schedule.period and parse_name(recipe.topology) not in NAMES:
             _warn_if_disconnected(problem, record, ending.round)  # drawing graphs earlier could change a user's state
         if warning := running_statistics_warning(recipe, layout, ending.vectors):
@@ -199,6 +203,7 @@ def _run_once(problem: Problem, options: SimulationOptions, records: list[Simula
             previous=previous_summary,
             error=str(error),
         )
+        failure_summary["outcome"] = msgspec.to_builtins(build_outcome(record, failure_summary, previous_summary))
         record.write_summary(failure_summary)
         raise
     finally:
@@ -210,20 +215,20 @@ def _run_once(problem: Problem, options: SimulationOptions, records: list[Simula
     )
     if previous_summary.get("references"):
         summary["references"] = previous_summary["references"]
-    tuned, personalized = _adapt_to_local_data(problem, ending, layout, summary)
+    tuned, personalized = _adapt_to_local_data(record, ending, layout, summary)
     if tuned is not None and problem.validation is not None and record.last is not None:
         summary["tuned_validation"] = record.own.validate(tuned.trained, record.honest_peers(record.last))
     if problem.own_tests and record.last is not None:
         summary["own_test"] = _own_test_scores(record, record.honest_peers(record.last), ending, tuned, personalized)
-    final: Mapping[str, Any] = summary
+    final: dict[str, Any] = dict(summary)
     if options.folder is not None and begin.round and not record.rounds:
-        final = _summary_without_new_rounds(
-            summary, RunFolder(options.folder).summary_or_empty(), stopped=record.stopped
-        )
+        previous_summary = RunFolder(options.folder).summary_or_empty()
+        final = dict(_summary_without_new_rounds(summary, previous_summary, stopped=record.stopped))
     run = SimulatedRun(
         problem, final, ending.vectors, layout, options.folder, record, {}, tuned, ending.memory, personalized
     )
     write_models(run, options.save_models)
+    final["outcome"] = msgspec.to_builtins(build_outcome(record, final, previous_summary, tuned))
     record.write_summary(run.summary)
     # Save the checkpoint last, so that a run with a final checkpoint always has a summary, even if it is killed.
     record.save(ending.round, ending.vectors, ending.memory)
@@ -297,11 +302,13 @@ def _report_device(problem: Problem, options: SimulationOptions, record: Simulat
 
 
 def _adapt_to_local_data(
-    problem: Problem, ending: FinalState, layout: ModelLayout, summary: SimulationSummary
+    record: SimulationRecorder, ending: FinalState, layout: ModelLayout, summary: SimulationSummary
 ) -> tuple[TunedModels | None, dict[int, torch.Tensor]]:
     """Return the fine-tuned and the personalized models that the recipe asks for, and describe them in `summary`."""
+    problem = record.problem
     tuned = fine_tune_models(problem, ending.vectors, layout, ending.round) if problem.recipe.tune else None
-    summary["tuned"] = None if tuned is None else fine_tuned_metrics(tuned.evaluations)
+    scored = range(problem.peers) if record.last is None else record.honest_peers(record.last)
+    summary["tuned"] = None if tuned is None else fine_tuned_metrics([tuned.evaluations[peer] for peer in scored])
     personalized: dict[int, torch.Tensor] = {}
     if problem.recipe.personalize:
         personalized = personalize_models(problem, ending.vectors, layout, ending.round)

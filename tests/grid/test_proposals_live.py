@@ -128,7 +128,8 @@ def test_owners_train_proposed_model_without_leaking_samples(
         assert accuracy >= 0.85
         rebuilt = network.run(run.id).model()  # as after a restart, without the original module
         assert torch.allclose(rebuilt(inputs), trained(inputs), atol=1e-4)
-        assert record.metrics["accuracy"] == pytest.approx(accuracy, abs=0.03)
+        assert record.metrics["accuracy"] == run.outcome.mean("accuracy") == pytest.approx(accuracy, abs=0.03)
+        assert (run.outcome.end, run.outcome.rounds, len(run.outcome.participants)) == ("completed", ROUNDS, 4)
 
         images = data.train.inputs.numpy()
         assert sum(map(len, transport.received)) > 100_000  # the traffic includes at least the model

@@ -16,6 +16,7 @@ from p2pfl.events import (
     ShareRejected,
     Started,
     StateChanged,
+    Told,
     ViewTaken,
     Warned,
 )
@@ -331,3 +332,15 @@ def test_expander_is_drawn_for_the_seats_of_the_members() -> None:
     feed(Started(peer="a", settings={"topology": "expander"}, round=0, members=names, ids=names))
     expected = schedule("expander", 10).for_seats(names).at(0).edges
     assert tuple(map(tuple, snapshot(view).links[-1].edges)) == expected
+
+
+def test_paused_run_is_not_shown_as_training() -> None:
+    view, feed = single_peer_feed()
+    feed(StateChanged(peer=IDS[2], state="training", round=1))
+    feed(Told(peer=IDS[2], text="paused", pause="the run is paused"))
+    feed(ShareReceived(peer=IDS[2], other=IDS[0], round=1, bytes=8))
+    assert view.run_metadata()["pause"] == "the run is paused"
+    assert {peer["state"] for peer in view.peer_metadata()} == {"paused"}
+    feed(Told(peer=IDS[2], text="continues", pause=""))
+    assert view.run_metadata()["pause"] == ""
+    assert {peer["state"] for peer in view.peer_metadata()} == {"training"}

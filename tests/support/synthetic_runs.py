@@ -15,6 +15,8 @@ import pandas as pd
 from p2pfl.events import Started
 from p2pfl.graphs.mixing import mixing_matrix
 from p2pfl.recipe.recipe import Recipe, to_toml
+from p2pfl.telemetry.run_folder.outcome import Outcome, SavedModel, combine_scores
+from p2pfl.telemetry.run_folder.outcome_from_summary import read_outcome
 
 SHARE_BYTES = 1000  # size of one model share in bytes
 PARTITION_HEADER = ["peer", "label", "count"]
@@ -31,6 +33,10 @@ class SyntheticRun:
     edges: pd.DataFrame
     partition: pd.DataFrame
     rounds: pd.DataFrame
+
+    @property
+    def outcome(self) -> Outcome:
+        return read_outcome(self.summary, msgspec.structs.asdict(self.recipe))
 
 
 def synthetic_run(
@@ -95,6 +101,8 @@ def synthetic_run(
         "seed": recipe.seed,
         "wall_s": 0.5 * recipe.rounds,
         "accuracy": {"mean": float(final_accuracies.mean()), "worst": float(final_accuracies.min())},
+        "loss": {"mean": float(np.square(x).sum(axis=1).mean()), "worst": float(np.square(x).sum(axis=1).max())},
+        "mean_model": {"accuracy": rounds[-1]["mean_model_accuracy"]},
         "alone": {"mean": 0.2, "worst": 0.1},
         "pooled": {"mean": 0.98},
         "fedavg": None,
@@ -130,7 +138,11 @@ def stub_run(rows: list[dict[str, object]], **overrides: object) -> SimpleNamesp
     columns = ("steps", "wall_time_s", "simulated_time_s", "train_loss", "test_loss", "test_accuracy")
     columns += ("consensus_distance", "neighbor_distance", "bytes_sent")
     metrics = pd.DataFrame([dict.fromkeys(columns, np.nan) | {"bytes_sent": 0, "steps": 0} | row for row in rows])
+    rounds = int(metrics["round"].max()) + 1
+    last = metrics[metrics["round"] == rounds - 1].rename(columns={"test_accuracy": "accuracy", "test_loss": "loss"})
+    model = SavedModel("own", rounds, combine_scores(last[["accuracy", "loss"]].to_dict("records")))
     attributes = {
+        "outcome": Outcome("completed", rounds=rounds, model=model),
         "recipe": Recipe(),
         "summary": {"accuracy": {"mean": 0.5, "worst": 0.5}},
         "metrics": metrics,

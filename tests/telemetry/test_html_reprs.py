@@ -102,9 +102,11 @@ def test_run_html_is_same_in_memory_and_from_folder(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("loss", [0.25, {"mean": 0.25, "worst": 0.5}])  # live peer, simulation
 def test_comparison_uses_loss_if_accuracy_is_missing(loss: object) -> None:
+    from p2pfl.telemetry.run_folder.outcome_from_summary import read_outcome
     from p2pfl.telemetry.run_folder.summary import comparison_rows
 
-    metric, rows = comparison_rows({"accuracy": None, "loss": loss, "alone": None, "optimum": 0.125})
+    summary = {"rounds": 1, "accuracy": None, "loss": loss, "alone": None, "optimum": 0.125}
+    metric, rows = comparison_rows(summary, read_outcome(summary, {}))
     assert metric == "test loss"
     assert rows == [
         ("together", "0.25", "0.5" if isinstance(loss, dict) else ""),

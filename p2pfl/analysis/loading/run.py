@@ -103,7 +103,7 @@ class Run:
         """Return the results as an HTML table for display in notebooks."""
         if not self.summary:
             return f"<div>Run {escape_html(str(self.folder))} has no summary. It is still running or was killed.</div>"
-        return results_html(self.summary, str(self.folder))
+        return results_html(self.summary, self.outcome, str(self.folder))
 
     def _read_table(self, name: str) -> "pd.DataFrame":
         with self._open_folder(name) as files:

@@ -19,8 +19,9 @@ from p2pfl.demo.scenarios import Scenario
 from p2pfl.errors import P2pflError
 from p2pfl.events import RunEvent
 from p2pfl.page.runs.event_feed import EventFeed
-from p2pfl.page.runs.member_metrics import parse_member_results, parse_privacy_results
+from p2pfl.page.runs.member_metrics import describe_results, parse_member_results, parse_privacy_results
 from p2pfl.page.runs.run_view import RunView
+from p2pfl.telemetry.run_folder.outcome_from_summary import read_outcome
 from p2pfl.telemetry.run_folder.summary import DemoSummary
 from p2pfl.types import Setting
 
@@ -127,23 +128,18 @@ class DemoPage:
 
     def show_results(self, summary: DemoSummary, commands: Sequence[str]) -> None:
         """Show the final results and the suggested next commands on the page."""
-        results = {
-            "together": summary["accuracy"] or summary["loss"],
-            "alone": summary["alone"],
-            "pooled": summary["pooled"],
-            "alone_by_peer": {
-                self._names.index(name): value for name, value in (summary["alone_by_peer"] or {}).items()
-            },
-        }
+        peer_index = {name: index for index, name in enumerate(self._names)}.get
+        metadata = describe_results(read_outcome(summary, {}), peer_index)
+        if alone := summary["alone_by_peer"]:
+            metadata["results"]["alone_by_peer"] = {peer_index(name): value for name, value in alone.items()}
         self._view.update_run(
             privacy=parse_privacy_results(summary),
-            members=parse_member_results(summary, {name: index for index, name in enumerate(self._names)}.get),
+            members=parse_member_results(summary, peer_index),
             state="stopped" if summary["stopped"] else "finished",
             headline="",
-            measure="accuracy" if summary["accuracy"] or not summary["loss"] else "loss",
-            results={name: value for name, value in results.items() if value},
             next=list(commands),
             left_s=None,
+            **metadata,
         )
 
     def wait_until_closed(self, console: Console) -> None:

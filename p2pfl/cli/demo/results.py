@@ -12,6 +12,8 @@ from p2pfl.cli.output.printing import format_bytes, print_line, print_prose
 from p2pfl.cli.output.tables import TableColumn, number_column, print_table
 from p2pfl.demo.scenarios import Scenario
 from p2pfl.printable import format_percent, pluralize
+from p2pfl.telemetry.run_folder.outcome import Outcome, format_score
+from p2pfl.telemetry.run_folder.outcome_from_summary import read_outcome
 from p2pfl.telemetry.run_folder.summary import DemoSummary
 
 
@@ -40,7 +42,7 @@ def print_results(
         print_gains(console, summary["members"], scenario)
         console.print()
         print_combined_gains(console, summary["members"], scenario)
-    _print_accuracies(console, summary, scenario.member if scenario is not None else "peer")
+    _print_accuracies(console, read_outcome(summary, {}), scenario.member if scenario is not None else "peer")
     if scenario is not None and summary["privacy"] is not None:
         console.print()
         _print_privacy_cost(console, summary, summary["privacy"], scenario)
@@ -59,22 +61,25 @@ def print_results(
         print_line(console, f"  {command}{f'     ({purpose})' if purpose else ''}")
 
 
-def _print_accuracies(console: Console, summary: DemoSummary, member: str) -> None:
+def _print_accuracies(console: Console, outcome: Outcome, member: str) -> None:
     table = Table(box=None, pad_edge=False, padding=(0, 3, 0, 0), header_style="bold")
     table.add_column("test accuracy")
     table.add_column("mean", justify="right")
     table.add_column(f"worst {member}", justify="right")
-    for title, accuracy in ((f"each {member} alone", summary["alone"]), ("together", summary["accuracy"])):
-        if accuracy:
-            worst = format_percent(accuracy["worst"])
-            table.add_row(title, format_percent(accuracy["mean"]), worst, style="bold" if title == "together" else "")
-    if summary["pooled"]:
-        table.add_row("all data in one place", format_percent(summary["pooled"]["mean"]), "")
+    rows = {
+        f"each {member} alone": outcome.baselines.get("alone", {}),
+        "together": outcome.scores,
+        "all data in one place": outcome.baselines.get("pooled", {}),
+    }
+    for title, scores in rows.items():
+        if (accuracy := scores.get("accuracy")) is not None:
+            worst = "" if accuracy.worst is None else format_percent(accuracy.worst)
+            table.add_row(title, format_percent(accuracy.mean), worst, style="bold" if title == "together" else "")
     if table.row_count:
         console.print(table)
-    loss = summary["loss"]
-    if not summary["accuracy"] and loss:
-        console.print(Text(f"test loss: mean {loss['mean']:.4g}, worst {member} {loss['worst']:.4g}"))
+    if "accuracy" not in outcome.scores and (loss := outcome.scores.get("loss")) is not None:
+        worst = "" if loss.worst is None else f", worst {member} {format_score('loss', loss.worst)}"
+        console.print(Text(f"test loss: mean {format_score('loss', loss.mean)}{worst}"))
 
 
 def _print_privacy_cost(

@@ -2,11 +2,12 @@
 
 import secrets
 import time
+from collections.abc import Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from msgspec.structs import replace
+import msgspec
 from rich.console import Console
 from rich.text import Text
 
@@ -29,6 +30,8 @@ from p2pfl.recipe.read_options import read_arguments, read_options
 from p2pfl.specs import is_function_reference
 from p2pfl.storage.run_layout import PERSONALIZED_DIR
 from p2pfl.telemetry.run_folder.folder import RunFolder
+from p2pfl.telemetry.run_folder.outcome import Outcome, choose_metric, merge_outcomes
+from p2pfl.telemetry.run_folder.outcome_from_summary import derive_outcome
 from p2pfl.telemetry.run_folder.summary import DemoSummary, describe_personalization, mean_and_worst
 from p2pfl.types import Setting
 
@@ -275,10 +278,8 @@ class Demo:
         recipe = build_network_recipe(self.settings)
         last_events = {files.peer_name(peer): event for peer, event in files.last_rounds.items()}
         finished = {name: last_events[name] for name in self.survivors if name in last_events}
-        for name in finished.keys() & demo_peers.results if recipe.stops_early else ():  # they kept the best round
-            final = demo_peers.results[name]
-            finished[name] = replace(finished[name], test_accuracy=final.accuracy, test_loss=final.loss)
-        accuracies = [e.test_accuracy for e in finished.values() if e.test_accuracy is not None]
+        finals = {name: demo_peers.results[name] for name in finished if name in demo_peers.results}
+        accuracies = [final.accuracy for final in finals.values() if final.accuracy is not None]
         rounds = recipe.rounds
         if demo_peers.stopped or recipe.stops_early:
             rounds = min((event.round + 1 for event in finished.values()), default=0)
@@ -298,8 +299,8 @@ class Demo:
             "accuracy": mean_and_worst(accuracies),
             "alone": mean_and_worst(alone),
             "pooled": {"mean": pooled[0]} if pooled else None,
-            "loss": mean_and_worst([e.test_loss for e in finished.values() if e.test_loss is not None], worst=max),
-            "by_peer": {name: event.test_accuracy for name, event in sorted(finished.items())},
+            "loss": mean_and_worst([final.loss for final in finals.values() if final.loss is not None], worst=max),
+            "by_peer": {name: finals[name].accuracy if name in finals else None for name in sorted(finished)},
             "alone_by_peer": dict(zip(self.names, alone, strict=True)) if len(alone) == self.peers else None,
             "consensus_distance": consensus_distance_from_files([self.model_path(name) for name in self.survivors]),
             "bytes_sent": files.bytes_sent,
@@ -319,6 +320,9 @@ class Demo:
         if recipe.personalize:
             helped = [name for name in self.survivors if folder.model_file(name, PERSONALIZED_DIR).exists()]
             summary["personalization"] = describe_personalization(helped, self.peers)
+        outcome = derive_outcome(summary, {"rounds": recipe.rounds})
+        peers = [final.outcome for final in finals.values() if final.outcome is not None]
+        summary["outcome"] = msgspec.to_builtins(_with_peers(outcome, peers) if peers else outcome)
         try:
             folder.write_partition(
                 (name, label, count) for name, counts in demo_peers.partition.items() for label, count in counts.items()
@@ -348,3 +352,17 @@ class Demo:
             *([(asking, "makes predictions with the model")] if asking else []),
             ("p2pfl network create home", "creates a network for your own peers"),
         ]
+
+
+def _with_peers(outcome: Outcome, peers: Sequence[Outcome]) -> Outcome:
+    """Add what only the peers know to a demo's outcome: their saved models, and how much each of them took part."""
+    everyone = [msgspec.structs.replace(peer, rounds=outcome.rounds) for peer in peers]  # also those that stopped first
+    merged = merge_outcomes(everyone)
+    return msgspec.structs.replace(
+        outcome,
+        end=merged.end if outcome.end == "completed" else outcome.end,
+        metric=choose_metric(merged.scores),
+        model=merged.model,
+        other_models=merged.other_models,
+        participants=merged.participants,
+    )

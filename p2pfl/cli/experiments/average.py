@@ -13,7 +13,7 @@ from p2pfl.cli.output import printing
 from p2pfl.cli.output.printing import print_json
 from p2pfl.cli.output.tables import number_column, print_table
 from p2pfl.errors import UsageError
-from p2pfl.printable import pluralize
+from p2pfl.printable import format_percent, pluralize
 from p2pfl.telemetry.csv_text import dataframe_to_csv
 
 if TYPE_CHECKING:
@@ -133,7 +133,7 @@ def _print_result(result: "Averaging", console: Console) -> None:
             console.print(f"variance below {threshold}: not reached within {pluralize(result.rounds, 'round')}")
             continue
         if rounds["reached"] < 1:  # the other restarts count as the round limit, so the mean is only a lower bound
-            reached = printing.format_percent(rounds["reached"])
+            reached = format_percent(rounds["reached"])
             text = f"more than {rounds['mean']:.4g} rounds on average (reached in {reached} of the restarts)"
         else:
             error_text = "" if rounds["standard_error"] is None else f" ± {rounds['standard_error']:.2g}"

@@ -16,6 +16,7 @@ from p2pfl.cli.options.table_options import suggest_table_options
 from p2pfl.cli.output import printing
 from p2pfl.cli.output.printing import print_line
 from p2pfl.cli.output.tables import number_column, print_key_values, print_table, text_column
+from p2pfl.printable import format_percent
 from p2pfl.recipe.read_options import read_options
 from p2pfl.types import Setting
 
@@ -128,9 +129,7 @@ def _print_recommendation(recommendation: "Recommendation", console: Console) ->
 
 def _format_trial(trial: Mapping[str, Any], metric: str) -> tuple[str, str, str, str]:
     score = trial[metric]
-    score_text = (
-        "diverged" if score is None else printing.format_percent(score) if metric == "accuracy" else f"{score:.4g}"
-    )
+    score_text = "diverged" if score is None else format_percent(score) if metric == "accuracy" else f"{score:.4g}"
     description = ", ".join(str(trial[name]) for name in ("topology", "algorithm", "compressor"))
     return (
         score_text,

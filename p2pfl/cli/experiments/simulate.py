@@ -38,6 +38,7 @@ from p2pfl.recipe.auto import is_auto, suggest_auto
 from p2pfl.recipe.read_options import read_options
 from p2pfl.recipe.settings import OUTPUT, SIMULATOR
 from p2pfl.storage.run_layout import RECIPE_FILE
+from p2pfl.telemetry.run_folder.outcome import Outcome
 from p2pfl.telemetry.run_folder.summary import TOGETHER, SimulationSummary, comparison_table
 
 if TYPE_CHECKING:
@@ -180,7 +181,7 @@ def command(
         losses = [loss for row in run.record.rounds if (loss := row["test_loss"]) is not None]
         has_hint = not run.summary["stopped"] and run.recipe.model != "point"  # quadratic data has no other model
         hint = suggest_auto(msgspec.structs.asdict(run.recipe), losses) if has_hint else ""
-        _print_results(console, cast(SimulationSummary, run.summary), hint)
+        _print_results(console, cast(SimulationSummary, run.summary), run.outcome, hint)
     if not run.record.models_saved:
         resume_command = shell_join(["p2pfl", "simulate", "--resume", "--out", str(folder)])
         raise P2pflError(
@@ -307,28 +308,28 @@ def format_duration(seconds: float) -> str:
     return f"{minutes} min" if minutes < 60 else f"{minutes // 60} h {minutes % 60:02d} min"
 
 
-def _print_results(console: Console, summary: SimulationSummary, hint: str = "") -> None:
+def _print_results(console: Console, summary: SimulationSummary, outcome: Outcome, hint: str = "") -> None:
     """Print the statistics and final results of a simulation, followed by suggested next commands."""
     console.print()
-    for line in _statistics_lines(summary):
+    for line in _statistics_lines(summary, outcome):
         print_prose(console, line)
     console.print()
     if summary["ended_early"]:
         console.print(Text(summary["ended_early"], style="bold"))
-    outcome = "Stopped after" if summary["stopped"] else "Converged after" if summary.get("converged") else "Finished"
+    ending = "Stopped after" if summary["stopped"] else "Converged after" if outcome.end == "converged" else "Finished"
     simulated_text = (
         f" ({summary['simulated_s']:.1f} s of simulated time)" if summary["simulated_s"] is not None else ""
     )
     print_prose(
-        console, f"{outcome} {pluralize(summary['rounds'], 'round')} in {summary['wall_s']:.1f} s{simulated_text}."
+        console, f"{ending} {pluralize(summary['rounds'], 'round')} in {summary['wall_s']:.1f} s{simulated_text}."
     )
     table = Table(box=None, pad_edge=False, padding=(0, 3, 0, 0), header_style="bold")
-    headings, rows = comparison_table(summary)
+    headings, rows = comparison_table(summary, outcome)
     for position, heading in enumerate(headings):
         table.add_column(heading, justify="right" if position else "left")
     for row in rows:
         table.add_row(*row, style="bold" if row[0] == TOGETHER else "")
-    if summary["accuracy"] or summary["loss"]:
+    if any(row[0] == TOGETHER for row in rows):
         console.print(table)
         console.print()
     if 0 < len(own := summary.get("own_test", {}).get("by_peer", {})) <= _MAX_CLIENTS_SHOWN:
@@ -358,7 +359,7 @@ def _print_own_scores(console: Console, by_peer: Mapping[str, Mapping[str, Any]]
     console.print()
 
 
-def _statistics_lines(summary: SimulationSummary) -> list[str]:
+def _statistics_lines(summary: SimulationSummary, outcome: Outcome) -> list[str]:
     lines = []
     if summary["consensus_distance"] is not None:
         relative = summary["relative_distance"]
@@ -372,7 +373,8 @@ def _statistics_lines(summary: SimulationSummary) -> list[str]:
             f"Consensus distance: {distance} (mean squared distance of the peers' models from their "
             f"average).{relative_text}"
         )
-    if metrics := summary.get("metrics"):  # absent in runs of release 0.1.0
+    names = [name for name in summary.get("metrics", ()) if name in outcome.scores]  # absent in release 0.1.0
+    if metrics := {name: outcome.scores[name].mean for name in names}:
         metrics_text = ", ".join(f"{name} {value:.4g}" for name, value in metrics.items())
         lines.append(f"Final custom metrics (per-peer metrics are averaged): {metrics_text}.")
     if best := summary.get("best"):

@@ -187,14 +187,15 @@ def command(
             shard=shard,
         )
     varied = list(frame.columns[: list(frame.columns).index("accuracy_mean")])
-    worst_cases = [] if worst is None else _worst_cases(frame, varied, worst.replace("-", "_"))
+    saved = _with_final_scores(frame)
+    worst_cases = [] if worst is None else _worst_cases(saved, varied, worst.replace("-", "_"))
     failed = int(frame["error"].notna().sum())
     if json:
         rows = frame.astype(object).where(frame.notna(), None).to_dict("records")
         report = {"runs": len(frame), "failed": failed, "results": str(folder / SWEEP_RESULTS_FILE), "rows": rows}
         print_json(report if worst is None else {**report, "worst": worst_cases})
     else:
-        _print_results(console, frame, varied, folder, worst_cases)
+        _print_results(console, saved, varied, folder, worst_cases)
     if failed:
         sys.exit(1)
 
@@ -287,6 +288,13 @@ class _SweepProgress:
             self.print_line(f"{name}: {step.row['error']}")
         elif self._bars is None:
             self.print_line(f"{title}  {name}")
+
+
+def _with_final_scores(frame: "pd.DataFrame") -> "pd.DataFrame":
+    """Return the results with the scores of the saved models, which fine-tuning may have changed."""
+    from p2pfl.simulation.sweeps.results_table import FINAL_COLUMNS
+
+    return frame.assign(**{name: frame[final] for name, final in FINAL_COLUMNS.items() if final in frame})
 
 
 def _worst_cases(frame: "pd.DataFrame", varied: list[str], key: str) -> list[dict[str, Any]]:

@@ -14,6 +14,7 @@ from p2pfl.cli.output.help import CommandApp
 from p2pfl.cli.output.printing import print_line
 from p2pfl.cli.output.tables import number_column, print_key_values, print_table, text_column
 from p2pfl.printable import printable
+from p2pfl.telemetry.run_folder.outcome import format_score
 
 if TYPE_CHECKING:
     from p2pfl.budget.log import ReleaseLogEntry
@@ -342,12 +343,12 @@ def _format_outcome(outcome: dict[str, Any]) -> list[tuple[str, str]]:
     for name, value in joint_metrics.items():
         if name.startswith("epsilon"):
             continue  # the epsilon spent is added below
-        local_value = _format_metric(name, local_metrics[name]) if name in local_metrics else "not yet measured"
+        local_value = format_score(name, local_metrics[name]) if name in local_metrics else "not yet measured"
         test_size_note = f", on {outcome['tested']:,} test samples" if outcome["tested"] else ""
         lines.append(
             (
                 "test loss" if name == "loss" else name,
-                f"{_format_metric(name, value)} trained together, {local_value} alone{test_size_note}",
+                f"{format_score(name, value)} trained together, {local_value} alone{test_size_note}",
             )
         )
     spent = outcome["epsilon"]
@@ -360,7 +361,3 @@ def _format_outcome(outcome: dict[str, Any]) -> list[tuple[str, str]]:
         )
     )
     return lines
-
-
-def _format_metric(name: str, value: float) -> str:
-    return printing.format_percent(value) if name == "accuracy" else f"{value:.4g}"

@@ -15,7 +15,7 @@ from p2pfl.cli.output.help import CommandApp
 from p2pfl.cli.output.printing import print_line
 from p2pfl.cli.output.tables import number_column, print_table, text_column
 from p2pfl.errors import UsageError
-from p2pfl.printable import pluralize, printable, shell_quote, without_period
+from p2pfl.printable import format_percent, pluralize, printable, shell_quote, without_period
 
 if TYPE_CHECKING:
     from p2pfl.grid.client import Network
@@ -65,7 +65,7 @@ def list_(context: typer.Context, json: options.Json = False) -> None:
         cells = (run.id[:8], run.proposal.name, run.proposal.data, run.state, format_owner_count(run))
         count = run.metric_owners.get("accuracy", 0)
         reporters = pluralize(count, "owner") if count else ""
-        rows.append((*map(printable, cells), printing.format_percent(run.metrics.get("accuracy")), reporters))
+        rows.append((*map(printable, cells), format_percent(run.metrics.get("accuracy")), reporters))
     columns = ("id", "name", text_column("data"), "state", "owners", number_column("accuracy"), "reported by")
     print_table(console, columns, rows)
     for run in records:
@@ -269,9 +269,7 @@ def _accuracy_suffix(run: "RunRecord") -> str:
     from p2pfl.grid.training.participation import describe_accuracy_source
 
     accuracy = run.metrics.get("accuracy")
-    return (
-        "" if accuracy is None else f", accuracy {printing.format_percent(accuracy)} ({describe_accuracy_source(run)})"
-    )
+    return "" if accuracy is None else f", accuracy {format_percent(accuracy)} ({describe_accuracy_source(run)})"
 
 
 def _print_questions(console: Console, run: "RunRecord", first_step: str = "") -> None:
@@ -303,6 +301,7 @@ def run_to_json(run: "RunRecord") -> dict[str, Any]:
         "participation": describe_participation(run),
         "metrics": run.metrics,
         "metric_owners": run.metric_owners,
+        "outcome": run.outcome,
         "model": str(run.model_path) if has_model else None,
         "model_from": run.model_owner,
         "model_contributors": sorted(model_contributors(run)) if has_model else None,

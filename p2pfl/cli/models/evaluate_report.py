@@ -13,7 +13,7 @@ from rich.text import Text
 from p2pfl.cli.output import printing
 from p2pfl.cli.output.tables import number_column, print_table, text_column
 from p2pfl.learning.verdict.record import format_metric
-from p2pfl.printable import pluralize, printable
+from p2pfl.printable import format_percent, pluralize, printable
 
 _MAX_MATRIX_CLASSES = 20  # a confusion matrix with more classes is unreadable
 _MAX_MISCLASSIFICATIONS = 10
@@ -27,7 +27,7 @@ def print_report(report: Mapping[str, Any], unit_name: str, console: Console) ->
         unit = f" {printable(report['target'])}" if report["target"] else ""
         headline = f"MAE {report['mae']:.4g}{unit}   MSE {report['mse']:.4g}{unit and f'{unit}²'}"
     else:
-        headline = f"accuracy {printing.format_percent(report['accuracy'])}   test loss {report['loss']:.4f}"
+        headline = f"accuracy {format_percent(report['accuracy'])}   test loss {report['loss']:.4f}"
     line = Text(headline, style="bold")
     line.append(f"   {pluralize(report['examples'], unit_name)} from {printable(report['data'])}", style="not bold")
     console.print(line)
@@ -60,7 +60,7 @@ def print_report(report: Mapping[str, Any], unit_name: str, console: Console) ->
 def _format_binary_metrics(metrics: Mapping[str, Any]) -> str:
     auc = format_metric("AUC", metrics["auc"])
     ratio = format_metric("O/E ratio", metrics["observed_to_expected"])
-    sensitivity, specificity = (printing.format_percent(metrics[name]) for name in ("sensitivity", "specificity"))
+    sensitivity, specificity = (format_percent(metrics[name]) for name in ("sensitivity", "specificity"))
     text = (
         f"AUC {auc}   sensitivity {sensitivity}   specificity {specificity}\n{metrics['cases']} cases "
         f"({metrics['case']}), {metrics['others']} others{_format_confidence_intervals(metrics)}\n"
@@ -101,7 +101,7 @@ def _confusion_table(confusion: Sequence[Sequence[int]], labels: Sequence[str]) 
             Text(str(count) if count else "·", style=_cell_style(count, total, true == predicted))
             for predicted, count in enumerate(row)
         ]
-        table.add_row(Text(name, style="bold"), *cells, printing.format_percent(row[true] / total if total else None))
+        table.add_row(Text(name, style="bold"), *cells, format_percent(row[true] / total if total else None))
     return table
 
 
@@ -115,7 +115,7 @@ def _cell_style(count: int, total: int, is_correct: bool) -> str:
 
 def _print_misclassifications(console: Console, confusion: Sequence[Sequence[int]], labels: Sequence[str]) -> None:
     rows = [
-        (labels[true], labels[predicted], str(count), printing.format_percent(count / sum(confusion[true])))
+        (labels[true], labels[predicted], str(count), format_percent(count / sum(confusion[true])))
         for true, predicted, count in top_misclassifications(confusion, _MAX_MISCLASSIFICATIONS)
     ]
     print_table(

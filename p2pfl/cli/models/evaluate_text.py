@@ -9,7 +9,7 @@ from rich.text import Text
 
 from p2pfl.cli.output import printing
 from p2pfl.errors import ModelError
-from p2pfl.printable import pluralize, printable
+from p2pfl.printable import format_percent, pluralize, printable
 
 if TYPE_CHECKING:
     from p2pfl.data.sources.load import Data
@@ -58,8 +58,7 @@ def evaluate_next_word_model(
         printing.print_json(report | selection | msgspec.to_builtins(metrics))
         return
     line = Text(
-        f"top-1 accuracy {printing.format_percent(metrics.accuracy)}   top-3 accuracy "
-        f"{printing.format_percent(metrics.among_three)}"
+        f"top-1 accuracy {format_percent(metrics.accuracy)}   top-3 accuracy {format_percent(metrics.among_three)}"
     )
     line.append("" if metrics.perplexity is None else f"   perplexity {metrics.perplexity:.4g}")
     line.stylize("bold")

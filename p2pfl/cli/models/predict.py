@@ -16,7 +16,7 @@ from p2pfl.cli.options.recipe_flags import Settings, with_settings
 from p2pfl.cli.output import printing
 from p2pfl.cli.output.tables import TableColumn, number_column, print_table, text_column
 from p2pfl.errors import DataError, ModelError, UsageError
-from p2pfl.printable import format_names, pluralize, printable
+from p2pfl.printable import format_names, format_percent, pluralize, printable
 from p2pfl.recipe.read_options import read_arguments
 from p2pfl.specs import did_you_mean_suffix
 from p2pfl.specs.matching import find_name, unused_name
@@ -245,7 +245,7 @@ def _print_predictions(predictions: Sequence[Mapping[str, Any]], console: Consol
                 [
                     *([""] * len(leading_cells) if rank else leading_cells),
                     label,
-                    printing.format_percent(candidate["probability"]),
+                    format_percent(candidate["probability"]),
                 ]
             )
     print_table(console, columns, rows)

@@ -5,6 +5,7 @@ from collections.abc import Callable, Mapping, Sequence
 from contextlib import nullcontext, suppress
 from typing import TYPE_CHECKING, Any, Final
 
+import msgspec
 from rich.console import Console
 from rich.text import Text
 
@@ -13,11 +14,14 @@ from p2pfl.cli.output.printing import format_best_round, format_bytes, print_lin
 from p2pfl.cli.output.shutdown import on_shutdown_signal
 from p2pfl.cli.peer.start_extension import CommandExtension
 from p2pfl.cli.peer.start_output import PeerPrinter
-from p2pfl.printable import format_percent, pluralize
+from p2pfl.printable import pluralize
 from p2pfl.runtime.processes import raise_open_file_limit
 from p2pfl.storage.run_layout import CHECKPOINTS_DIR
 from p2pfl.telemetry.peer_warnings import describe_isolation, describe_undelivered
 from p2pfl.telemetry.run_folder.folder import RunFolder
+from p2pfl.telemetry.run_folder.outcome import Outcome, format_score
+from p2pfl.telemetry.run_folder.outcome_from_folder import model_files
+from p2pfl.telemetry.run_folder.outcome_from_summary import read_outcome
 from p2pfl.telemetry.run_folder.summary import PeerSummary
 
 if TYPE_CHECKING:
@@ -111,16 +115,22 @@ class ForegroundRun:
         from p2pfl.recipe.from_settings import build_network_recipe
 
         self._result, recipe = result, build_network_recipe(self._files.settings or result.settings)
-        self.summary = build_summary(self._peer, result, recipe, self._files.folder, encrypted=self._encrypted)
+        self.summary = build_summary(
+            self._peer, result, recipe, self._files.folder, encrypted=self._encrypted, stopped_by=self._stopped_by
+        )
         self.summary["metrics_address"] = self._telemetry.metrics_address
-        self.summary["stopped_by"] = self._stopped_by or self.summary["stopped_by"]
         for extension in self._extensions:
             extension.on_summary(self.summary, result)
         folder = RunFolder(self._files.folder)
         if result.resumed and not result.history:
             _, checkpoint_round = self._peer.resumed_from or (None, None)
             is_at_checkpoint = result.round == checkpoint_round
-            _copy_previous_results(self.summary, folder.summary_or_empty(), is_at_checkpoint=is_at_checkpoint)
+            previous = folder.summary_or_empty()
+            if _copy_previous_results(self.summary, previous, is_at_checkpoint=is_at_checkpoint):
+                earlier = read_outcome(previous, msgspec.structs.asdict(recipe), model_files(folder.path))
+                self.summary["outcome"] = msgspec.to_builtins(
+                    _continue_outcome(earlier, read_outcome(self.summary, {}))
+                )
         if result.error and result.file is not None:
             self._printer.print_message(
                 f"the run was aborted. The model from round {result.round} is saved in {result.file}."
@@ -147,8 +157,8 @@ class ForegroundRun:
 
 def _copy_previous_results(
     summary: PeerSummary, previous: Mapping[str, Any], *, is_at_checkpoint: bool = False
-) -> None:
-    """Copy the previous summary's results into the new summary if the resumed peer finished no new round."""
+) -> bool:
+    """Copy the previous summary's results if the resumed peer finished no new round, and return whether it did so."""
     with suppress(AttributeError, KeyError, TypeError):  # the previous summary is missing or has a foreign format
         outcome, previous_outcome = summary.get("common_model") or {}, previous.get("common_model") or {}
         has_new_model = outcome.get("agreed") and outcome["hash"] != previous_outcome.get("hash")
@@ -162,6 +172,16 @@ def _copy_previous_results(
             for key in (*_RESULT_KEYS, *_VERDICT_KEYS, *_ROUND_KEYS):
                 if key in previous:
                     summary[key] = previous[key]
+            return True
+    return False
+
+
+def _continue_outcome(earlier: Outcome, new: Outcome) -> Outcome:
+    """Return the outcome of a resumed peer that still has its earlier model. A final result also keeps its end."""
+    is_common = earlier.model is not None and earlier.model.kind == "common"
+    if not new.reason or (new.end == "stopped" and (is_common or earlier.end == "converged")):
+        return earlier
+    return msgspec.structs.replace(earlier, end=new.end, reason=new.reason, planned_rounds=new.planned_rounds)
 
 
 def exit_status(result: "Result") -> int:
@@ -176,16 +196,21 @@ def exit_status(result: "Result") -> int:
     return EXIT_NEVER_AVERAGED if never_averaged and build_network_recipe(result.settings).min_peers > 1 else 0
 
 
+def _describe_scores(outcome: Outcome, metrics: Mapping[str, float]) -> str:
+    """Return the saved model's accuracy or loss, followed by the additional metrics and the privacy budget."""
+    name = next((name for name in ("accuracy", "loss") if name in outcome.scores), None)
+    text = "No test data" if name is None else f"Test {name} {format_score(name, outcome.mean(name))}"
+    values = {name: outcome.mean(name) if name in outcome.scores else value for name, value in metrics.items()}
+    return text + "".join(f", {name} {format_score(name, value)}" for name, value in values.items())
+
+
 def print_summary(console: Console, summary: PeerSummary, warning: str) -> None:
     """Print the summary of a live run: warnings and traffic first, then the result and the model path.
 
     Args:
         warning: The warnings of the extensions, or an empty string.
     """
-    scores = f"Test loss {summary['loss']:.4g}" if summary["loss"] is not None else "No test data"
-    if summary["accuracy"]:
-        scores = f"Test accuracy {format_percent(summary['accuracy']['mean'])}"
-    scores += "".join(f", {name} {value:.4g}" for name, value in summary["metrics"].items())
+    outcome = read_outcome(summary, {})
     sent, received = format_bytes(summary["bytes_sent"]), format_bytes(summary["bytes_received"])
     rounds = pluralize(summary["rounds"], "round")
     if not summary["encrypted"]:
@@ -199,8 +224,8 @@ def print_summary(console: Console, summary: PeerSummary, warning: str) -> None:
         console.print(Text(f"Lost or rejected models, by reason: {failures}."))
     console.print(Text(f"Network traffic: {sent} sent, {received} received."))
     duration = f"{summary['wall_s']:.1f} s{', including earlier starts' if summary['resumed'] else ''}"
-    outcome = "Converged after" if summary["converged"] else "Stopped after" if summary["stopped_by"] else "Finished"
-    console.print(Text(f"{outcome} {rounds} in {duration}. {scores}."))
+    ending = {"converged": "Converged after", "stopped": "Stopped after"}.get(outcome.end, "Finished")
+    console.print(Text(f"{ending} {rounds} in {duration}. {_describe_scores(outcome, summary['metrics'])}."))
     if summary["rounds_trained"] < summary["rounds"]:
         console.print(Text(f"This peer took part in {summary['rounds_trained']} of these rounds."))
     if summary["isolated"]:

@@ -13,7 +13,7 @@ from p2pfl.cli.options.recipe_flags import Settings, with_settings
 from p2pfl.cli.output import printing
 from p2pfl.cli.output.tables import number_column, print_table, text_column
 from p2pfl.errors import UsageError
-from p2pfl.printable import pluralize, printable
+from p2pfl.printable import format_percent, pluralize, printable
 from p2pfl.types import Setting
 
 if TYPE_CHECKING:
@@ -278,15 +278,14 @@ def _summary_lines(result: dict[str, Any], report: "Report") -> list[str]:
     if result["labels"]:
         hits, chance = result["labels"]["hits"], result["labels"]["chance"]
         lines.append(
-            f"labels inferred correctly: {hits} of {len(result['canaries'])} (chance level: "
-            f"{printing.format_percent(chance)})"
+            f"labels inferred correctly: {hits} of {len(result['canaries'])} (chance level: {format_percent(chance)})"
         )
     if result["membership"]:
         auc, tpr = result["membership"]["auc"], result["membership"]["tpr"]
-        fpr = printing.format_percent(result["membership"]["fpr"])
+        fpr = format_percent(result["membership"]["fpr"])
         lines.append(
             f"membership inference: AUC {auc:.3f} (chance level: 0.5), true positive rate "
-            f"{printing.format_percent(tpr)} at {fpr} false positives (chance level: {fpr})"
+            f"{format_percent(tpr)} at {fpr} false positives (chance level: {fpr})"
         )
     privacy = result["privacy"]
     ledger = result["ledger"]

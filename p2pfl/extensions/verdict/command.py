@@ -15,6 +15,7 @@ from p2pfl.cli.peer.start_extension import CommandExtension
 from p2pfl.cli.peer.start_options import StartOptions
 from p2pfl.learning.verdict.record import MAE, MAJORITY_NOTE, Verdict
 from p2pfl.telemetry.run_folder.folder import RunFolder
+from p2pfl.telemetry.run_folder.outcome_from_summary import stored_outcome, with_verdict
 from p2pfl.telemetry.run_folder.summary import PeerSummary, mean_and_worst
 
 if TYPE_CHECKING:
@@ -26,7 +27,7 @@ _DEADLINE_S = 60.0  # the estimate can be far too low, for example if training a
 
 
 def record_verdict(summary: PeerSummary, verdict: Verdict | None, command: str = "") -> None:
-    """Set the entries "verdict" and "alone" of summary.json. `command` trains a missing local-only model."""
+    """Add the verdict and its scores to summary.json. `command` trains a missing local-only model."""
     if verdict is not None and "alone" not in verdict.scores:
         verdict = msgspec.structs.replace(verdict, command=command)
     alone = verdict.scores["alone"] if verdict is not None and verdict.versus_alone else {}
@@ -36,6 +37,8 @@ def record_verdict(summary: PeerSummary, verdict: Verdict | None, command: str =
     final = next(iter(verdict.scores.values())).get("accuracy") if verdict is not None else None
     if final is not None and summary["accuracy"]:  # the rounds were scored without the decision weights
         summary["accuracy"] = mean_and_worst([final])
+    if (outcome := stored_outcome(summary)) is not None:
+        summary["outcome"] = msgspec.to_builtins(with_verdict(outcome, summary["verdict"]))
 
 
 def wants_baseline(alone: str, result: "Result") -> bool:

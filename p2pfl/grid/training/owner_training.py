@@ -93,6 +93,8 @@ async def run_approved_training(job: TrainJob, emit: Callable[[RunEvent], None],
         progress.finish("failed", str(error))
         raise
     if result.round >= progress.training.rounds:
+        if scores := result.outcome.scores:  # there are none if a resumed run had no round left
+            progress.update(metrics=progress.training.metrics | {name: each.mean for name, each in scores.items()})
         accuracy = progress.training.metrics.get("accuracy")
         progress.update(told=approved.disclose_accuracy(result.round - 1, accuracy, len(data.test)))
         progress.finish("done", result.not_saved)

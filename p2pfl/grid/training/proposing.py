@@ -37,6 +37,7 @@ from p2pfl.learning.modules import module_on_cpu
 from p2pfl.printable import format_names, without_period
 from p2pfl.recipe.from_settings import RequestedSettings
 from p2pfl.safe_graph.export import export, export_loss
+from p2pfl.telemetry.run_folder.outcome import Outcome
 from p2pfl.types import AUTO, PeerId, Setting
 
 Loss: TypeAlias = str | Callable[[torch.Tensor, torch.Tensor], torch.Tensor]
@@ -74,6 +75,11 @@ class ProposedRun:
     def metrics(self) -> Mapping[str, float]:
         """The test metrics that the owners disclose after the last round, averaged over the owners."""
         return self.refresh().metrics
+
+    @property
+    def outcome(self) -> Outcome:
+        """Why the run ended, who took part, and the scores that the owners disclose for their own final models."""
+        return self.refresh().outcome
 
     @property
     def metric_owners(self) -> Mapping[str, int]:

@@ -26,6 +26,7 @@ from p2pfl.reasons import explain_reason
 from p2pfl.storage.files import atomic_files
 from p2pfl.storage.files.home import PRIVATE_FILE_MODE, explain_write_errors, home
 from p2pfl.storage.files.json_file import JsonFile, read_json_files
+from p2pfl.telemetry.run_folder.outcome import End, Outcome, Participant, SavedModel, choose_metric, combine_scores
 from p2pfl.types import PeerId
 
 State: TypeAlias = Literal["waiting", "denied", "approved", "running", "done", "incomplete", "failed"]
@@ -38,6 +39,7 @@ TRAINED_STATES = ("done", "incomplete")  # states in which a trained model exist
 FINAL_STATES = (*TRAINED_STATES, "denied", "failed")
 _CHECK_FAILED_REASONS = ("not ready", "broke down", "data changed")  # the owner's node could not check the proposal
 # The state of a run is the first state in this list that any owner reports.
+_ENDS: dict[State, End] = {"done": "completed", "incomplete": "failed", "failed": "failed", "denied": "failed"}
 _STATE_PRIORITY: tuple[State, ...] = ("done", "running", "approved", "waiting", "failed", "denied")
 _UNSENT_STATUS = ProposalStatus(state="waiting")
 
@@ -144,10 +146,26 @@ class RunRecord(msgspec.Struct, frozen=True, kw_only=True):
     @property
     def metrics(self) -> dict[str, float]:
         """The test metrics that the owners disclose, averaged over the owners."""
-        reports = [answer.standing.metrics for answer in self.answers if answer.standing.metrics]
-        names = {name for metrics in reports for name in metrics}
-        values = {name: [metrics[name] for metrics in reports if name in metrics] for name in sorted(names)}
-        return {name: sum(owner_values) / len(owner_values) for name, owner_values in values.items()}
+        return {name: score.mean for name, score in sorted(self.outcome.scores.items())}
+
+    @property
+    def outcome(self) -> Outcome:
+        """The outcome as far as the owners disclose it. Each score is of an owner's own final model, with noise."""
+        statuses = {self.names[answer.owner]: answer.standing for answer in self.answers}
+        rounds = max((status.round for status in statuses.values()), default=0)
+        planned = max((status.rounds for status in statuses.values()), default=0)
+        scores = combine_scores(status.metrics for status in statuses.values())
+        has_model = any(status.state == "done" or status.metrics for status in statuses.values())
+        end = _ENDS.get(self.state, "unfinished")
+        return Outcome(
+            end,
+            self.state if end == "failed" else "",
+            rounds,
+            planned or None,
+            choose_metric(scores),
+            SavedModel("own", rounds, scores) if has_model else None,
+            participants=tuple(Participant(name, status.round) for name, status in statuses.items() if status.round),
+        )
 
     @property
     def metric_owners(self) -> dict[str, int]:

@@ -25,6 +25,7 @@ class EventReporter:
         release_warnings: The warnings about members whose release miscalculates the recipe.
         timed_out_peers: The peers whose last model was still being transferred at the round deadline.
         stopped_by: The source of the stop request, such as a signal, if known.
+        is_stopped: Whether the peer has left before the end of the run.
     """
 
     def __init__(self, me: PeerId, sink: Sink, row_sum: Callable[[], float | None]) -> None:
@@ -43,6 +44,7 @@ class EventReporter:
         self.release_warnings: list[str] = []
         self.timed_out_peers: set[PeerId] = set()
         self.stopped_by = ""
+        self.is_stopped = False
         self.rules: ProtocolRules | None = None  # the run's rules, once known
 
     def start_round_timer(self) -> None:
@@ -65,6 +67,7 @@ class EventReporter:
             }
             self._reported_traffic = replace(current)
         if isinstance(event, Finished) and event.reason == "stopped":
+            self.is_stopped = True
             fields["stopped_by"] = self.stopped_by
         if isinstance(event, ShareRejected):
             self.failures[event.reason] += 1

@@ -161,7 +161,7 @@ def run_peers(connection: Connection, encoded: bytes) -> None:
             result = await peer.run()
         except Exception as error:  # includes errors in user code, which the parent reports in one line
             return _failure_result(error)
-        return ChildResult(result.accuracy, result.loss)
+        return ChildResult(result.accuracy, result.loss, outcome=result.outcome)
 
     async def run_and_report(index: int, spec: PeerSpec) -> None:
         pipe.send(index, await run(index, spec))

@@ -6,6 +6,7 @@ from typing import TypeAlias
 import msgspec
 
 from p2pfl.events import RunEvent, from_json, to_json
+from p2pfl.telemetry.run_folder.outcome import Outcome
 from p2pfl.types import Setting
 
 _INDEX_HEADER = struct.Struct(">H")  # index of the peer or baseline within the child process
@@ -64,6 +65,7 @@ class ChildResult(msgspec.Struct, frozen=True, tag=True):
     loss: float | None = None
     error: str = ""
     kind: str = ""  # class name of the error
+    outcome: Outcome | None = None  # of a peer
 
 
 class PulseReply(msgspec.Struct, frozen=True, tag=True):

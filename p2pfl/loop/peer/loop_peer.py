@@ -2,9 +2,8 @@
 
 import socket
 import weakref
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
-from dataclasses import replace
 from pathlib import Path
 from typing import Any, Self, TypeVar, cast
 
@@ -14,13 +13,14 @@ from torch.optim import Optimizer
 from p2pfl.budget.ledger import name_of
 from p2pfl.errors import UsageError
 from p2pfl.events import Sink
-from p2pfl.learning.learner import Evaluation
 from p2pfl.live.peer import Peer
 from p2pfl.live.result import Result
 from p2pfl.loop.blocks import completed_runs, describe_block, exclusive_block
 from p2pfl.loop.epochs.preparation import EpochPreparation
+from p2pfl.loop.final_scores import held_out_names, with_logged_values
 from p2pfl.loop.keywords import errors_for_loop
 from p2pfl.loop.learner import LoopLearner
+from p2pfl.loop.logged_values import LoggedValues
 from p2pfl.loop.optimizers import hooks
 from p2pfl.loop.optimizers.watcher import OptimizerWatcher
 from p2pfl.loop.output import LoopOutput
@@ -37,6 +37,10 @@ from p2pfl.specs.arguments import FLAG
 DEFAULT_EVERY = 50
 _QUORUM_WAIT_S = 60.0  # absent members have had the rest of the loop to return
 _UNUSED_WARNING = "the peer was never started. Put the loop into a block: `with p2pfl.gossip(…):`."
+_UNRECORDED_WARNING = (
+    "values that are logged after the block describe the run's final model, but the model has other weights, so they "
+    "are not recorded. Log them before you train the model further or load other weights."
+)
 _Loader = TypeVar("_Loader")
 
 
@@ -144,6 +148,8 @@ class LoopPeer:
         self._run_name = options.get("run_name", "")
         self._completed_runs = completed_runs(self._peer.network, self._run_name, name)
         self._has_started = False
+        self._final_values: LoggedValues | None = None  # those logged after the block
+        self._has_dropped_values = False
         self.averages = 0
         self._unused = weakref.finalize(self, self._output.warn, _UNUSED_WARNING)
 
@@ -187,6 +193,7 @@ class LoopPeer:
 
     def __exit__(self, kind: type[BaseException] | None, *_: object) -> None:
         self._stop_watching()
+        self._final_values = self._final_values or LoggedValues()
         if kind is not None:
             self.leave(kind.__name__)
         elif self.is_open:
@@ -218,8 +225,8 @@ class LoopPeer:
     def result(self) -> Result | None:
         """The result of the run once the block has ended, or None if the peer failed.
 
-        `common_model["agreed"]` tells whether the model is the common one. It has no scores, because p2pfl sees no
-        data. `metrics` has the values that were logged after the last average.
+        `common_model["agreed"]` tells whether the model is the common one. `metrics` has the values that were
+        logged after the last average. `outcome`, `accuracy` and `loss` have those that are scores of the final model.
         """
         return self._member.result
 
@@ -326,6 +333,7 @@ class LoopPeer:
             self.result = report_other_weights(
                 result, self._output, "the model no longer holds the common model", cause
             )
+            self._member.show_result()
 
     def log(self, **values: Any) -> None:
         """Record numbers or one-element tensors for the page and the run folder. They stay on this machine.
@@ -334,16 +342,37 @@ class LoopPeer:
         loss. `test_loss` and `test_accuracy`, a fraction from 0 to 1, are scores on held-out data. Other names become
         columns of metrics.csv.
 
+        After the block, the values are the scores of the final model, and are added to `result` and summary.json.
+        Repeated values are averaged. If the model has been changed since the block, a warning is logged instead.
+
         Raises:
             UsageError: If a value is not one number, or if its name is that of a built-in column.
         """
-        self._learner.logged.add(values)
+        if self._final_values is None:
+            self._learner.logged.add(values)
+        elif self._holds_final_model():
+            self._final_values.add(values)
+            means = self._final_values.means()
+            self._add_to_result(means, means)
+        elif not self._has_dropped_values:
+            self._has_dropped_values = True
+            self.warn(_UNRECORDED_WARNING)
 
     def add_final_scores(self, scores: Mapping[str, float]) -> None:
-        """Add scores of the common model to `result` and to the run's summary, after the run has ended."""
-        if self.result is not None and self._member.is_agreed:
-            self.result = replace(self.result, tuned=Evaluation(metrics={**self.result.metrics, **scores}))
-            self._member.show_result()
+        """Add a trainer's values to `result` and to the run's summary, if the model holds the run's final weights."""
+        if self._holds_final_model():
+            self._add_to_result(scores, held_out_names(scores))
+
+    def _holds_final_model(self) -> bool:
+        result = self.result
+        return (
+            result is not None and result.vector is not None and not self._learner.weights.differs_from(result.vector)
+        )
+
+    def _add_to_result(self, values: Mapping[str, float], scores: Collection[str]) -> None:
+        assert self.result is not None
+        self.result = with_logged_values(self.result, values, scores)
+        self._member.show_result()
 
     def leave(self, cause: str = "") -> None:
         """Leave the network at once, from any thread. The loop can continue alone, and the model is not changed.

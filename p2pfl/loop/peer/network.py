@@ -11,9 +11,9 @@ from pathlib import Path
 from torch import nn
 
 from p2pfl.errors import NetworkError
-from p2pfl.learning.learner import Evaluation
 from p2pfl.live.peer import Peer
 from p2pfl.live.result import Result
+from p2pfl.loop.final_scores import held_out_names, with_logged_values
 from p2pfl.loop.finishing import share_remaining_training
 from p2pfl.loop.keywords import errors_for_loop, result_for_loop
 from p2pfl.loop.learner import LoopLearner
@@ -60,6 +60,7 @@ class NetworkMember(LoopMember):
         self._thread: LoopThread | None = None
         self._error: BaseException | None = None
         self._stopped_by = ""
+        self._is_last_average_unchanged = False  # whether the loop has ended without training after its last average
 
     def join(self) -> None:
         self.is_open = True
@@ -116,6 +117,7 @@ class NetworkMember(LoopMember):
         )
 
     def finish(self, pace: Pace) -> None:
+        self._is_last_average_unchanged = not pace.steps
         try:
             self._wait_for_result(pace)
         except KeyboardInterrupt:  # lets the script save its model; a second Ctrl-C still raises
@@ -154,6 +156,7 @@ class NetworkMember(LoopMember):
                     f"{result.round}, so the common model lacks most of this loop's training"
                 )
                 self.result = report_other_weights(result, self._output, "the model keeps its own weights", cause)
+                self.show_result()
                 return
             self._learner.write(result.vector, "result")
             report_common_model(result, self._output)
@@ -183,9 +186,17 @@ class NetworkMember(LoopMember):
                 if self._thread is not None:
                     self._thread.close(_LEAVE_S)
                 self._learner.release_models()
-                if self.result is not None:  # a round's scores are not those of the final model
-                    self.result = replace(self.result, tuned=Evaluation(metrics=self._learner.logged.pop_means()))
+                if self.result is not None:
+                    self.result = self._with_last_values(self.result)
                 self.show_result()
+
+    def _with_last_values(self, result: Result) -> Result:
+        """Add the values that were logged since the last average. They may be scores of the final weights."""
+        values = self._learner.logged.pop_means()
+        scores = held_out_names(values) if self._is_last_average_unchanged else []
+        if scores and result.vector is not None and not self._learner.weights.differs_from(result.vector):
+            return with_logged_values(result, values, scores)
+        return with_logged_values(result, values)
 
     def show_result(self) -> None:
         if self.result is not None:

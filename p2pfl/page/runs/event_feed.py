@@ -63,6 +63,8 @@ class EventFeed:
         self._names: list[str] = []  # by peer index
         self._local_rounds: dict[int, int] = {}  # finished rounds of each peer that sends events to this feed
         self._ended: set[int] = set()  # peers in `_local_rounds` whose run has ended
+        self._local_states: dict[int, str] = {}  # the latest phase of those peers
+        self._paused: dict[int, str] = {}  # peers in `_local_rounds` that wait for a quorum, with the reason
         self._departed: dict[int, None] = {}  # other peers that have left, oldest first
         self._problems: dict[int, dict[tuple[str, int], str]] = {}  # peer -> (kind, reporter) -> message
         self._connected_pairs: set[tuple[int, int]] = set()
@@ -102,6 +104,7 @@ class EventFeed:
             case Listening():
                 self._local_rounds.setdefault(local_index, 0)
                 self._ended.discard(local_index)
+                self._set_pause(local_index, "")
                 self._view.update_peer(local_index, state="waiting")
                 if self._view.run_metadata().get("me") == local_index:
                     self._view.update_peer(local_index, me=True)
@@ -112,7 +115,8 @@ class EventFeed:
             case LinkChanged(other=other) if other in self._index and not self._is_multi_peer:
                 self._view.update_peer(self._index[other], link=printable(format_path(event.kind, event.forwarder)))
             case StateChanged(state=state, round=round):
-                if local_index not in self._ended and state != "left":
+                self._local_states[local_index] = state
+                if local_index not in self._ended and local_index not in self._paused and state != "left":
                     self._view.update_peer(local_index, state=state, round=round)
                     self._graph.on_round_started(round)
             case Started():
@@ -129,7 +133,7 @@ class EventFeed:
                 sender = self._peer_index(other)
                 self._view.add_transfer(sender, local_index, round)
                 self._set_problem(sender, "model", local_index, "")
-                if sender not in self._local_rounds:
+                if sender not in self._local_rounds and not self._paused:
                     self._view.update_peer(sender, state="training", round=round)
             case ShareRejected(other=other, reason=reason):
                 sender = self._peer_index(other)
@@ -161,7 +165,9 @@ class EventFeed:
                     )
                 if is_global:
                     self._global_warnings.add(text)
-            case Told(text=text, auto_choices=choices):
+            case Told(text=text, auto_choices=choices, pause=pause):
+                if pause is not None:
+                    self._set_pause(local_index, printable(pause))
                 if choices and "auto_choices" not in self._view.run_metadata():
                     self._view.update_run(auto_choices=printable(choices))
                 self._view.add_notice(printable(text), event.time_s, peer=local_index)
@@ -320,7 +326,7 @@ class EventFeed:
         self._members = members
         seats = {index: seat for seat, index in self._seats.items()}
         self._graph.set_members(round, {i: seats.get(i, str(i)) for i in members}, topology, self._settings)
-        self._set_remote_states("training")
+        self._set_remote_states("paused" if self._paused else "training")
 
     def _on_round_finished(self, local_index: int, event: RoundFinished) -> None:
         view, done = self._view, event.round + 1
@@ -356,8 +362,19 @@ class EventFeed:
         """Return the number of rounds finished by the slowest active peer that sends events to this feed."""
         return min((done for peer, done in self._local_rounds.items() if peer not in self._ended), default=0)
 
+    def _set_pause(self, peer: int, reason: str) -> None:
+        """Show that a peer waits for more members, or that it continues if `reason` is empty."""
+        if reason:
+            self._paused[peer] = reason
+        elif self._paused.pop(peer, None) is None:
+            return
+        self._view.update_peer(peer, state="paused" if reason else self._local_states.get(peer, "training"))
+        self._set_remote_states("paused" if self._paused else "training")
+        self._view.update_run(pause=next(iter(self._paused.values()), ""), left_s=None)
+
     def _mark_ended(self, peer: int, state: str) -> None:
         """Mark a peer's run as ended, with the given final state."""
+        self._set_pause(peer, "")
         self._ended.add(peer)
         self._view.update_peer(peer, state=state)
 

@@ -14,6 +14,7 @@ from p2pfl.events import RunEvent, Started, Told, Warned, from_json
 from p2pfl.page.runs.event_feed import EventFeed
 from p2pfl.page.runs.file_tailer import FileReplacedError, RotatedFileTailer, to_finite_float
 from p2pfl.page.runs.member_metrics import (
+    describe_results,
     parse_display_terms,
     parse_member_results,
     parse_peer_results,
@@ -157,7 +158,6 @@ class _RunReader:
             "rounds": status.rounds,
             "round": status.round,
             "topology": strip_directories("topology", str(status.settings.get("topology", "")))[:_MAX_SETTING_LENGTH],
-            "measure": "accuracy" if status.accuracy is not None or status.loss is None else "loss",
             "elapsed_s": status.elapsed_s,
             "left_s": status.left_s,
             "written": round(status.written),
@@ -169,6 +169,8 @@ class _RunReader:
             },
             "next": [f"p2pfl analyze {shell_quote(self._folder)}"],
         }
+        if status.accuracy is not None or status.loss is not None:
+            metadata["measure"] = "loss" if status.accuracy is None else "accuracy"
         if status.kind == "peer" and status.settings:  # until then, this could be a demo whose other peers are starting
             metadata["me"] = 0
         self._view.update_run(**metadata)
@@ -255,22 +257,23 @@ class _RunReader:
 
     def _update_results(self, status: RunStatus) -> None:
         summary = status.summary
-        if not summary or self._last_read.get("summary") is summary:
+        if status.outcome is None or self._last_read.get("summary") is summary:
             return
         self._last_read["summary"] = summary
-        together = summary.get("accuracy") or summary.get("loss")
-        results = {"together": together if isinstance(together, dict) else {"mean": together, "worst": together}}
-        baselines = () if status.kind == "peer" else ("alone", "pooled")  # a peer's baseline is part of its verdict
-        results |= {name: summary[name] for name in baselines if isinstance(summary.get(name), dict)}
+        peer_index = self._simulated_peer_index if self._simulated else self._live_peer_index
+        outcome = status.outcome
+        if status.kind == "peer":  # a peer's baseline is part of its verdict
+            outcome = msgspec.structs.replace(outcome, baselines={})
+        metadata = describe_results(outcome, peer_index)
+        results = metadata["results"]
         by_peer = summary.get("alone_by_peer")
         if self._simulated and "alone" in results:
             by_peer = self._read_local_baseline(summary)
         if isinstance(by_peer, dict):
-            peer_index = self._simulated_peer_index if self._simulated else self._live_peer_index
             results["alone_by_peer"] = {
                 index: value for name, value in by_peer.items() if (index := peer_index(name)) is not None
             }
-        self._view.update_run(results=results, words=parse_display_terms(summary), **parse_peer_results(summary))
+        self._view.update_run(**metadata, words=parse_display_terms(summary), **parse_peer_results(summary))
         self._view.update_run(
             members=parse_member_results(summary, self._live_peer_index), privacy=parse_privacy_results(summary)
         )

@@ -1,4 +1,4 @@
-"""Reads a peer's verdict, or a demo's per-member results, privacy results and display terms, from a run summary."""
+"""Reads a run's results, a peer's verdict, or a demo's per-member results, privacy results and terms for the page."""
 
 from collections.abc import Callable, Mapping
 from contextlib import suppress
@@ -8,6 +8,7 @@ import msgspec
 
 from p2pfl.learning.verdict.record import Verdict, conclusion_of
 from p2pfl.printable import printable
+from p2pfl.telemetry.run_folder.outcome import Outcome, Score, format_score
 
 
 class _TestMetrics(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -89,6 +90,29 @@ def parse_member_results(summary: Mapping[str, Any], peer_index: Callable[[str],
                 fields["everyone"]["verdict"] = printable(member.everyone.verdict)
             results.append({**fields, **texts, "peer": index})
     return results
+
+
+def describe_results(outcome: Outcome, peer_index: Callable[[str], int | None]) -> dict[str, Any]:
+    """Return a run's `results`, `own_metric` and, if it has scores, `measure` for `RunView.update_run`."""
+    name = "accuracy" if "accuracy" in outcome.scores else "loss"
+    model = outcome.model
+    results: dict[str, Any] = {"together": _mean_and_worst(outcome.scores.get(name))}
+    for baseline in ("alone", "pooled"):
+        if score := outcome.baselines.get(baseline, {}).get(name):
+            results[baseline] = _mean_and_worst(score)
+    if model is not None and (model.accuracies or not outcome.has_last_round_model):
+        indices = {peer: peer_index(peer) for peer in model.accuracies}
+        results["by_peer"] = {index: model.accuracies[peer] for peer, index in indices.items() if index is not None}
+    metadata: dict[str, Any] = {"results": results, "own_metric": ""}
+    if name in outcome.scores:
+        metadata["measure"] = name
+    if (metric := outcome.metric) is not None and metric != name:
+        metadata["own_metric"] = f"{printable(metric)} {format_score(metric, outcome.mean(metric))}"
+    return metadata
+
+
+def _mean_and_worst(score: Score | None) -> dict[str, float | None]:
+    return {"mean": None, "worst": None} if score is None else msgspec.structs.asdict(score)
 
 
 def parse_peer_results(summary: Mapping[str, Any]) -> dict[str, Any]:

@@ -17,6 +17,8 @@ from p2pfl.printable import printable
 from p2pfl.storage.run_layout import EVENTS_FILE, METRICS_FILE, RECIPE_FILE, ROUNDS_FILE, SUMMARY_FILE
 from p2pfl.storage.run_lock import is_run_folder_locked
 from p2pfl.telemetry.run_folder.folder import SIMULATION, RunFolder
+from p2pfl.telemetry.run_folder.outcome import Outcome
+from p2pfl.telemetry.run_folder.outcome_from_folder import load_outcome
 from p2pfl.telemetry.run_folder.tables import read_last_rows, read_tail
 
 RunKind: TypeAlias = Literal["demo", "peer", "simulation"]
@@ -48,13 +50,15 @@ class RunStatus(msgspec.Struct, frozen=True, kw_only=True):
         names: The names of a demo's peers, for seats 0, 1, and so on. Empty until all peers have started.
         round: The number of finished rounds.
         rounds: The total number of rounds, or 0 for a run that is unlimited or may stop early.
-        accuracy: The mean of the peers' latest test accuracies as a fraction, or None if there are none.
+        accuracy: The mean test accuracy of the saved models if there is an `outcome`, and otherwise of the latest
+            models. None if it is unknown.
         began: The Unix time at which the recipe was written.
         written: The Unix time of the last write to the run's files.
         elapsed_s: The duration of the run, once it is known.
         left_s: The estimated remaining time of an active run.
         settings: The settings in the recipe.
         summary: The contents of `summary.json`, or an empty mapping until it is written.
+        outcome: The outcome of a run that has ended and has a summary. Otherwise None.
         trouble: A warning about a corrupt file, or an empty string.
     """
 
@@ -72,6 +76,7 @@ class RunStatus(msgspec.Struct, frozen=True, kw_only=True):
     left_s: float | None = None
     settings: Mapping[str, Any] = {}
     summary: Mapping[str, Any] = {}
+    outcome: Outcome | None = None
     trouble: str = ""
 
 
@@ -141,6 +146,9 @@ class StatusReader:
         )
         kind, title, names = self._identify(simulated, settings, summary)
         recipe_stamp = self._stamps[RECIPE_FILE]
+        outcome = load_outcome(self.folder, summary, settings) if self._has_ended and summary else None
+        accuracy = _mean([_latest_value(rows, row, "test_accuracy") for row in peer_rows])
+        loss = _mean([_latest_value(rows, row, "test_loss") for row in peer_rows])
         return RunStatus(
             kind=kind,
             title=title,
@@ -148,14 +156,15 @@ class StatusReader:
             state=final_state or "running",
             round=_to_count(summary.get("rounds")) if self._has_ended and summary else done,
             rounds=rounds,
-            accuracy=_mean([_latest_value(rows, row, "test_accuracy") for row in peer_rows]),
-            loss=_mean([_latest_value(rows, row, "test_loss") for row in peer_rows]),
+            accuracy=accuracy if outcome is None else outcome.mean("accuracy"),
+            loss=loss if outcome is None else outcome.mean("loss"),
             began=recipe_stamp[1] / 1e9 if recipe_stamp else written,
             written=written,
             elapsed_s=elapsed_s,
             left_s=left_s,
             settings=settings,
             summary=summary,
+            outcome=outcome,
             trouble=recipe_warning or summary_warning,
         )
 

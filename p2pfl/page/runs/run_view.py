@@ -135,7 +135,10 @@ class RunView:
         - written: The Unix time of the last change to the run's files.
         - next: Suggested commands to copy.
         - tries: The models available for inference.
-        - results: {alone, together, pooled: {mean, worst}, alone_by_peer: {index: accuracy}}.
+        - results: {alone, together, pooled: {mean, worst}, alone_by_peer, by_peer: {index: accuracy}}. These
+          are the scores of the saved models. Without `by_peer`, the last round has each peer's score.
+        - own_metric: The name and final value of the user's own metric, if it is not the measure.
+        - pause: A sentence that explains why the run is paused, or an empty string.
         - words: {member, example, classes: {label: word}, elsewhere}. These are a demo's terms for peers, samples and
           classes, and a note on why the samples of other peers matter.
         - members: {peer (index), holder, trained_on, tested_on, alone, together, verdict} for each member with its own

@@ -16,7 +16,7 @@ from p2pfl.printable import printable
 from p2pfl.specs.dataset_names import QUADRATIC
 from p2pfl.storage.run_layout import BASELINES_DIR, ROUNDS_FILE, SWEEP_PLAN_FILE, SWEEP_RESULTS_FILE
 from p2pfl.telemetry.csv_text import read_records
-from p2pfl.telemetry.run_folder.final_scores import scores_after_training
+from p2pfl.telemetry.run_folder.final_scores import final_scores
 from p2pfl.telemetry.run_folder.folder import RunFolder
 from p2pfl.telemetry.run_folder.sweep_record import read_record
 from p2pfl.telemetry.run_folder.tables import parse_csv_lines
@@ -196,21 +196,15 @@ def _choose_metric(runs: Sequence[tuple[_SweepRunReader, RunStatus]]) -> str:
 
 
 def _final_scores(run: _SweepRunReader, status: RunStatus, metric: str) -> dict[str, float | None]:
-    """Return a run's latest accuracy, loss and score on own test data, after any fine-tuning."""
-    summary = status.summary
-    own = summary.get("own_test", {})
-    scores = {
-        **{name: points[-1][1] for name, points in run.points.items() if points},
-        "accuracy": _summary_mean(summary.get("accuracy"), status.accuracy),
-        "test_loss": _summary_mean(summary.get("loss"), status.loss),
-        "own_accuracy": _summary_mean(own.get("accuracy"), None),
-        "own_test_loss": _summary_mean(own.get("loss"), None),
-        **scores_after_training(summary),
-    }
+    """Return the accuracy, loss and score on own test data of a run's saved models, or else of its latest ones."""
+    scores: dict[str, float | None] = {name: points[-1][1] for name, points in run.points.items() if points}
+    scores |= {"accuracy": status.accuracy, "test_loss": status.loss}
+    if status.outcome is not None:
+        scores |= final_scores(status.outcome)
     return {
         "accuracy": _round_significant(scores["accuracy"]),
         "loss": _round_significant(scores.get("test_loss" if metric == "accuracy" else metric)),
-        "own": _round_significant(scores["own_accuracy" if metric == "accuracy" else "own_test_loss"]),
+        "own": _round_significant(scores.get("own_accuracy" if metric == "accuracy" else "own_test_loss")),
     }
 
 
@@ -251,10 +245,6 @@ def run_label(settings: Mapping[str, Any], differing: Sequence[str]) -> str:
 def _sort_key(value: object) -> tuple[int, float, str]:
     """Return a sort key that orders numbers by value and places them before strings."""
     return (0, float(value), "") if isinstance(value, int | float) else (1, 0.0, str(value))
-
-
-def _summary_mean(statistics: Any, default: float | None) -> float | None:
-    return to_finite_float(statistics.get("mean")) if isinstance(statistics, Mapping) else default
 
 
 def _round_significant(value: float | None) -> float | None:

@@ -8,7 +8,7 @@ import { RunOrders } from "./run_orders.js";
 import { RunViews } from "./run_page.js";
 import { Run, subscribe } from "./store.js";
 import { Sweep } from "./sweep.js";
-import { hasEnded, stateLabel } from "./format.js";
+import { hasEnded, shownState, stateLabel } from "./format.js";
 
 /** Subscribe to a server stream, pass its messages to `onMessage`, and return the connection status. */
 function useStream(path, onMessage) {
@@ -41,7 +41,7 @@ function RunPage({ id, back }) {
   const source = facts.kind === "peer" && !fromDisk ? peers[facts.me ?? 0]?.name : null;
   return html`
     <${PageLayout} title=${facts.title ?? id} back=${back} connection=${connection} source=${source}
-      state=${facts.state}>
+      state=${shownState(facts)}>
       ${facts.control && !hasEnded(facts) && html`<${RunOrders} id=${id} control=${facts.control} />`}
       ${run.current.version > 0 && html`<${RunViews} run=${run.current} />`}
     <//>

@@ -3,7 +3,7 @@
 import { html } from "./lib/preact.js";
 import { DotPlot } from "./dot_plot.js";
 import { ClassHistogram, PositiveFraction, runClasses } from "./class_distribution.js";
-import { measureOf } from "./measure.js";
+import { measureOf, peerScores } from "./measure.js";
 import { capitalize, memberNoun, peerName, sampleNoun } from "./format.js";
 
 const MAX_ROWS = 12; // maximum number of peers in the table; more are shown as a dot plot
@@ -15,9 +15,9 @@ const DOT_LEGEND = html`<span class="dot-legend"><i class="dot alone" /> alone â
  *
  * `run` is a `Run` (store.js), and `round` is the displayed round. `heading` labels the class distribution column.
  */
-export function Comparison({ run, round, heading }) {
+export function Comparison({ run, round, replayed, heading }) {
   const measure = measureOf(run);
-  const together = run.valuesAt(measure.column, round);
+  const together = peerScores(run, measure, round, replayed);
   const alone = run.facts.results?.alone_by_peer ?? {};
   if (run.peers.length > MAX_ROWS) {
     const hasOwnPlot = run.facts.kind === "peer" || run.facts.members?.length; // see shared_scores.js and gains.js

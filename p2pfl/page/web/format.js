@@ -12,6 +12,7 @@ const STATE_LABELS = {
   training: "training",
   gathering: "waiting for models",
   mixing: "averaging",
+  paused: "paused",
   finished: "finished",
   stopped: "stopped",
   "broken off": "interrupted",
@@ -30,6 +31,7 @@ const CSV_STATES = {
   training: "trains",
   gathering: "waits for models",
   mixing: "averages",
+  paused: "is paused",
   finished: "has finished",
   stopped: "was stopped",
   "broken off": "broke off",
@@ -44,6 +46,8 @@ const FINAL_STATES = new Set(["finished", "stopped", "broken off"]);
 const OFFLINE_STATES = new Set(["gone", "dead", "died"]);
 
 export const stateLabel = (state) => STATE_LABELS[state] ?? state ?? "";
+/** Return the state of a run for display, which distinguishes a pause from training. */
+export const shownState = ({ state, pause }) => (state === "running" && pause ? "paused" : state);
 export const stateForCsv = (state) => CSV_STATES[state] ?? state ?? "";
 /** Return whether a run has finished, was stopped or was interrupted. */
 export const hasEnded = ({ state }) => FINAL_STATES.has(state);

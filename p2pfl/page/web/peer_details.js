@@ -2,19 +2,19 @@
 
 import { html } from "./lib/preact.js";
 import { ClassHistogram, runClasses } from "./class_distribution.js";
-import { measureOf } from "./measure.js";
+import { measureOf, peerScores } from "./measure.js";
 import { bytes, capitalize, duration, peerName, stateLabel } from "./format.js";
 
 /** A panel with the metrics, class distribution and neighbors of the selected peer. */
 export function PeerDetails({ run, round, peer, replayed, choosePeer, close }) {
   const facts = run.peers[peer];
   const measure = measureOf(run);
-  const value = (column) => run.valuesAt(column, round)[peer];
+  const score = peerScores(run, measure, round, replayed)[peer];
   const meanValue = (column) => run.meansAt(column, round)[peer];
   const alone = run.facts.results?.alone_by_peer?.[peer];
   const neighbors = neighborsOf(run, peer, round);
   const rows = [
-    [capitalize(measure.name), Number.isNaN(value(measure.column)) ? null : measure.format(value(measure.column))],
+    [capitalize(measure.name), Number.isNaN(score) ? null : measure.format(score)],
     ["Link", (!replayed && facts.link) || null],
     ["Trained alone", alone == null ? null : measure.format(alone)],
     ["Training time per round", formatOrNull(meanValue("train_s"), duration)],

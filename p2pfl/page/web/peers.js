@@ -1,7 +1,7 @@
 // A sortable, paginated table of all peers and their metrics.
 
 import { html, useMemo, useState } from "./lib/preact.js";
-import { measureOf } from "./measure.js";
+import { measureOf, peerScores } from "./measure.js";
 import { SaveButtons } from "./save.js";
 import { scoreColumns } from "./shared_scores.js";
 import { compare, SortableHeader } from "./sorting.js";
@@ -104,8 +104,9 @@ function buildColumns(run, round, replayed) {
   const last = (column) => run.valuesAt(column, round);
   const means = (column) => run.meansAt(column, round);
   const perRound = (id, name, csvName, unit, format) => ({ id, name, csvName, unit, format, values: means(id) });
+  const scores = peerScores(run, measure, round, replayed);
   const metrics = [
-    { id: measure.column, name: capitalize(measure.name), format: measure.format, values: last(measure.column) },
+    { id: measure.column, name: capitalize(measure.name), format: measure.format, values: scores },
     { id: "alone", name: "Alone", format: measure.format, values: run.peers.map((_, index) => alone[index] ?? NaN) },
     { id: "train_loss", name: "Training loss", format: formatNumber, values: last("train_loss") },
     perRound("train_s", "Training time per round", "Trains each round", "s", duration),

@@ -3,7 +3,7 @@
 import { html } from "./lib/preact.js";
 import { Comparison } from "./comparison.js";
 import { runClasses } from "./class_distribution.js";
-import { mean, measureOf } from "./measure.js";
+import { mean, measureOf, peerScores } from "./measure.js";
 import { Verdict } from "./verdict.js";
 import {
   capitalize, count, duration, hasEnded, isOffline, memberNoun, names, peerName, sampleNoun, splitByPresence,
@@ -34,7 +34,7 @@ export function RunSummary({ run, round, replayed = false }) {
           `
         }
       </div>
-      <${Comparison} run=${run} round=${round} heading=${dataHeading(run)} />
+      <${Comparison} run=${run} round=${round} replayed=${replayed} heading=${dataHeading(run)} />
     </div>
   `;
 }
@@ -50,7 +50,10 @@ export function summarySentences(run, round, replayed) {
     sentences.push(`After round ${round + 1}, ${describeRoundMetric(run, round)}`, describeTraining(run));
   else if (hasEnded(run.facts))
     sentences.push(...describeEnding(run, headlineSentences), ...describeOutcome(run, round));
-  else if (state === "running") {
+  else if (state === "running" && run.facts.pause) {
+    sentences.push(...`${capitalize(run.facts.pause)}.`.split(/(?<=\.)\s+/));
+    if (done > 0) sentences.push(`After round ${done}, ${describeRoundMetric(run, done - 1)}`);
+  } else if (state === "running") {
     sentences.push(...(headlineSentences ?? [describeProgress(run), describeTraining(run)]));
     sentences.push(describeOfflinePeers(run));
     if (done > 0) sentences.push(`After round ${done}, ${describeRoundMetric(run, done - 1)}`);
@@ -194,8 +197,14 @@ function describeEnding(run, headlineSentences) {
 function describeOutcome(run, round) {
   const measure = measureOf(run);
   const { results = {} } = run.facts;
-  const together = results.together?.mean ?? mean(run.valuesAt(measure.column, round));
-  if (!Number.isFinite(together)) return ["No test metrics were recorded."];
+  const ownMetric = run.facts.own_metric && `The final model has ${run.facts.own_metric}.`;
+  const hasRounds = Number.isFinite(mean(run.valuesAt(measure.column, round)));
+  if (!results.together) { // the run was killed, or its models have not been scored yet
+    if (!hasRounds) return ["No test metrics were recorded."];
+    return [`After round ${round + 1}, ${describeRoundMetric(run, round)}`];
+  }
+  const together = results.together.mean;
+  if (!Number.isFinite(together)) return [ownMetric || "No test metrics were recorded for the final model."];
   const alone = results.alone?.mean;
   const result = describeMetric(run, measure, together);
   const singleModelResult = measure.higherIsBetter ? result : capitalize(result);
@@ -204,6 +213,7 @@ function describeOutcome(run, round) {
   const suffix = run.facts.kind === "simulation" ? "" : ` In this run, no data left a ${memberNoun(run)}.`;
   return [
     `${sentence}${Number.isFinite(alone) ? `, compared with ${measure.format(alone)} when trained alone` : ""}.`,
+    ownMetric,
     run.facts.members?.length ? "" : describeGains(run, measure, round), // member results have their own section
     Number.isFinite(pooled)
       ? `With all data in one place, the ${measure.name} would have been ${measure.format(pooled)}.${suffix}`
@@ -213,7 +223,7 @@ function describeOutcome(run, round) {
 
 /** Return a summary such as "All peers improved. The largest gain was for carol: 52 % → 94 %." */
 function describeGains(run, measure, round) {
-  const together = run.valuesAt(measure.column, round);
+  const together = peerScores(run, measure, round);
   const sign = measure.higherIsBetter ? 1 : -1;
   const changes = Object.entries(run.facts.results?.alone_by_peer ?? {})
     .map(([index, alone]) => ({ index: Number(index), alone, gain: sign * (together[index] - alone) }))

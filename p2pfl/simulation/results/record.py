@@ -144,6 +144,7 @@ class SimulationRecorder:
         self.extra: tuple[str, ...] | None = None  # names of the metric columns after the standard ones
         self.first_round = 0
         self.has_converged = False  # whether the run has ended because of `stop_after`
+        self.has_replaced_models = False  # whether the run ends with other models than those of its last round
         self.models_saved = True  # False if saving the models failed
         self._stop_requested = False
         self._should_stop = stopped
@@ -152,7 +153,7 @@ class SimulationRecorder:
         self._progress = progress
         self._on_warning = warn
         self._writes_checkpoints = checkpointed and folder is not None
-        self._steps = np.zeros(problem.peers, dtype=np.int64)
+        self.steps = np.zeros(problem.peers, dtype=np.int64)  # of each peer, in the whole run
         self._names = np.array(problem.names)
         self._quoted_names = [format_csv_cell(name) for name in problem.names]
         self._writer = RunWriter(folder, self.warn, is_simulated=True) if folder is not None else None
@@ -198,7 +199,7 @@ class SimulationRecorder:
             self._tracking.start(TrackedRun(name, settings, self.folder, begin))
         self.first_round = begin
         if steps is not None:
-            self._steps = steps.copy()
+            self.steps = steps.copy()
         recipe, problem = self.problem.recipe, self.problem
         self._start_time = self._last_save_time = time.monotonic()
         if self.folder is None or self._writer is None:
@@ -235,7 +236,7 @@ class SimulationRecorder:
         custom, models = self._compute_custom_metrics(report), report.models
         custom = replace(custom, network={**custom.network, **(validation or {})})
         report = replace(report, metrics={**report.metrics, **custom.per_peer})
-        figures = {**_mean_extra_metrics(report), **custom.network}
+        figures = {**mean_extra_metrics(report.metrics, report.present), **custom.network}
         if self.own_tests.columns and report.evaluated and models is not None:
             own_scores = self.own_tests.per_peer(models(), self.honest_peers(report))
             report = replace(report, metrics={**report.metrics, **own_scores})
@@ -244,7 +245,7 @@ class SimulationRecorder:
         start_time = time.monotonic()
         report = replace(self.optimality.add_metrics(report, is_stopping=self._stop_requested), models=None)
         self._diagnostics_s += time.monotonic() - start_time
-        self._steps += np.where(report.present, report.steps, 0)
+        self.steps += np.where(report.present, report.steps, 0)
         if self.extra is None:
             # Also derive the columns from the dataset, because the first round may not be evaluated.
             usual = {*self.problem.task_metrics} - {"accuracy"}  # accuracy has a standard column
@@ -252,7 +253,7 @@ class SimulationRecorder:
         self.last = report
         if report.evaluated:
             self.last_evaluated = report
-        cells = peer_metric_columns(report, self._steps)
+        cells = peer_metric_columns(report, self.steps)
         self.metrics.append((cells, self._names[report.present]))
         self.rounds.append(
             round_metrics(report) | {name: custom.network.get(name) for name in self.own.network_columns}
@@ -285,9 +286,9 @@ class SimulationRecorder:
 
     def report_span(self, span: RoundSpan) -> None:
         count = len(span.rounds)
-        cells = span_peer_columns(span, self._steps)
+        cells = span_peer_columns(span, self.steps)
         columns = span_round_columns(span)
-        self._steps += span.steps.sum(axis=0)
+        self.steps += span.steps.sum(axis=0)
         self.last = span.report_at(-1)
         self.metrics.append((cells, np.tile(self._names, count)))
         self.rounds += columns_to_rows(columns, header=self.rounds[-1])
@@ -494,9 +495,9 @@ def _tracker_metrics(network: Row, per_peer: Mapping[str, ColumnValues]) -> dict
     return metrics
 
 
-def _mean_extra_metrics(report: RoundReport) -> dict[str, float]:
-    """Return the mean of each additional per-peer metric in a round report, ignoring absent peers and NaN values."""
-    valid = {name: values[report.present & ~np.isnan(values)] for name, values in report.metrics.items()}
+def mean_extra_metrics(metrics: Mapping[str, PeerFloats], present: npt.NDArray[np.bool_]) -> dict[str, float]:
+    """Return the mean of each additional per-peer metric, ignoring absent peers and NaN values."""
+    valid = {name: values[present & ~np.isnan(values)] for name, values in metrics.items()}
     return {name: float(values.mean()) for name, values in valid.items() if len(values)}
 
 

@@ -31,10 +31,10 @@ from p2pfl.storage.run_layout import (
     ROUNDS_FILE,
 )
 from p2pfl.telemetry.run_folder.folder import RunFolder
-from p2pfl.telemetry.run_folder.outcome import Outcome
+from p2pfl.telemetry.run_folder.outcome import Outcome, format_score
 from p2pfl.telemetry.run_folder.outcome_from_folder import model_files
 from p2pfl.telemetry.run_folder.outcome_from_summary import read_outcome
-from p2pfl.telemetry.run_folder.summary import TOGETHER, comparison_rows, describe_run, results_html
+from p2pfl.telemetry.run_folder.summary import describe_run, results_html
 from p2pfl.telemetry.run_folder.tables import PARTITION_COLUMNS, ROUNDS_COLUMNS
 from p2pfl.vectors.layout import ModelLayout, load_constants, load_vector_into_module
 
@@ -101,10 +101,11 @@ class SimulatedRun:
         """The recipe (training settings) that the run used, with every setting resolved."""
         return self.problem.recipe
 
-    @cached_property
+    @property
     def outcome(self) -> Outcome:
         """Why the run ended, which models it saved, and their scores."""
-        return read_outcome(self.summary, asdict(self.recipe), () if self.folder is None else model_files(self.folder))
+        files = () if self.folder is None or "outcome" in self.summary else model_files(self.folder)
+        return read_outcome(self.summary, asdict(self.recipe), files)
 
     @property
     def peers(self) -> tuple[str, ...]:
@@ -195,13 +196,16 @@ class SimulatedRun:
 
     def __repr__(self) -> str:
         """Return a one-line description of the run and its main result."""
-        metric, rows = comparison_rows(self.summary)
-        result = next((f", {metric} {mean}, worst peer {worst}" for name, mean, worst in rows if name == TOGETHER), "")
+        result = ""
+        if name := next((name for name in ("accuracy", "loss") if name in self.outcome.scores), None):
+            score = self.outcome.scores[name]
+            worst = score.mean if score.worst is None else score.worst
+            result = f", test {name} {format_score(name, score.mean)}, worst peer {format_score(name, worst)}"
         return f"SimulatedRun({describe_run(self.summary)}{result})"
 
     def _repr_html_(self) -> str:
         """Return the results as an HTML table for display in notebooks."""
-        return results_html(self.summary, str(self.folder or ""))
+        return results_html(self.summary, self.outcome, str(self.folder or ""))
 
     def _prepend_earlier_rounds(self, name: str, frame: "pd.DataFrame") -> "pd.DataFrame":
         """Prepend the rows of earlier rounds from the CSV file `name` to `frame`, if the run was resumed."""

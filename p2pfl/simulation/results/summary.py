@@ -120,10 +120,8 @@ def build_summary(
 
 def fine_tuned_metrics(evaluations: Sequence[Evaluation]) -> MeanAndWorst | None:
     """Return the mean and worst test accuracy of the fine-tuned models, or their test loss if there is no accuracy."""
-    accuracies, losses = (
-        np.array([np.nan if value is None else value for value in values], dtype=np.float64)
-        for values in zip(*((evaluation.accuracy, evaluation.loss) for evaluation in evaluations), strict=True)
-    )
+    accuracies = np.array([evaluation.accuracy for evaluation in evaluations], dtype=np.float64)
+    losses = np.array([evaluation.loss for evaluation in evaluations], dtype=np.float64)
     return _mean_and_worst(accuracies, worst=np.min) or _mean_and_worst(losses, worst=np.max)
 
 

@@ -17,7 +17,9 @@ from p2pfl.storage.files import atomic_files
 from p2pfl.storage.files.file_lock import FileLock
 from p2pfl.storage.run_layout import BASELINES_DIR, SWEEP_PLAN_FILE, SWEEP_RECORD_FILE, SWEEP_RESULTS_FILE
 from p2pfl.telemetry.csv_text import dataframe_to_csv
+from p2pfl.telemetry.run_folder.final_scores import final_scores
 from p2pfl.telemetry.run_folder.folder import RunFolder
+from p2pfl.telemetry.run_folder.outcome_from_summary import read_outcome
 from p2pfl.telemetry.run_folder.sweep_record import SweepRecord, read_record, write_record
 
 if TYPE_CHECKING:
@@ -45,6 +47,14 @@ _OWN_TEST_COLUMNS: Mapping[str, tuple[str, ...]] = {  # only in sweeps whose cli
     "own_accuracy_worst": ("own_test", "accuracy", "worst"),
     "own_loss_mean": ("own_test", "loss", "mean"),
 }
+# The scores of the saved models, for sweeps in which fine-tuning makes them differ from the columns named in the keys.
+FINAL_COLUMNS = {
+    "accuracy_mean": "final_accuracy_mean",
+    "accuracy_worst": "final_accuracy_worst",
+    "loss_mean": "final_loss_mean",
+    "own_accuracy_mean": "final_own_accuracy_mean",
+}
+_FINAL_SCORES = dict(zip(FINAL_COLUMNS, ("accuracy", "accuracy_worst", "test_loss", "own_accuracy"), strict=True))
 _REFRESH_S = 1.0
 _INTEGER_COLUMNS = ("rounds", "steps", "bytes_sent")
 _STATUS_COLUMNS = ("stopped", "ended_early", "error", "folder")  # the last columns of results.csv
@@ -66,6 +76,7 @@ class _Ended(NamedTuple):
 def own_columns(frame: "pd.DataFrame") -> list[str]:
     """Return the names of the custom metric columns in a sweep's results table."""
     built_in = {*_METRIC_COLUMNS, *_OWN_TEST_COLUMNS, *_baseline_columns(_BASELINE_STATISTICS), *_STATUS_COLUMNS}
+    built_in |= {*FINAL_COLUMNS.values()}
     first_metric = list(frame.columns).index(next(iter(_METRIC_COLUMNS)))  # earlier columns are the sweep axes
     return [name for name in frame.columns[first_metric:] if name not in built_in]
 
@@ -168,6 +179,9 @@ class ResultsTable:
             (*self._references, *(name for each in summaries for name in each.get("references", ())))
         )
         paths = {**_METRIC_COLUMNS, **(_OWN_TEST_COLUMNS if any("own_test" in each for each in summaries) else {})}
+        if any(each.get("tuned") for each in summaries):
+            summaries = [{**each, "final": final_scores(read_outcome(each, {}))} for each in summaries]
+            paths |= {FINAL_COLUMNS[name]: ("final", score) for name, score in _FINAL_SCORES.items() if name in paths}
         paths = {name: path for name, path in {**paths, **_baseline_columns(references)}.items() if name not in axes}
         for name in dict.fromkeys(name for summary in summaries for name in summary.get("metrics") or {}):
             paths[f"metric_{name}" if name in (*axes, *paths, *_STATUS_COLUMNS) else name] = "metrics", name

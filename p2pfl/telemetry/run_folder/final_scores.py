@@ -1,21 +1,34 @@
-"""Reads the scores that only a run's summary has, because they are measured after the last round."""
+"""Gives the scores of a run's saved models the names of the learning curves, which comparisons use."""
 
-from collections.abc import Mapping
-from typing import Any
+from p2pfl.telemetry.run_folder.outcome import Outcome
+
+_CURVE_NAMES = {"loss": "test_loss", "own_loss": "own_test_loss"}
+_AVERAGE_CURVE_NAMES = {
+    "accuracy": "mean_model_accuracy",
+    "suboptimality": "suboptimality",
+    "gradient_norm": "gradient_norm",
+}
+_MODEL_SCORES = (
+    *("accuracy", "accuracy_worst", "test_loss", "own_accuracy", "own_test_loss", "mean_model_accuracy"),
+    *("validation_accuracy", "validation_loss"),
+)
 
 
-def scores_after_training(summary: Mapping[str, Any]) -> dict[str, float | None]:
-    """Return the mean scores of the fine-tuned or personalized models, and those on own validation data.
+def final_scores(outcome: Outcome) -> dict[str, float | None]:
+    """Return the mean scores of the saved models, which replace the last values of the curves with the same names.
 
-    They replace the last values of the curves with the same names. None means that the final models lack the score.
+    None means that the saved models lack the score. On a client's own data, its personalized model counts.
     """
-    scores: dict[str, float | None] = {}
-    if tuned := summary.get("tuned"):
-        scores = dict.fromkeys(("test_loss", "validation_accuracy", "validation_loss"))
-        scores["accuracy" if summary.get("accuracy") else "test_loss"] = tuned.get("mean")
-    scores |= summary.get("tuned_validation", {})
-    own = summary.get("own_test", {})
-    if adapted := own.get("tuned") or own.get("personalized"):
-        scores["own_test_loss"] = None
-        scores["own_accuracy" if own.get("accuracy") else "own_test_loss"] = adapted.get("mean")
-    return scores | {f"own_{name}": value for name, value in own.get("validation", {}).items()}
+    scores = dict(outcome.scores)
+    personalized = outcome.other_model("personalized")
+    if personalized is not None and any(name.startswith("own_") for name in personalized.scores):
+        scores = {name: score for name, score in scores.items() if not name.startswith("own_")} | personalized.scores
+    values: dict[str, float | None] = dict.fromkeys(_MODEL_SCORES)
+    values |= {_CURVE_NAMES.get(name, name): score.mean for name, score in scores.items()}
+    if (accuracy := scores.get("accuracy")) is not None:
+        values["accuracy_worst"] = accuracy.mean if accuracy.worst is None else accuracy.worst
+    if (average := outcome.other_model("average")) is not None:
+        values |= {
+            curve: average.scores[name].mean for name, curve in _AVERAGE_CURVE_NAMES.items() if name in average.scores
+        }
+    return values

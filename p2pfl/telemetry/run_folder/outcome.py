@@ -15,7 +15,7 @@ _FRACTIONS = ("accuracy", "sensitivity", "specificity")  # endings of the names 
 _HIGHER_IS_BETTER = (*_FRACTIONS, "AUC", "R²")
 _LOWER_IS_BETTER = ("loss", "mae", "Brier score")
 _DECIMALS = {"AUC": 3, "R²": 3, "Brier score": 3, "O/E ratio": 2}
-_PRIVACY_BUDGET = ("epsilon", "epsilon_left")  # reported with the metrics, but no scores of a model
+PRIVACY_BUDGET = ("epsilon", "epsilon_left")  # reported with the metrics, but no scores of a model
 
 
 class Score(msgspec.Struct, frozen=True):
@@ -94,6 +94,11 @@ class Outcome(msgspec.Struct, frozen=True):
         """The scores of `model` by name, or an empty mapping if there is no model."""
         return {} if self.model is None else self.model.scores
 
+    @property
+    def has_last_round_model(self) -> bool:
+        """Whether the peers ended with their own models of the last round."""
+        return self.model is not None and self.model.kind == "own" and self.model.round == self.rounds
+
     def mean(self, name: str) -> float | None:
         """Return the mean of one of `scores`, or None if it was not measured on the saved model."""
         return self.scores[name].mean if name in self.scores else None
@@ -124,7 +129,7 @@ def combine_scores(models: Iterable[Mapping[str, float | None]]) -> dict[str, Sc
     values: dict[str, list[float]] = {}
     for scores in models:
         for name, value in scores.items():
-            if isinstance(value, int | float) and math.isfinite(value) and name not in _PRIVACY_BUDGET:
+            if isinstance(value, int | float) and math.isfinite(value) and name not in PRIVACY_BUDGET:
                 values.setdefault(name, []).append(float(value))
     return {name: Score(sum(each) / len(each), _worst(name, each)) for name, each in values.items()}
 

@@ -21,6 +21,12 @@ from p2pfl.telemetry.run_folder.outcome_from_summary import read_outcome
 from p2pfl.telemetry.run_folder.tables import METRICS_COLUMNS, ROUNDS_COLUMNS, read_last_rows
 
 _Row = Mapping[str, str]
+_SCORE_NAMES = {
+    "test_accuracy": "accuracy",
+    "test_loss": "loss",
+    "own_test_accuracy": "own_accuracy",
+    "own_test_loss": "own_loss",
+}
 _TAIL_BYTES = 1 << 20  # of a table, enough for the rounds since the last checkpoint
 
 
@@ -36,7 +42,8 @@ def load_outcome(folder: Path, summary: Mapping[str, Any], settings: Mapping[str
         ended = read_outcome(summary, settings, () if is_stored else model_files(folder))
         was_resumed = rounds > ended.rounds and "by_peer" not in summary  # a demo counts its slowest peer
         if not was_resumed:
-            has_stale_scores = is_simulated and not is_stored and last_rows and not last_rows[-1].get("test_loss")
+            is_unevaluated = is_simulated and bool(last_rows) and last_rows[-1].get("test_loss") == ""
+            has_stale_scores = is_unevaluated and not is_stored and "loss" in ended.scores
             return _without_round_scores(ended) if has_stale_scores else ended
     model = _newest_model(folder, read_last_rows(table, _TAIL_BYTES), settings, is_simulated=is_simulated)
     if ended is not None and (model is None or model.round <= ended.rounds):  # nothing was saved since the resume
@@ -53,7 +60,7 @@ def model_files(folder: Path) -> list[str]:
 
 def _without_round_scores(outcome: Outcome) -> Outcome:
     """Remove the scores that an earlier release took from an earlier round, because it did not evaluate the last."""
-    if outcome.model is None or outcome.model.kind != "own" or outcome.model.round != outcome.rounds:
+    if outcome.model is None or not outcome.has_last_round_model:
         return outcome
     others = tuple(replace(other, scores={}) if other.kind == "average" else other for other in outcome.other_models)
     own_scores = {name: score for name, score in outcome.scores.items() if name.startswith("own_")}
@@ -86,7 +93,7 @@ def _newest_model(
     values = {row.get("peer", ""): _scores_in(row, is_validation_smoothed=is_smoothed) for row in rows}
     scores = combine_scores(values.values())
     if is_simulated and "accuracy" in scores:
-        scores["accuracy"] = Score(scores["accuracy"].mean, float(rows[-1]["worst_accuracy"]))
+        scores["accuracy"] = Score(scores["accuracy"].mean, _to_float(rows[-1].get("worst_accuracy", "")))
     accuracies = {peer: each["accuracy"] for peer, each in values.items() if peer and "accuracy" in each}
     return SavedModel("own", round, scores, tuple(newest), accuracies)
 
@@ -111,12 +118,17 @@ def _scores_in(row: _Row, *, is_validation_smoothed: bool) -> dict[str, float]:
     standard = METRICS_COLUMNS if "peer" in row else ROUNDS_COLUMNS
     scores = {}
     for column, cell in row.items():
-        if column in standard and not column.startswith("test_"):
+        if column in standard and column not in _SCORE_NAMES:
             continue
         if is_validation_smoothed and column.startswith("validation_"):  # measured on the moving average
             continue
-        try:
-            scores[column.removeprefix("test_") if column in standard else column] = float(cell)
-        except ValueError:
-            continue
+        if (value := _to_float(cell)) is not None:
+            scores[_SCORE_NAMES.get(column, column)] = value
     return scores
+
+
+def _to_float(cell: str) -> float | None:
+    try:
+        return float(cell)
+    except ValueError:
+        return None

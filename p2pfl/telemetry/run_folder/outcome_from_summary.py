@@ -46,7 +46,7 @@ def read_outcome(summary: Entries, settings: Entries, files: Sequence[str] = ())
         return outcome
     try:
         return derive_outcome(_without_foreign_scores(summary, settings), settings, files)
-    except (AttributeError, KeyError, TypeError, ValueError):  # the summary is damaged, or was written by other code
+    except (AttributeError, KeyError, OverflowError, TypeError, ValueError):  # the files were edited
         return Outcome("unfinished")
 
 
@@ -57,7 +57,7 @@ def is_own_loop(settings: Entries) -> bool:
 
 def _without_foreign_scores(summary: Entries, settings: Entries) -> Entries:
     """Remove the scores that earlier releases took from the last round, although they saved other weights."""
-    unscored = {**summary, "accuracy": None, "loss": None, "metrics": {}, "by_peer": {}}
+    unscored: Entries = {**summary, "accuracy": None, "loss": None, "metrics": {}, "by_peer": {}}
     if is_own_loop(settings):
         return unscored
     if "by_peer" in summary:  # a demo
@@ -65,7 +65,9 @@ def _without_foreign_scores(summary: Entries, settings: Entries) -> Entries:
         return unscored if has_other_weights and not settings.get("stop_after") else summary
     best = _final_best(summary)
     if "engine" in summary and (best or settings.get("common_model")):
-        return {**summary, "metrics": {name: best.get(name) for name in VALIDATION_COLUMNS}}
+        metrics = {name: best.get(name) for name in VALIDATION_COLUMNS}
+        average = {name: (summary.get("mean_model") or {}).get(name) for name in ("accuracy", "loss")}
+        return {**summary, "metrics": metrics, "mean_model": average}
     return summary
 
 
@@ -80,13 +82,33 @@ def derive_outcome(summary: Entries, settings: Entries, files: Sequence[str] = (
         outcome = replace(outcome, participants=tuple(map(Participant, summary.get("by_peer") or ())))
         models = _network_models(summary, settings, files)
     if models:
-        metric = choose_metric(models[0].scores)
+        scores = models[0].scores
+        logged = [name for name in scores if not name.endswith("loss")] if is_own_loop(settings) else []
+        metric = choose_metric(scores, ["accuracy", *logged])
         outcome = replace(outcome, model=models[0], other_models=tuple(models[1:]), metric=metric)
     if "peer" in summary:
         return with_verdict(outcome, summary.get("verdict"))
-    name = "accuracy" if summary.get("accuracy") or "by_peer" in summary else "loss"
-    baselines = {baseline: _scores({name: summary[baseline]}) for baseline in _BASELINES if summary.get(baseline)}
+    name = "accuracy" if "by_peer" in summary else _main_score(summary)
+    own = summary.get("own_test") or {}
+    baselines = {
+        baseline: _scores({name: summary[baseline], f"own_{_main_score(own)}": own.get(baseline)})
+        for baseline in _BASELINES
+        if summary.get(baseline)
+    }
     return replace(outcome, baselines=baselines)
+
+
+def network_scores(summary: Entries) -> dict[str, Score]:
+    """Return the scores of the peers' models in a simulation or demo, before any fine-tuning."""
+    own = summary.get("own_test") or {}
+    scores = _scores({"accuracy": summary.get("accuracy"), "loss": summary.get("loss")})
+    scores |= _scores(summary.get("metrics") or {})
+    return scores | _scores({"own_accuracy": own.get("accuracy"), "own_loss": own.get("loss")})
+
+
+def _main_score(entries: Entries) -> str:
+    """Return the score that the entries for baselines and fine-tuned models contain."""
+    return "accuracy" if entries.get("accuracy") else "loss"
 
 
 def with_verdict(outcome: Outcome, verdict: Entries | None) -> Outcome:
@@ -101,9 +123,10 @@ def with_verdict(outcome: Outcome, verdict: Entries | None) -> Outcome:
     model = replace(outcome.model, scores=outcome.model.scores | final)
     if "accuracy" in final:
         model = replace(model, accuracies=dict.fromkeys(model.accuracies, final["accuracy"].mean))
+    metric: str = verdict["metric"]
     return replace(
         outcome,
-        metric=choose_metric(model.scores, [_VERDICT_NAMES.get(verdict["metric"], verdict["metric"])]),
+        metric=choose_metric(model.scores, [_VERDICT_NAMES.get(metric, metric)]),
         model=model,
         other_models=tuple(replace(other, scores=rows.get(other.kind, other.scores)) for other in outcome.other_models),
         baselines={"alone": rows["alone"]} if "together" in rows and "alone" in rows else {},
@@ -144,17 +167,18 @@ def _peer_models(summary: Entries, settings: Entries, files: Sequence[str]) -> l
     if not summary.get("rounds") and not agreement.get("agreed"):
         return []
     kind: ModelKind = "own"
-    round = _final_best(summary).get("round") or summary["rounds"]
+    round = summary.get("model_round") or _final_best(summary).get("round") or summary["rounds"]
     if agreement.get("agreed"):
         kind = "common"
         round = agreement["round"]
     elif settings.get("tune") and not summary.get("error"):
         kind = "fine-tuned"
-    accuracy = (summary.get("accuracy") or {}).get("mean")
-    scores = combine_scores([{"accuracy": accuracy, "loss": summary.get("loss")}, summary.get("metrics") or {}])
+    scores = combine_scores([{"accuracy": (summary.get("accuracy") or {}).get("mean"), "loss": summary.get("loss")}])
+    scores = combine_scores([summary.get("metrics") or {}]) | scores
     accuracies = {summary["peer"]: scores["accuracy"].mean} if "accuracy" in scores else {}
     models = [SavedModel(kind, round, scores, _peer_file(summary.get("model")), accuracies)]
-    if personalized := _personalized_files(files):
+    personalized = _personalized_files(files)
+    if personalized or "personalized" in (summary.get("verdict") or {}).get("scores", ()):
         models.append(SavedModel("personalized", round, files=personalized))
     return models
 
@@ -173,7 +197,7 @@ def _personalized_files(files: Sequence[str]) -> tuple[str, ...]:
 
 def _network_models(summary: Entries, settings: Entries, files: Sequence[str]) -> list[SavedModel]:
     """Return the peers' models of a simulation or demo, followed by their average and the personalized models."""
-    is_simulated = "engine" in summary
+    is_simulated = "by_peer" not in summary
     if not summary.get("rounds") or (is_simulated and summary.get("error")):
         return []
     round = _final_best(summary).get("round") or summary["rounds"]
@@ -181,28 +205,23 @@ def _network_models(summary: Entries, settings: Entries, files: Sequence[str]) -
     average = tuple(file for file in files if is_simulated and PurePosixPath(file).stem == MEAN_MODEL)
     own_files = tuple(file for file in files if file not in (*personalized, *average))
     own = summary.get("own_test") or {}
-    name = "accuracy" if summary.get("accuracy") else "loss"
-    own_name = "accuracy" if own.get("accuracy") else "loss"
+    own_name = f"own_{_main_score(own)}"
     own_validation = {f"own_{key}": value for key, value in own.get("validation", {}).items()}
     if summary.get("tuned"):
         kind: ModelKind = "fine-tuned"
-        scores = _scores({name: summary["tuned"], **summary.get("tuned_validation", {})})
-        scores |= _scores({f"own_{own_name}": own.get("tuned"), **own_validation})
+        scores = _scores({_main_score(summary): summary["tuned"], **summary.get("tuned_validation", {})})
+        scores |= _scores({own_name: own.get("tuned"), **own_validation})
     else:
         kind = "common" if settings.get("common_model") and not summary.get("stopped") else "own"
-        scores = _scores({"accuracy": summary.get("accuracy"), "loss": summary.get("loss")})
-        scores |= _scores(summary.get("metrics") or {})
-        scores |= _scores({"own_accuracy": own.get("accuracy"), "own_loss": own.get("loss")})
+        scores = network_scores(summary)
         if not own.get("personalized"):
             scores |= _scores(own_validation)
     accuracies = {peer: value for peer, value in (summary.get("by_peer") or {}).items() if value is not None}
     models = [SavedModel(kind, round, scores, own_files, accuracies)]
     if is_simulated:
-        mean_model = summary.get("mean_model") or {}
-        mean_scores = _scores({"accuracy": mean_model.get("accuracy"), "loss": mean_model.get("loss")})
-        models.append(SavedModel("average", round, mean_scores, average))
+        models.append(SavedModel("average", round, _scores(summary.get("mean_model") or {}), average))
     if own.get("personalized"):
-        own_scores = _scores({f"own_{own_name}": own["personalized"], **own_validation})
+        own_scores = _scores({own_name: own["personalized"], **own_validation})
         models.append(SavedModel("personalized", round, own_scores, personalized))
     elif personalized:
         models.append(SavedModel("personalized", round, files=personalized))

@@ -4,6 +4,8 @@ from collections.abc import Callable, Mapping, Sequence
 from typing import Any, NotRequired, TypedDict
 
 from p2pfl.printable import escape_html, format_names, html_table, pluralize
+from p2pfl.telemetry.run_folder.outcome import Outcome, Score, format_score
+from p2pfl.telemetry.run_folder.outcome_from_summary import network_scores
 
 TOGETHER = "together"
 
@@ -39,6 +41,7 @@ class RunSummary(TypedDict):
     failures: Mapping[str, int]  # number of lost or rejected shares, by reason
     error: str | None
     folder: str | None
+    outcome: NotRequired[Mapping[str, Any]]  # an `Outcome`
     personalization: NotRequired[str]  # a sentence that states the outcome of `personalize`
 
 
@@ -143,47 +146,48 @@ def describe_personalization(names: Sequence[str], peers: int) -> str:
     return f"Personalizing lowered the validation loss of {helped}. For their own data, use the files in models/tuned/."
 
 
-def comparison_rows(summary: Mapping[str, Any]) -> tuple[str, list[tuple[str, str, str]]]:
+def comparison_rows(
+    summary: Mapping[str, Any], outcome: Outcome, prefix: str = ""
+) -> tuple[str, list[tuple[str, str, str]]]:
     """Return the metric name and the rows of a table that compares a run with its baselines.
 
     Each row contains the training mode, the formatted mean, and the formatted value of the worst peer.
 
     Args:
         summary: The contents of summary.json for a simulation, live peer or demo.
+        prefix: "own_" for the scores on the clients' own test data.
     """
-    has_accuracy = bool(summary.get("accuracy"))
-    mean_model = (summary.get("mean_model") or {}).get("accuracy" if has_accuracy else "loss")
-    rows = [
-        ("each peer alone", summary.get("alone")),
-        (TOGETHER, summary.get("accuracy") or summary.get("loss")),
-        ("after local fine-tuning", summary.get("tuned")),
-        ("personalized", summary.get("personalized")),
-        ("average of all models", mean_model),
-        ("exact average each round (fedavg)", summary.get("fedavg")),
-        ("all data in one place", summary.get("pooled")),
-        ("lowest possible loss", summary.get("optimum")),
-    ]
-
-    def format_value(value: float | None) -> str:
-        if value is None:
-            return ""
-        return f"{100 * value:.1f} %" if has_accuracy else f"{value:.4g}"
-
-    formatted_rows = []
-    for name, result in rows:
-        if isinstance(result, Mapping):
-            formatted_rows.append((name, format_value(result.get("mean")), format_value(result.get("worst"))))
-        elif result is not None:
-            formatted_rows.append((name, format_value(result), ""))
-    return ("test accuracy" if has_accuracy else "test loss"), formatted_rows
+    is_tuned = outcome.model is not None and outcome.model.kind == "fine-tuned" and "engine" in summary
+    together = network_scores(summary) if is_tuned else outcome.scores
+    name = "accuracy" if f"{prefix}accuracy" in together else "loss"
+    if "peer" in summary and outcome.metric is not None:  # a peer's baseline has only the scores of its verdict
+        name = outcome.metric
+    others = {model.kind: model.scores for model in outcome.other_models}
+    rows: dict[str, Mapping[str, Score] | None] = {
+        "each peer alone": outcome.baselines.get("alone"),
+        TOGETHER: together,
+        "after local fine-tuning": outcome.scores if is_tuned else None,
+        "personalized": others.get("personalized"),
+        "average of all models": others.get("average"),
+        "exact average each round (fedavg)": outcome.baselines.get("fedavg"),
+        "all data in one place": outcome.baselines.get("pooled"),
+    }
+    if summary.get("optimum") is not None:
+        rows["lowest possible loss"] = {"loss": Score(summary["optimum"])}
+    formatted = []
+    for title, scores in rows.items():
+        if scores and (score := scores.get(prefix + name)):
+            worst = "" if score.worst is None else format_score(name, score.worst)
+            formatted.append((title, format_score(name, score.mean), worst))
+    return f"test {name}", formatted
 
 
-def comparison_table(summary: Mapping[str, Any]) -> tuple[list[str], list[tuple[str, ...]]]:
+def comparison_table(summary: Mapping[str, Any], outcome: Outcome) -> tuple[list[str], list[tuple[str, ...]]]:
     """Return the headings and rows of `comparison_rows`, with two more columns if clients have their own test data."""
-    metric, rows = comparison_rows(summary)
+    metric, rows = comparison_rows(summary, outcome)
     if not summary.get("own_test"):
         return [metric, "mean", "worst peer"], [*rows]
-    common, own = ({row[0]: row[1:] for row in each} for each in (rows, comparison_rows(summary["own_test"])[1]))
+    common, own = ({row[0]: row[1:] for row in each} for each in (rows, comparison_rows(summary, outcome, "own_")[1]))
     joined = [(name, *common.get(name, ("", "")), *own.get(name, ("", ""))) for name in common | own]
     return [metric, "mean", "worst peer", "on own data", "worst peer"], [*joined]
 
@@ -200,7 +204,7 @@ def describe_run(summary: Mapping[str, Any]) -> str:
     return ", ".join(part for part in parts if part)
 
 
-def results_html(summary: Mapping[str, Any], folder: str) -> str:
+def results_html(summary: Mapping[str, Any], outcome: Outcome, folder: str) -> str:
     """Return a run's results as an HTML table for notebooks, with a description and the output folder."""
     files = f"<div>Files: {escape_html(folder)}</div>" if folder else ""
-    return html_table(describe_run(summary), *comparison_table(summary)) + files
+    return html_table(describe_run(summary), *comparison_table(summary, outcome)) + files

@@ -36,8 +36,9 @@ _TOPICS = {
     "peers": _Topic(
         "Peers and networks",
         "These classes and functions run live peers. See [Run peers on a LAN](../../guides/lan.md).",
-        "gossip LoopPeer Peer Result Verdict LocalNetwork create_network join_network "
+        "gossip LoopPeer Peer Result Outcome Verdict LocalNetwork create_network join_network "
         "secure_statistics Statistics Ledger",
+        tuple(f"p2pfl.telemetry.run_folder.outcome.{name}" for name in ("SavedModel", "Score", "Participant")),
     ),
     "data_and_models": _Topic(
         "Data and models",

@@ -159,7 +159,7 @@ class Quorum:
         self.pause_reason = self._describe_pause(state, absent, limit_s, now) if is_paused else ""
         if is_paused == was_paused:
             return []
-        return [Emit(Told(peer=self._components.table.me.peer, text=self._describe_change()))]
+        return [Emit(Told(peer=self._components.table.me.peer, text=self._describe_change(), pause=self.pause_reason))]
 
     def _describe_pause(self, state: State, absent: list[Tag], limit_s: float, now: float) -> str:
         """Return whom the paused run waits for: the `absent` voters, or else further senders for its secure sums."""
