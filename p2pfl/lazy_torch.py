@@ -39,7 +39,7 @@ else:
 
     torch = _LazyTorch()
 
-__all__ = ["Tensor", "import_with_torch", "on_cpu", "torch"]
+__all__ = ["Tensor", "import_for_command", "import_with_torch", "on_cpu", "torch"]
 
 
 def on_cpu(values: Any) -> Any:
@@ -52,12 +52,17 @@ def on_cpu(values: Any) -> Any:
 
 
 def import_with_torch(*modules: str) -> None:
-    """Import PyTorch and some modules for the rest of a command, without garbage collection in between."""
-    is_slow = "torch" not in sys.modules and gc.isenabled()
+    """Import PyTorch and some modules with `import_for_command`."""
+    import_for_command("torch", *modules)
+
+
+def import_for_command(library: str, *modules: str) -> None:
+    """Import a large library and some modules for the rest of a command, without garbage collection in between."""
+    is_slow = library not in sys.modules and gc.isenabled()
     if is_slow:
         gc.disable()
     try:
-        for name in ("torch", *modules):
+        for name in (library, *modules):
             import_module(name)
     finally:
         if is_slow:

@@ -6,7 +6,8 @@ from typing import TYPE_CHECKING
 import numpy as np
 import numpy.typing as npt
 
-from p2pfl.analysis.loading.interface import Measured, schedule_of
+from p2pfl.analysis.loading.interface import Measured
+from p2pfl.analysis.mixing import has_constant_members, is_plain_averaging, mixing_schedule
 from p2pfl.graphs.mixing import mixing_matrix
 from p2pfl.graphs.schedule import Schedule
 from p2pfl.lazy_torch import on_cpu
@@ -70,14 +71,16 @@ def max_contraction(matrices: Sequence[Floats]) -> float:
 def predicted_distance_for_run(run: Measured, curve: "pd.DataFrame") -> Floats | None:
     """Predict the consensus distance after each round of a run, using `predicted_distance`.
 
-    Returns None if the run has no known topology that covers all of its peers, or if its neighbor distances include
-    buffers, which the consensus distance does not.
+    Returns None unless the same peers applied known mixing weights to their models throughout, and all of them were
+    measured. It is also None if the neighbor distances include buffers, which the consensus distance does not.
 
     Args:
         curve: The per-round metrics from `measures.curves`.
     """
-    schedule = schedule_of(run)
-    if schedule is None or run.recipe.buffers == "mix" or schedule.nodes != curve["peers"].max():
+    if run.recipe.buffers == "mix" or not is_plain_averaging(run) or not has_constant_members(run):
+        return None
+    schedule = mixing_schedule(run)
+    if schedule is None or schedule.nodes != curve["peers"].max():
         return None
     overlap_rounds = run.recipe.rounds if run.recipe.overlap else None
     return predicted_distance(schedule, curve["neighbor_distance"].tolist(), overlap_rounds)

@@ -4,12 +4,16 @@ Programs select rows and columns of the public tables by label, so the labels in
 """
 
 import re
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from typing import TYPE_CHECKING
+
+from p2pfl.specs import plugins
 
 if TYPE_CHECKING:
     import pandas as pd
 
+_DIGEST_SUFFIX = re.compile(r"(.*?)( #\w+)?", re.DOTALL)  # see `input_labels`
+_PATH = re.compile(r"([A-Za-z]:)?[^:=]*[/\\][^:=]*")
 _COLUMN_LABELS = {
     "held-back parts": "folds",
     "accuracy, %": "accuracy (%)",
@@ -68,15 +72,55 @@ _COMPARISON_PATTERNS = {  # cells of the column "for comparison"; the first matc
 }
 
 
+def short_names(values: Iterable[str]) -> dict[str, str]:
+    """Return a name for each value of one setting, without the file of a function or the folder of a file.
+
+    Values whose names would be equal keep as much of their paths as tells them apart.
+    """
+    choices = {value: _names_from_short_to_long(value) for value in values}
+    while True:
+        names = [options[0] for options in choices.values()]
+        ambiguous = [options for options in choices.values() if names.count(options[0]) > 1 and len(options) > 1]
+        if not ambiguous:
+            return dict(zip(choices, names, strict=True))
+        for options in ambiguous:
+            del options[0]
+
+
+def short_name(value: str) -> str:
+    """Return the name of a setting's value on its own. See `short_names`."""
+    return _names_from_short_to_long(value)[0]
+
+
+def _names_from_short_to_long(value: str) -> list[str]:
+    spec, digest = _DIGEST_SUFFIX.fullmatch(value).groups("")  # type: ignore[union-attr]  # it matches any text
+    if function := plugins.split_function_spec(spec):
+        reference, options = function
+        prefix = plugins.NNM_PREFIX if spec.startswith(plugins.NNM_PREFIX) else ""
+        suffix = f":{options}" if options else ""
+        place, _, name = reference.rpartition(":")
+        endings = [name, *(f"{ending}:{name}" for ending in _path_endings(place))]
+        return [*(f"{prefix}{ending}{suffix}{digest}" for ending in endings), value]
+    if _PATH.fullmatch(spec):
+        return [*(ending + digest for ending in _path_endings(spec)), value]
+    return [value]
+
+
+def _path_endings(path: str) -> list[str]:
+    """Return the last part of a path, its last two parts, and so on."""
+    parts = [part for part in re.split(r"[/\\]", path) if part]
+    return ["/".join(parts[first:]) for first in reversed(range(len(parts)))]
+
+
 def for_display(table: "pd.DataFrame", names: Mapping[str, str] | None = None) -> "pd.DataFrame":
     """Return a copy of a table from `analysis.overview` or `analysis.tables` with labels worded for readers.
 
     Args:
-        names: The names of custom algorithms, from `Study.names`.
+        names: The short names of functions and files, from `Study.names`.
     """
     table = table.rename(columns=_COLUMN_LABELS)
-    for column in {"algorithm", "against"} & set(table):
-        table[column] = [(names or {}).get(value, value) for value in table[column]]
+    if names:
+        table = table.map(lambda cell: names.get(cell, cell) if isinstance(cell, str) else cell)
     if "" in table:  # the column in which `overview.format_summary` names each row
         table[""] = [_reword(_ROW_LABELS.get(label, label), _ROW_PATTERNS) for label in table[""]]
     if "for comparison" in table:

@@ -6,8 +6,10 @@ from typing import TYPE_CHECKING
 import numpy as np
 import numpy.typing as npt
 
-from p2pfl.analysis.loading.interface import Measured, members, schedule_of
-from p2pfl.analysis.time_axis import axis_columns, latest_metrics
+from p2pfl.analysis.loading.interface import Measured, is_simulated, members, sample_counts
+from p2pfl.analysis.mixing import averages_exactly
+from p2pfl.analysis.time_axis import axis_columns, finish_times, latest_metrics
+from p2pfl.analysis.traffic import bytes_sent, expected_bytes_per_round
 from p2pfl.data.heterogeneity import Heterogeneity, measure_heterogeneity
 from p2pfl.errors import DataError, UsageError
 from p2pfl.storage.run_layout import VALIDATION_COLUMNS
@@ -50,14 +52,16 @@ class Spread:
 class Volume:
     """The model traffic of a run in bytes, including framing but excluding control messages.
 
+    Only the peers whose metrics are available count as senders. The folder of a live peer has only its own.
+
     Attributes:
         total: The bytes sent by all peers over the entire run.
         by_peer: The bytes sent by each peer.
         by_edge: The bytes sent over each directed edge, in the columns from, to and bytes.
         by_round: The bytes sent by all peers in each round.
         busiest: The name of the peer that sent the most bytes, and that number of bytes.
-        analytic_per_round: The expected bytes per round (peers × degree × model size), averaged over the rounds. None
-            if the model size or the topology is unknown.
+        analytic_per_round: The expected value of `per_round` (peers × degree × message size). None if the size of a
+            message or the number of neighbors is unknown.
     """
 
     total: int
@@ -109,9 +113,9 @@ def curves(run: Measured) -> "pd.DataFrame":
     The index is the round, starting at 0. Values that were not measured are NaN. The columns are:
 
     - `rounds`: The number of completed rounds.
-    - `steps`: The cumulative gradient steps per peer (mean over peers).
+    - `steps`: The cumulative gradient steps per peer (mean over peers). A live peer counts from when it joined.
     - `bytes`, `bytes_total`: The cumulative bytes sent per peer (mean) and by all peers.
-    - `wall_s`: The cumulative wall-clock seconds of the slowest peer.
+    - `wall_s`: The wall-clock seconds until the last peer finished the round.
     - `simulated_s`: The simulated time in seconds at which the last peer finished the round.
     - `accuracy`, `accuracy_worst`, `accuracy_p5`, `accuracy_std`, `accuracy_jain`: The mean, minimum, 5th percentile,
       standard deviation and Jain index of the peers' test accuracies, as fractions.
@@ -123,6 +127,7 @@ def curves(run: Measured) -> "pd.DataFrame":
     - `suboptimality`, `gradient_norm`: The excess training loss f(x̄) − f* and the gradient norm ‖∇f(x̄)‖ of the
       averaged model, if a simulation computed them.
     - `own_accuracy`, `own_test_loss`: Means on the clients' own test data. Only runs with such data have them.
+    - `mae`: The mean absolute test error of a regression. Only runs that measured it in their rounds have it.
     - `peers`: The number of peers that finished the round.
     - `trained_at_s`, `evaluated_at_s`: The time by which the peers had on average finished as many rounds or
       evaluations as this row. It is simulated time if the run has any, and otherwise wall-clock time.
@@ -140,13 +145,15 @@ def curves(run: Measured) -> "pd.DataFrame":
     rows = run.metrics
     if rows.empty:
         raise DataError("the run completed no round, so there is nothing to analyze")
+    rows = rows.assign(bytes_sent=bytes_sent(run))
     by_round = rows.groupby("round")
     curve = pd.DataFrame(index=by_round.size().index)
     curve["rounds"] = curve.index + 1
-    curve["steps"] = _cumulative_by_peer(rows, "steps").mean(axis=1)
-    sent = _cumulative_by_peer(rows, "bytes_sent")
-    curve["bytes"], curve["bytes_total"] = sent.mean(axis=1), sent.sum(axis=1)
-    curve["wall_s"] = _cumulative_by_peer(rows, "wall_time_s").max(axis=1)
+    peers = _count_sharing_peers(run)
+    curve["steps"] = (by_round["steps"].sum() / peers).cumsum()
+    curve["bytes"] = (by_round["bytes_sent"].sum() / peers).cumsum()
+    curve["bytes_total"] = by_round["bytes_sent"].sum().cumsum().astype(float)
+    curve["wall_s"] = finish_times(rows).groupby(rows["round"]).max().cummax()
     curve["simulated_s"] = by_round["simulated_time_s"].max().cummax()
     accuracy = by_round["test_accuracy"]
     curve["accuracy"], curve["accuracy_worst"] = accuracy.mean(), accuracy.min()
@@ -161,19 +168,34 @@ def curves(run: Measured) -> "pd.DataFrame":
         curve["own_accuracy"] = by_round["own_test_accuracy"].mean()
     if "own_test_loss" in rows:
         curve["own_test_loss"] = by_round["own_test_loss"].mean()
+    if "mae" in rows and rows["mae"].notna().any():
+        curve["mae"] = by_round["mae"].mean()
     curve["peers"] = by_round.size()
-    if curve["consensus_distance"].isna().all() and run.summary.get("consensus_distance") is not None:
-        # In a live run, all models are available together only once, after the peers have saved their final models.
-        curve.loc[curve.index[-1], "consensus_distance"] = run.summary["consensus_distance"]
+    if curve["consensus_distance"].isna().all():
+        curve.loc[curve.index[-1], "consensus_distance"] = _distance_of_saved_models(run)
     curve = curve.join(_averaged_model_metrics(run, curve.index)).join(latest_metrics(rows))
     return curve.join(custom_metric_curves(run).drop(columns=curve.columns, errors="ignore"))
 
 
-def _cumulative_by_peer(rows: "pd.DataFrame", column: str) -> "pd.DataFrame":
-    """Return a column's cumulative sum with shape [rounds, peers], carried forward while a peer is absent."""
-    return (
-        rows.pivot_table(index="round", columns="peer", values=column, aggfunc="sum", dropna=False).fillna(0).cumsum()
-    )
+def _count_sharing_peers(run: Measured) -> "pd.Series[int] | int":
+    """Return the number of peers among which each round's costs are divided: in a live run, those that have joined."""
+    rows = run.metrics
+    if is_simulated(run):
+        return int(rows["peer"].nunique())
+    first_rounds = rows.groupby("peer")["round"].min()
+    return first_rounds.value_counts().reindex(np.unique(rows["round"]), fill_value=0).cumsum()
+
+
+def _distance_of_saved_models(run: Measured) -> float:
+    """Return the consensus distance of a live run's last round, or NaN if the saved models do not show it.
+
+    All models are available together only once, after the peers have saved them. A common model hides their distance.
+    """
+    distance = run.summary.get("consensus_distance")
+    has_common_model = run.recipe.common_model or run.recipe.stops_early
+    if distance is None or (has_common_model and not averages_exactly(run)):
+        return np.nan
+    return float(distance)
 
 
 def _averaged_model_metrics(run: Measured, index: "pd.Index[int]") -> "pd.DataFrame":
@@ -270,9 +292,15 @@ def _first_crossing(curve: "pd.DataFrame", cost: str, metric: str, target: float
 
 def volume(run: Measured) -> Volume:
     """Return the measured traffic of a run, along with the traffic expected from its topology and model size."""
-    rows, edges = run.metrics, run.edges
-    by_round = rows.groupby("round")["bytes_sent"].sum()
-    by_peer = rows.groupby("peer")["bytes_sent"].sum().reindex(members(run)).fillna(0).astype(int)
+    rows, edges, sent = run.metrics, run.edges, bytes_sent(run)
+    by_round = sent.groupby(rows["round"]).sum()
+    by_peer = sent.groupby(rows["peer"]).sum()
+    if is_simulated(run):
+        senders = list(members(run))
+    else:
+        senders = [name for name in dict.fromkeys([*members(run), *by_peer.index]) if name in by_peer.index]
+    by_peer = by_peer.reindex(senders).fillna(0).astype(int)
+    size = parameters(run)
     by_edge = edges.groupby(["from", "to"])["bytes"].sum().reset_index()
     busiest = (str(by_peer.idxmax()), int(by_peer.max())) if len(by_peer) else None
     return Volume(
@@ -281,7 +309,7 @@ def volume(run: Measured) -> Volume:
         by_edge=by_edge,
         by_round=by_round,
         busiest=busiest,
-        analytic_per_round=_expected_bytes_per_round(run, len(by_peer), len(by_round)),
+        analytic_per_round=expected_bytes_per_round(run, None if size is None else size * bytes_per_parameter(run)),
     )
 
 
@@ -314,32 +342,17 @@ def shares_per_round(schedule: "Schedule", rounds: int) -> float:
     return sum(len(schedule.at(round).arcs) for round in range(round_count)) / round_count
 
 
-def _expected_bytes_per_round(run: Measured, peers: int, rounds: int) -> float | None:
-    size, schedule = parameters(run), schedule_of(run)
-    if size is None or schedule is None or schedule.nodes != peers:
-        return None
-    return shares_per_round(schedule, rounds) * size * bytes_per_parameter(run)
-
-
 def baseline_accuracies(run: Measured) -> dict[str, float]:
     """Return the mean accuracy, as a fraction, of each baseline of the run (`alone`, `pooled`, `fedavg`)."""
-    accuracies: dict[str, float] = {}
-    if not run.summary.get("accuracy"):
-        return accuracies  # the baselines of a regression task are losses
-    for name in REFERENCES:
-        baseline = run.summary.get(name)
-        if baseline and baseline.get("mean") is not None:
-            accuracies[name] = float(baseline["mean"])
-    return accuracies
+    baselines = run.outcome.baselines
+    return {name: baselines[name]["accuracy"].mean for name in REFERENCES if "accuracy" in baselines.get(name, ())}
 
 
 def label_heterogeneity(run: Measured) -> Heterogeneity | None:
-    """Return statistics on how unevenly labels are distributed across peers, or None if not recorded."""
-    try:
-        partition = run.partition
-    except DataError:  # the peers used their own local data
+    """Return statistics on how unevenly samples and labels are distributed, or None unless all peers recorded them."""
+    counts = sample_counts(run)
+    if counts is None:
         return None
-    counts = partition.pivot_table(index="peer", columns="label", values="count", aggfunc="sum", fill_value=0)
     table = counts.to_numpy(dtype=np.int64)
     table = table[table.sum(axis=1) > 0]
     if not len(table):

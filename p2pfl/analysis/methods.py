@@ -33,10 +33,11 @@ def _is_tied(settings: Sequence[Mapping[str, Any]], bundle: Sequence[str], name:
 
 
 def method_label(method: Mapping[str, Any], names: Mapping[str, str]) -> str:
-    """Return a label such as "choco, sign, lr=0.3". `names` has the display names of custom algorithms."""
+    """Return a label such as "choco, sign, lr=0.3". `names` has the display names of custom functions."""
     parts = []
     for setting, value in method.items():
         if value == "" or (setting, value) == ("compressor", "none"):
             continue
-        parts.append(names.get(value, value) if setting in _NAMED_BY_VALUE else f"{setting}={value}")
+        name = names.get(value, value)
+        parts.append(name if setting in _NAMED_BY_VALUE else f"{setting}={name}")
     return ", ".join(parts) or "default"

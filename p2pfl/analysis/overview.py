@@ -3,10 +3,9 @@
 from dataclasses import asdict
 from typing import TYPE_CHECKING, Any, TypeAlias
 
-from p2pfl.analysis import consensus, measures, rates
-from p2pfl.analysis.loading.interface import Measured, is_simulated, peers_of, schedule_of, topology_label
-from p2pfl.graphs.mixing import mixing_matrix
-from p2pfl.graphs.prediction import GAMMAS, Prediction
+from p2pfl.analysis import measures, rates
+from p2pfl.analysis.loading.interface import Measured, is_simulated, peers_of, topology_label
+from p2pfl.analysis.predictions import predict_run
 from p2pfl.printable import pluralize
 
 if TYPE_CHECKING:
@@ -14,7 +13,6 @@ if TYPE_CHECKING:
 
 _Row: TypeAlias = tuple[str, str, str]  # metric name, measured value and comparison
 _ZERO_TOLERANCE = 1e-9  # a smaller rate is rounding error and counts as 0
-_MAX_DENSE_NODES = 1024  # limit for building the dense matrices that predict the contraction
 
 
 def summarize_run(run: Measured, curve: "pd.DataFrame", target: float | None = None) -> dict[str, Any]:
@@ -49,7 +47,7 @@ def summarize_run(run: Measured, curve: "pd.DataFrame", target: float | None = N
         "gradient_norm": _last_value(curve["gradient_norm"]),
         "own_accuracy": run.summary.get("own_test", {}).get("accuracy"),
         "metrics": _final_custom_metrics(run),
-        "predicted": _theoretical_predictions(run, curve),
+        "predicted": predict_run(run, curve),
         "volume": {
             "total": traffic.total,
             "per_peer": traffic.total / max(1, len(traffic.by_peer)),
@@ -180,10 +178,9 @@ def _traffic_rows(facts: dict[str, Any]) -> list[_Row]:
     volume = facts["volume"]
     is_partial = facts["measured_peers"] < facts["peers"]
     senders = f"{facts['measured_peers']} of {facts['peers']}" if is_partial else "all"
-    formula = f"peers × neighbors × parameters × {volume['number_bytes']} bytes"
-    expected = f"{volume['analytic_per_round'] / 1e6:.3g} MB = {formula}" if volume["analytic_per_round"] else ""
-    if is_partial and expected:
-        expected += ", for all peers"
+    expected = ""
+    if volume["analytic_per_round"]:
+        expected = f"{volume['analytic_per_round'] / 1e6:.3g} MB expected from the neighbors and the model size"
     rows = [(f"sent in a round, by {senders}", f"{volume['per_round'] / 1e6:.3g} MB", expected)]
     if volume["busiest"]:
         busiest = volume["busiest"]
@@ -238,41 +235,6 @@ def _prediction_rows(predicted: dict[str, Any], measured_contraction: float | No
             )
         )
     return rows
-
-
-def _theoretical_predictions(run: Measured, curve: "pd.DataFrame") -> dict[str, Any] | None:
-    schedule = schedule_of(run)
-    if schedule is None:
-        return None
-    prediction = Prediction(schedule)
-    floor = prediction.noise_floor
-    overlap_rounds = run.recipe.rounds if run.recipe.overlap else None
-    neighbors = {str(gamma): prediction.effective_neighbors(gamma) for gamma in GAMMAS}
-    contraction = None
-    if schedule.nodes <= _MAX_DENSE_NODES:
-        # If the topology is resampled every round, use the first rounds as a sample.
-        round_count = schedule.period or min(20, len(curve))
-        matrices = [mixing_matrix(schedule.at(t)) for t in range(round_count)]
-        contraction = consensus.predicted_contraction(matrices) | {"most": consensus.max_contraction(matrices)}
-    distances = consensus.predicted_distance_for_run(run, curve)
-    steady_distance = measures.steady_state_mean(curve["consensus_distance"])
-    return {
-        "spectral_gap": prediction.spectral_gap,
-        "singular_gap": prediction.singular_gap,
-        "noise_floor": floor.value if floor is not None else None,
-        "how": floor.how if floor is not None else None,
-        "effective_neighbors": {
-            g: estimate.value if estimate is not None else None for g, estimate in neighbors.items()
-        },
-        "contraction": contraction,
-        "consensus_distance": None
-        if distances is None or curve["neighbor_distance"].isna().all()
-        else measures.steady_state_mean(curve["rounds"] * 0.0 + distances),
-        # With overlap, the consensus distance of every round but the last also includes that round's own drift.
-        "implied_drift": None
-        if floor is None or overlap_rounds is not None
-        else _nan_to_none(consensus.implied_drift(steady_distance, floor.value)),
-    }
 
 
 def _convergence_rate(run: Measured) -> dict[str, Any] | None:

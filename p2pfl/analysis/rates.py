@@ -7,11 +7,12 @@ from typing import TYPE_CHECKING, Literal
 import numpy as np
 import numpy.typing as npt
 
-from p2pfl.analysis.consensus import max_contraction, predicted_contraction, predicted_distance_for_run
-from p2pfl.analysis.loading.interface import Measured, peers_of, schedule_of
+from p2pfl.analysis.consensus import predicted_distance_for_run
+from p2pfl.analysis.loading.interface import Measured, peers_of
 from p2pfl.analysis.measures import steady_state_mean
+from p2pfl.analysis.mixing import is_plain_averaging, mixing_schedule
+from p2pfl.analysis.predictions import predict_contraction
 from p2pfl.data.sources.quadratic_objective import Objective
-from p2pfl.graphs.mixing import mixing_matrix
 from p2pfl.specs import parse, plugins
 from p2pfl.specs.dataset_names import QUADRATIC
 
@@ -22,7 +23,6 @@ _MIN_POINTS = 8  # measurements needed to fit a rate
 _PLATEAU_EXPONENT = 0.25  # a power-law exponent closer to 0 than this indicates a plateau
 _MIN_SIGNAL_TO_NOISE = 10  # a decrease must exceed this multiple of the noise to count
 _ROUNDING_EPSILONS = 10  # relative differences below this many machine epsilons are rounding error
-_MAX_DENSE_NODES = 1024  # limit for building the dense matrices that predict the contraction
 
 
 @dataclass(frozen=True)
@@ -227,10 +227,11 @@ def compare_with_theory(run: Measured, curve: "pd.DataFrame") -> "pd.DataFrame":
         else:
             explanation = "slowest rate for this learning rate and curvature"
             rows.append(("f(x̄) − f*, exponent of the rounds", measured.value, theorem, explanation))
-    schedule = schedule_of(run)
-    if schedule is not None and schedule.nodes <= _MAX_DENSE_NODES:
-        matrices = [mixing_matrix(schedule.at(t)) for t in range(schedule.period or min(20, len(curve)))]
-        upper_bound, white_noise_factor = max_contraction(matrices), predicted_contraction(matrices)["white"]
+    schedule = mixing_schedule(run)
+    if schedule is not None and (factors := predict_contraction(schedule, len(curve))) is not None:
+        upper_bound, white_noise_factor = (
+            (factors["most"], factors["white"]) if is_plain_averaging(run) else (None, None)
+        )
         explanation = "upper bound from the spectral gap" if schedule.static else "upper bound, averaged over rounds"
         rows.append(("Ξ², part that a mix leaves", contraction(run), upper_bound, explanation))
         rows.append(("", None, white_noise_factor, "expected if the peers drift independently"))

@@ -17,6 +17,7 @@ from p2pfl.analysis.best_values import (
     select_best_group,
     selection_metric,
 )
+from p2pfl.analysis.display_labels import short_names
 from p2pfl.analysis.group import SEED_PURPOSES, GroupKey, nan_mean
 from p2pfl.analysis.group import RunGroup as RunGroup
 from p2pfl.analysis.input_labels import label_inputs, sweep_labels
@@ -105,7 +106,7 @@ class Study:
         lost: The (label, block, number of runs) of each group in which every run failed.
         best: The record of how each group's best value of a setting was selected, or None without such a selection.
         tried: The groups for all values of that setting, or an empty tuple without such a selection.
-        names: The names that readers see for custom algorithms, keyed by the value of the `algorithm` setting.
+        names: The short names that readers see for custom functions and files, keyed by the setting's value.
         methods: The settings of each method by its label, if methods are compared.
         on_own_data: Whether the groups are ranked on the clients' own test data.
     """
@@ -149,7 +150,7 @@ class Study:
         return {**compared, **dict(zip(self.within, group.within, strict=True))}
 
     def display(self, value: object) -> str:
-        """Return the value of a setting as readers see it, which for a custom algorithm is its own name."""
+        """Return the value of a setting as readers see it, which for a function or a file is its short name."""
         return f"{value:g}" if isinstance(value, float) else self.names.get(str(value), str(value)) or "none"
 
     def describe(self, within: tuple[Any, ...], for_display: bool = False) -> str:
@@ -314,7 +315,7 @@ def study(
     label_inputs((*runs, *failed), [_seeds_of(run) for run in (*runs, *failed)], settings)
     best, color, panel = (name.replace("-", "_") for name in (best, color, panel))
     compared, within = _assign_roles(_varying(settings), best, "auto" if color == METHOD else color, panel)
-    names = _custom_algorithm_names((*runs, *failed))
+    names = _display_names((*runs, *failed), settings)
     methods = {}
     if bundle := find_bundle(settings, compared, [name for name in within if name != panel]):
         compared = METHOD
@@ -425,16 +426,16 @@ def _explain_unavailable(name: str, varying: Sequence[str], free: Sequence[str])
     return f"there is no such setting{did_you_mean_suffix(name, varying) or '.'} {advice}"
 
 
-def _custom_algorithm_names(runs: Sequence[Measured]) -> dict[str, str]:
-    """Map each custom algorithm to the name that it gives itself, or else to its function, if that is unambiguous."""
-    specs = {run.recipe.algorithm for run in runs}
-    functions = {spec: parts for spec in specs if (parts := plugins.split_function_spec(spec))}
-    short = {spec: f"{name.rpartition(':')[2]}:{options}".rstrip(":") for spec, (name, options) in functions.items()}
+def _display_names(runs: Sequence[Measured], settings: Sequence[Mapping[str, Any]]) -> dict[str, str]:
+    """Shorten the settings' functions and files. A custom algorithm has its own name, if that is unambiguous."""
+    names: dict[str, str] = {}
+    for key in ("algorithm", "topology", *_varying(settings)):
+        names |= short_names(entry[key] for entry in settings if isinstance(entry[key], str))
     recorded = {run.recipe.algorithm: str(name) for run in runs if (name := run.summary.get("algorithm_name"))}
-    for names in (short | recorded, short):
-        if len({names.get(spec, spec) for spec in specs}) == len(specs):
-            return names
-    return {}
+    algorithms = {entry["algorithm"] for entry in settings}
+    if len({(names | recorded)[spec] for spec in algorithms}) == len(algorithms):
+        names |= recorded
+    return {value: name for value, name in names.items() if name != value}
 
 
 def _add_run(runs_by_seeds: dict[Hashable, Measured], run: Measured) -> None:

@@ -18,11 +18,13 @@ def latest_metrics(rows: "pd.DataFrame") -> "pd.DataFrame":
 
     rows = rows.sort_values("round", kind="stable")
     times = rows["simulated_time_s"]
+    away = pd.DataFrame()  # a simulated peer keeps its model while it is absent
     if times.isna().all():
-        times = rows.groupby("peer")["wall_time_s"].cumsum()
+        times = finish_times(rows)
+        away = _absences(rows)
     rows = rows.assign(time=times).dropna(subset=["time"]).sort_values("time", kind="stable")
     is_evaluated = rows["test_accuracy"].notna() | rows["test_loss"].notna()
-    accuracy, is_known = _latest(rows[is_evaluated], "test_accuracy")
+    accuracy, is_known = _latest(rows[is_evaluated], "test_accuracy", away)
     complete = accuracy[is_known.all(axis=1)]
     columns = {
         "trained_at_s": _moments(rows),
@@ -30,12 +32,41 @@ def latest_metrics(rows: "pd.DataFrame") -> "pd.DataFrame":
         "latest_accuracy": accuracy.mean(axis=1).where(accuracy.where(is_known).notna().any(axis=1)),
         "latest_accuracy_worst": complete.min(axis=1),
         "latest_accuracy_p5": complete.quantile(0.05, axis=1) if len(complete) else pd.Series(),
-        "latest_test_loss": _mean_if_known(rows[is_evaluated], "test_loss"),
-        "latest_train_loss": _mean_if_known(rows, "train_loss"),
+        "latest_test_loss": _mean_if_known(rows[is_evaluated], "test_loss", away),
+        "latest_train_loss": _mean_if_known(rows, "train_loss", away),
     }
     if "own_test_accuracy" in rows:
-        columns["latest_own_accuracy"] = _mean_if_known(rows[is_evaluated], "own_test_accuracy")
+        columns["latest_own_accuracy"] = _mean_if_known(rows[is_evaluated], "own_test_accuracy", away)
     return pd.DataFrame(columns, dtype=float).rename_axis("round")
+
+
+def finish_times(rows: "pd.DataFrame") -> "pd.Series[float]":
+    """Return the wall-clock seconds from the start of the run to the end of each row of metrics.csv.
+
+    A peer records only the duration of its rounds. When it joins or returns, its clock therefore advances to the time
+    at which the first of the other peers finished the preceding round.
+    """
+    rows = rows.sort_values("round", kind="stable")
+    times = rows.groupby("peer")["wall_time_s"].cumsum() + _start_delays(rows)
+    follows_absence = rows.groupby("peer")["round"].diff().ne(1) & rows["round"].gt(rows["round"].min())
+    for round, arrivals in rows[follows_absence & rows["simulated_time_s"].isna()].groupby("round"):
+        reached_s = times[rows["round"] == round - 1].min()  # type: ignore[operator]  # a round is an integer
+        delays = reached_s - (times[arrivals.index] - arrivals["wall_time_s"])
+        delay_by_peer = delays.clip(lower=0).set_axis(arrivals["peer"]).groupby(level=0).max()
+        times += rows["peer"].map(delay_by_peer).where(rows["round"] >= round).fillna(0)
+    return times
+
+
+def _start_delays(rows: "pd.DataFrame") -> "pd.Series[float] | float":
+    """Return for each row how much later than the earliest founder its peer started its clock.
+
+    A founder that has waited for its neighbors in the first round finished it at about the same time as they did.
+    """
+    if "wait_s" not in rows:
+        return 0.0
+    first = rows[rows["round"] == rows["round"].min()].groupby("peer")[["wall_time_s", "wait_s"]].max()
+    delays = (first["wall_time_s"].max() - first["wall_time_s"])[first["wait_s"] > 0]
+    return rows["peer"].map(delays).astype(float).fillna(0)
 
 
 def axis_columns(curve: "pd.DataFrame", cost: str, metric: str) -> tuple[str, str]:
@@ -53,16 +84,23 @@ def exists_at_one_time(curve: "pd.DataFrame", cost: str) -> bool:
     return bool((curve[column].shift(-1) < curve[cost]).sum() == 0)
 
 
+def _absences(rows: "pd.DataFrame") -> "pd.DataFrame":
+    """Return where a peer missed a round and returned later, with shape [rounds, peers]."""
+    is_present = rows.groupby(["round", "peer"]).size().unstack().notna()
+    return ~is_present & is_present.cummax() & is_present.iloc[::-1].cummax()
+
+
 def _moments(rows: "pd.DataFrame") -> "pd.Series[float]":
     """Return for each round the time at which the peers had recorded as many rows as exist up to that round."""
     counts = rows.groupby("round").size().cumsum()
     return rows["time"].iloc[counts.to_numpy() - 1].set_axis(counts.index)
 
 
-def _latest(rows: "pd.DataFrame", column: str) -> "tuple[pd.DataFrame, pd.DataFrame]":
+def _latest(rows: "pd.DataFrame", column: str, away: "pd.DataFrame") -> "tuple[pd.DataFrame, pd.DataFrame]":
     """Return each peer's latest value at the `_moments`, with shape [rounds, peers], and where that value is known.
 
-    The value is NaN before a peer joins and after it leaves. It is unknown, and 0, until a founder's first row.
+    The value is NaN before a peer joins, after it leaves, and where `away` is true. It is unknown, and 0, until a
+    founder's first row.
     """
     import pandas as pd
 
@@ -76,11 +114,12 @@ def _latest(rows: "pd.DataFrame", column: str) -> "tuple[pd.DataFrame, pd.DataFr
     is_founder, stays = (np.isin(np.arange(len(names)), peers[np.isin(rounds, end)]) for end in (index[:1], index[-1:]))
     is_last_row = latest_row == latest_row[-1:]
     has_left = ~stays & (np.cumsum(is_last_row, axis=0) > 1)
-    values = np.where((latest_row < 0) | has_left, np.nan, rows[column].to_numpy(dtype=float)[latest_row])
+    is_away = away.reindex(index=index, columns=names).eq(True).to_numpy(dtype=bool)
+    values = np.where((latest_row < 0) | has_left | is_away, np.nan, rows[column].to_numpy(dtype=float)[latest_row])
     is_unknown = is_founder & (latest_row < 0)
     return pd.DataFrame(np.where(is_unknown, 0.0, values), index), pd.DataFrame(~is_unknown, index)
 
 
-def _mean_if_known(rows: "pd.DataFrame", column: str) -> "pd.Series[float]":
-    values, is_known = _latest(rows, column)
+def _mean_if_known(rows: "pd.DataFrame", column: str, away: "pd.DataFrame") -> "pd.Series[float]":
+    values, is_known = _latest(rows, column, away)
     return values.mean(axis=1)[is_known.all(axis=1)]

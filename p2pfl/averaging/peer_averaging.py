@@ -126,6 +126,11 @@ class PeerAverager:
         return self.shares.framed_bytes if self._compressor is None else self._compressor.most_bytes
 
     @property
+    def exact_share_bytes(self) -> int | None:
+        """The size in bytes of every model share on the wire, or None if a compressor determines it."""
+        return None if self.is_compressed else self.max_share_bytes
+
+    @property
     def full_model_bytes(self) -> int:
         """The size in bytes of a full model if peers send model differences, or 0 otherwise."""
         return self.shares.vector_bytes if self.method.algorithm.own_as_sent else 0

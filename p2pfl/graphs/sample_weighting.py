@@ -107,6 +107,12 @@ def fedavg_csr(topology: Topology, sample_counts: npt.NDArray[np.int64]) -> "csr
     return assemble_csr(topology, self_weights, values)
 
 
+def sample_weights_csr(weigh: object, topology: Topology, sample_counts: npt.NDArray[np.int64]) -> "csr_array":
+    """Build the mixing matrix whose rows are those of `weigh`, which is `fedavg_weights` or `sample_weighted_row`."""
+    build = fedavg_csr if weigh is fedavg_weights else sample_weighted_csr
+    return build(topology, sample_counts)
+
+
 def check_supports_sample_weighting(topology: Topology) -> None:
     """Raise `TopologyError` if the topology does not support weighting peers by their number of samples.
 

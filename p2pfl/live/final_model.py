@@ -81,6 +81,7 @@ def _build_result(run: RunState, outcome: RunOutcome) -> Result:
         tally,
         peer.checkpoint is not None,
         run.best,
+        share_bytes=run.driver.averaging.exact_share_bytes if run.history else None,
         undelivered=run.isolation.is_undelivered(
             tally.sent, run.recipe is not None and len(run.history) == run.recipe.rounds
         ),

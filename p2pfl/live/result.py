@@ -63,6 +63,7 @@ class Result:
         stopped: Whether the peer left before the end of the run, for example because of `Peer.stop`.
         unverified_metrics: The names in `metrics` whose values may have been measured on other weights. Only a loop
             has them, and `outcome` omits them.
+        share_bytes: The size of the message in which the peer sends its model, or None with a compressor.
     """
 
     name: str
@@ -92,6 +93,7 @@ class Result:
     model_round: int | None = None
     stopped: bool = False
     unverified_metrics: frozenset[str] = frozenset()
+    share_bytes: int | None = None
 
     @property
     def outcome(self) -> Outcome:

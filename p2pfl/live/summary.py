@@ -61,5 +61,7 @@ def build_summary(
         "stopped_by": None,
         "outcome": msgspec.to_builtins(result.outcome),
     }
+    if result.share_bytes is not None:
+        summary["share_bytes"] = result.share_bytes
     cast(dict[str, Any], summary).update(result.extras)
     return summary

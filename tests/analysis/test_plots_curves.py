@@ -213,6 +213,7 @@ def test_run_report_has_expected_figures() -> None:
     plots = report_figures.of_run(run, curves(run))
     assert [captioned.name for captioned in plots] == [
         "accuracy",
+        "training-loss",
         "consensus",
         "network",
         "mixing-matrix",
@@ -228,7 +229,9 @@ def test_study_report_has_figures_for_each_block() -> None:
     blocks = report_figures.of_study(study(runs))
     assert list(blocks) == ["alpha = 0.1", "alpha = 10"]
     names = [captioned.name for captioned in blocks["alpha = 0.1"]]
-    assert names == ["accuracy-alpha-0.1", "ranking-alpha-0.1", "consensus-alpha-0.1", "prediction-alpha-0.1"]
+    assert names == [
+        f"{name}-alpha-0.1" for name in ("accuracy", "ranking", "training-loss", "consensus", "prediction")
+    ]
 
 
 @pytest.mark.slow

@@ -416,6 +416,7 @@ def test_analysis_plots_the_logged_loss_of_a_run_without_test_scores(tmp_path):
     plots = {plot.name: plot.figure for plot in figures.plot_run(run, measures.curves(run))}
     assert plots["loss"].axes[0].get_ylabel() == "training loss"
     assert list(plots["loss"].axes[0].lines[0].get_ydata()) == [8, 6.5, 4.5]
+    assert measures.volume(run).analytic_per_round == run.edges["bytes"].max()
 
 
 def test_block_in_inference_mode_averages():

@@ -38,15 +38,11 @@ class Measured(Protocol):
 def members(run: Measured) -> tuple[str, ...]:
     """Return the names of a run's peers in seat order, so that index i is node i of the topology.
 
-    The order comes from the run's `Started` events. Without those, it is the order of the data partition table, or else
-    the order of the names.
+    The order comes from the run's events. Without those, it is the order of the data partition table, or else the
+    order of the names.
     """
-    if hasattr(run, "folder"):
-        from p2pfl.events import Started
-
-        member_lists = [event.members for event in getattr(run, "events", ()) if isinstance(event, Started)]
-        if member_lists:
-            return max(member_lists, key=len)
+    if lists := member_lists(run):
+        return tuple(dict.fromkeys(name for names in (max(lists, key=len), *lists) for name in names))
     try:
         partition_peers = tuple(dict.fromkeys(run.partition["peer"].astype(str)))
     except DataError:  # no partition table: the peers used their own local data
@@ -55,6 +51,34 @@ def members(run: Measured) -> tuple[str, ...]:
     if reporting_peers <= set(partition_peers):
         return partition_peers
     return tuple(sorted(reporting_peers, key=seat_order))
+
+
+def member_lists(run: Measured) -> list[tuple[str, ...]]:
+    """Return the lists of members that a run's folder has recorded, ordered by the first round that used each."""
+    if not hasattr(run, "folder"):
+        return []
+    from p2pfl.events import Started, ViewTaken
+
+    changes = [event for event in getattr(run, "events", ()) if isinstance(event, Started | ViewTaken)]
+    return [event.members for event in sorted(changes, key=lambda event: event.round)]
+
+
+def sample_counts(run: Measured) -> "pd.DataFrame | None":
+    """Return the number of training samples with shape [peers, labels], or None unless every peer has recorded its own.
+
+    The rows are in seat order.
+    """
+    try:
+        partition = run.partition
+    except DataError:  # a peer was killed, or ran its own loop
+        return None
+    counts = partition.groupby(["peer", "label"])["count"].sum().unstack(fill_value=0)
+    names = members(run)
+    if is_simulated(run) and run.recipe.algorithm == "pooled":
+        return counts
+    if len(names) < peers_of(run) or not set(names) <= set(counts.index):
+        return None
+    return counts.loc[list(names)]
 
 
 def schedule_of(run: Measured) -> "Schedule | None":

@@ -88,7 +88,9 @@ class JoinedRun(Run):
         is_complete = (
             len(last_rounds) == len(members(self)) and len(model_files) == (last_rounds == last_rounds.max()).sum()
         )
-        return consensus_distance_from_files(model_files) if is_complete and not self.recipe.tune else None
+        if not is_complete or self.recipe.tune:
+            return None
+        return consensus_distance_from_files(model_files, self.recipe.share)
 
 
 def merge_peer_runs(runs: Sequence[Run]) -> list[Run]:

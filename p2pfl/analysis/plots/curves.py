@@ -19,6 +19,7 @@ from p2pfl.analysis.plots.final_results import plot_against_noise_floor as plot_
 from p2pfl.analysis.plots.final_results import plot_ranking as plot_ranking
 from p2pfl.analysis.plots.label_counts import plot_label_counts as plot_label_counts
 from p2pfl.analysis.plots.labels import legend_below, name_vertical, shortened, wrapped
+from p2pfl.analysis.plots.saved_model import mark_saved_model
 from p2pfl.analysis.plots.style import REFERENCES, first_of_row, line, line_styles, panel_grid, panels, with_style
 from p2pfl.analysis.plots.x_axes import COST_AXES
 from p2pfl.analysis.plots.x_axes import available_costs as available_costs
@@ -26,11 +27,12 @@ from p2pfl.analysis.plots.x_axes import constant_round_costs as constant_round_c
 from p2pfl.analysis.time_axis import axis_columns, exists_at_one_time
 from p2pfl.errors import DataError
 from p2pfl.old_names import renamed_getattr
+from p2pfl.telemetry.run_folder.outcome import SavedModel
 
 if TYPE_CHECKING:
     import pandas as pd
 
-_METRIC_AXES: Mapping[str, tuple[str, float]] = {
+METRIC_AXES: Mapping[str, tuple[str, float]] = {
     "accuracy": ("test accuracy (%)", 0.01),
     "accuracy_worst": ("accuracy of the worst peer (%)", 0.01),
     "mean_model_accuracy": ("accuracy of the averaged model (%)", 0.01),
@@ -38,6 +40,7 @@ _METRIC_AXES: Mapping[str, tuple[str, float]] = {
     "own_test_loss": ("loss on own test data", 1),
     "test_loss": ("test loss", 1),
     "train_loss": ("training loss", 1),
+    "mae": ("mean absolute test error", 1),
     "suboptimality": ("excess training loss f(x̄) − f*", 1),
     "gradient_norm": ("gradient norm ‖∇f(x̄)‖", 1),
     "consensus_distance": ("consensus distance Ξ²", 1),
@@ -62,6 +65,11 @@ _LOG_SCALE_METRICS = {
     "train_loss",
 }
 _PREDICTION_STYLE: Mapping[str, Any] = {"color": "black", "linestyle": "--", "marker": None, "linewidth": 1}
+_DISTANCE_LINES: Mapping[str, tuple[str, Mapping[str, Any]]] = {
+    "neighbor_distance": ("neighbor distance before averaging", line(1)),
+    "consensus_distance": ("consensus distance after averaging", line(0)),
+    "predicted": ("predicted consensus distance", _PREDICTION_STYLE),
+}
 _LEGEND_ABOVE: Mapping[str, Any] = {"loc": "lower center", "bbox_to_anchor": (0.5, 1), "borderaxespad": 0}
 _LEGEND_ROW_INCHES = 0.15
 _LEGEND_HANDLE_INCHES = 0.35
@@ -84,6 +92,7 @@ def plot_curves(
     stds: Mapping[str, "pd.DataFrame"] | None = None,
     references: Mapping[str, float] | None = None,
     lines: Mapping[str, Mapping[str, Any]] | None = None,
+    saved: SavedModel | None = None,
 ) -> Figure:
     """Plot a metric of several runs against training cost, with one panel per type of cost.
 
@@ -98,13 +107,14 @@ def plot_curves(
         references: The baseline accuracies from `measures.baseline_accuracies`, drawn as horizontal lines.
         lines: The line styles by label, from `line_styles`. By default, styles are assigned in the order of
             `means`.
+        saved: The model whose round and score are marked on the first curve, such as `run.outcome.model`.
 
     Raises:
         DataError: If none of the runs measured the metric.
     """
     lines = line_styles(means) if lines is None else lines
-    measured_curves = {label: curve.dropna(subset=[column]) for label, curve in means.items() if column in curve}
-    measured_curves = {label: curve for label, curve in measured_curves.items() if len(curve)}
+    measured_curves = {label: measured_rows(curve, column) for label, curve in means.items() if column in curve}
+    measured_curves = {label: curve for label, curve in measured_curves.items() if curve[column].count()}
     if not measured_curves:
         raise DataError(f"cannot plot {column} because none of the runs measured it")
     if column == "consensus_distance":
@@ -113,18 +123,20 @@ def plot_curves(
             for label, c in (apart(measured_curves) or measured_curves).items()
         }
     fig, axes = panels(len(costs), share_y=True)
-    label, _ = _METRIC_AXES.get(column, (column, 1))
-    logarithmic = _is_logarithmic(column, measured_curves)
+    label, unit = METRIC_AXES.get(column, (column, 1))
+    logarithmic = is_logarithmic(column, measured_curves)
     for panel, cost in zip(axes, costs, strict=True):
         _draw_curves(panel, measured_curves, stds, column, cost, lines)
-        _draw_baselines(panel, references)
-        _format_axes(panel, cost, label, logarithmic)
+        draw_baselines(panel, references)
+        if saved is not None:
+            mark_saved_model(panel, saved, next(iter(means.values())), column, cost, unit)
+        format_axes(panel, cost, label, logarithmic)
         final_costs = [float(curve[cost].iloc[-1]) for curve in measured_curves.values()]
         if cost not in _INTEGER_COSTS and 0 < _LOG_COST_RATIO * min(final_costs) < max(final_costs):
             ticks.set_log_scale(panel.xaxis)  # otherwise the cheap runs are squeezed into a corner
             for drawn_line in panel.get_lines()[: len(measured_curves)]:
                 drawn_line.set_markevery(_log_spaced_marker_indices(drawn_line.get_xdata()))
-    _add_legend(fig, axes[0], always=len(means) > 1 or bool(references))
+    add_legend(fig, axes[0], always=len(means) > 1 or bool(references))
     return fig
 
 
@@ -156,7 +168,7 @@ def plot_panels(contents: Sequence[CurvePanel], column: str, per_row: int, targe
         measured = {name: curve.dropna(subset=[column]) for name, curve in content.means.items()}
         _draw_curves(panel, measured, content.stds, column, "rounds", content.lines)
         entries: dict[str, Any] = {name: panel.plot([], [], **look)[0] for name, look in content.lines.items()}
-        _draw_baselines(panel, content.references)
+        draw_baselines(panel, content.references)
         if target is not None:
             panel.axhline(100 * target, color="0.45", linewidth=0.6, zorder=1, label=f"target: {100 * target:g} %")
         columns = panel.get_gridspec().ncols  # type: ignore[union-attr]  # every panel is in a grid
@@ -170,17 +182,27 @@ def plot_panels(contents: Sequence[CurvePanel], column: str, per_row: int, targe
         shared_entries |= {
             name: h for h, name in zip(*panel.get_legend_handles_labels(), strict=True) if name not in entries
         }
-        _format_axes(panel, "rounds", _METRIC_AXES[column][0], column in _LOG_SCALE_METRICS)
+        format_axes(panel, "rounds", METRIC_AXES[column][0], column in _LOG_SCALE_METRICS)
     legend_below(fig, list(shared_entries.values()), list(shared_entries))
     return fig
 
 
-def _is_logarithmic(column: str, means: Mapping[str, "pd.DataFrame"]) -> bool:
+def with_missed_rounds(curve: "pd.DataFrame") -> "pd.DataFrame":
+    """Add an empty row for each round that the measured peers missed. Such a row interrupts the plotted lines."""
+    return curve[~curve.index.duplicated(keep="last")].reindex(range(curve.index.min(), curve.index.max() + 1))
+
+
+def measured_rows(curve: "pd.DataFrame", column: str) -> "pd.DataFrame":
+    """Return the rows in which a metric is finite, and the empty rows of `with_missed_rounds`."""
+    return curve[np.isfinite(curve[column].astype(float)) | curve.isna().all(axis=1)]
+
+
+def is_logarithmic(column: str, means: Mapping[str, "pd.DataFrame"]) -> bool:
     """Return whether a metric gets a logarithmic axis. A custom metric must be positive and span a wide range."""
-    if column in _METRIC_AXES:
+    if column in METRIC_AXES and column != "mae":
         return column in _LOG_SCALE_METRICS and all((curve[column] > 0).any() for curve in means.values())
     values = np.concatenate([curve[column] for curve in means.values()])
-    return bool(0 < _LOG_METRIC_RATIO * values.min() < values.max())
+    return bool(0 < _LOG_METRIC_RATIO * np.nanmin(values) < np.nanmax(values))
 
 
 def _draw_curves(
@@ -191,8 +213,8 @@ def _draw_curves(
     cost: str,
     lines: Mapping[str, Mapping[str, Any]],
 ) -> None:
-    _, unit = _METRIC_AXES.get(column, (column, 1))
-    logarithmic = _is_logarithmic(column, means)
+    _, unit = METRIC_AXES.get(column, (column, 1))
+    logarithmic = is_logarithmic(column, means)
     opacity = _BAND_OPACITY if len(means) <= _MAX_FULL_OPACITY_BANDS else _BAND_OPACITY / 2  # lighter if many overlap
     for index, (name, curve) in enumerate(means.items()):
         x_column, y_column = axis_columns(curve, cost, column)
@@ -211,7 +233,10 @@ def _draw_curves(
 
 @with_style
 def plot_peer_accuracy(
-    curve: "pd.DataFrame", costs: Sequence[str], references: Mapping[str, float] | None = None
+    curve: "pd.DataFrame",
+    costs: Sequence[str],
+    references: Mapping[str, float] | None = None,
+    saved: SavedModel | None = None,
 ) -> Figure:
     """Plot the mean, 5th percentile, worst-peer and averaged-model accuracy of one run against training cost.
 
@@ -221,6 +246,7 @@ def plot_peer_accuracy(
         curve: The per-round metrics from `measures.curves`.
         costs: The x-axes, one per panel, as in `plot_curves`.
         references: The baseline accuracies from `measures.baseline_accuracies`, drawn as horizontal lines.
+        saved: The model whose round and accuracy are marked, such as `run.outcome.model`.
 
     Raises:
         DataError: If the run measured no accuracy.
@@ -248,9 +274,11 @@ def plot_peer_accuracy(
                     markevery=(style_index % marker_step, marker_step),
                     **line(style_index),
                 )
-        _draw_baselines(panel, references)
-        _format_axes(panel, cost, "test accuracy (%)")
-    _add_legend(fig, axes[0])
+        draw_baselines(panel, references)
+        if saved is not None:
+            mark_saved_model(panel, saved, curve, "accuracy", cost, METRIC_AXES["accuracy"][1])
+        format_axes(panel, cost, "test accuracy (%)")
+    add_legend(fig, axes[0])
     return fig
 
 
@@ -266,41 +294,46 @@ def consensus(curve: "pd.DataFrame", costs: Sequence[str], predicted: npt.ArrayL
     Raises:
         DataError: If the run measured neither distance.
     """
-    neighbor_label = "neighbor distance before averaging"
-    series: list[tuple[str, Any, Mapping[str, Any]]] = [
-        (neighbor_label, curve["neighbor_distance"], line(1)),
-        ("consensus distance after averaging", curve["consensus_distance"], line(0)),
-    ]
-    if predicted is not None:
-        series.append(
-            ("predicted consensus distance", curve["rounds"] * 0.0 + np.asarray(predicted), _PREDICTION_STYLE)
-        )
-    if not apart({"": curve}):  # the consensus distance is only rounding error
-        del series[1:]
-    series = [(label, _mask_near_zero(values).dropna(), line_style) for label, values, line_style in series]
-    series = [(label, values, line_style) for label, values, line_style in series if len(values)]
+    series = distance_lines(curve, predicted)
     if not series:
         raise DataError("cannot plot the consensus distance because the run measured no distance between models")
     y_label = "squared distance"
     if len(series) == 1:  # a single line has no legend, so the axis label names it
-        y_label = _METRIC_AXES["neighbor_distance" if series[0][0] == neighbor_label else "consensus_distance"][0]
+        y_label = METRIC_AXES["neighbor_distance" if "neighbor_distance" in series else "consensus_distance"][0]
     fig, axes = panels(len(costs), share_y=True)
     marker_step = max(1, len(curve) // _MARKERS_PER_LINE)
     for panel, cost in zip(axes, costs, strict=True):
-        for index, (label, values, line_style) in enumerate(series):
+        for index, (name, measured) in enumerate(series.items()):
+            label, line_style = _DISTANCE_LINES[name]
+            values = measured.reindex(measured.index.union(curve.index[curve[cost].isna()]))
             x = curve.loc[values.index, cost] / COST_AXES[cost][1]
-            first = min(index % marker_step, len(values) - 1)
+            first = min(index % marker_step, len(measured) - 1)
             # a live run has only a final value
             single_point_style = {"linestyle": "none", "markersize": 5, "marker": line_style["marker"] or "x"}
             panel.plot(
                 x,
                 values,
                 label=label,
-                **{**line_style, "markevery": (first, marker_step), **(single_point_style if len(values) == 1 else {})},
+                **{
+                    **line_style,
+                    "markevery": (first, marker_step if len(measured) > 1 else 1),
+                    **(single_point_style if len(measured) == 1 else {}),
+                },
             )
-        _format_axes(panel, cost, y_label, logarithmic=True)
-    _add_legend(fig, axes[0])
+        format_axes(panel, cost, y_label, logarithmic=True)
+    add_legend(fig, axes[0])
     return fig
+
+
+def distance_lines(curve: "pd.DataFrame", predicted: npt.ArrayLike | None) -> dict[str, "pd.Series[float]"]:
+    """Return the lines that `consensus` draws: those of its three distances that are known and not zero."""
+    series = {"neighbor_distance": curve["neighbor_distance"]}
+    if apart({"": curve}):  # otherwise the consensus distance is only rounding error
+        series["consensus_distance"] = curve["consensus_distance"]
+        if predicted is not None:
+            series["predicted"] = curve["rounds"] * 0.0 + np.asarray(predicted)
+    series = {name: _mask_near_zero(values).dropna() for name, values in series.items()}
+    return {name: values for name, values in series.items() if len(values)}
 
 
 def alike(curve: "pd.DataFrame") -> bool:
@@ -320,11 +353,15 @@ def apart(curves: "Mapping[str, pd.DataFrame]") -> "dict[str, pd.DataFrame]":
 
 
 def _mask_near_zero(values: "pd.Series[float]") -> "pd.Series[float]":
-    """Replace zeros and rounding errors with NaN, because a logarithmic axis cannot show them."""
-    return values.where(values > ROUNDING * values.max())
+    """Replace zeros and rounding errors with NaN, because a logarithmic axis cannot show them.
+
+    The scale is that of the first value, because a diverging run grows beyond any tolerance.
+    """
+    finite = values.where(np.isfinite(values))
+    return finite.where(finite > ROUNDING * finite[finite > 0].head(1).max())
 
 
-def _format_axes(panel: Axes, cost: str, label: str, logarithmic: bool = False) -> None:
+def format_axes(panel: Axes, cost: str, label: str, logarithmic: bool = False) -> None:
     """Set the axis labels and ticks of a panel after its curves have been plotted."""
     panel.set_xlabel(COST_AXES[cost][0])
     _start_x_axis_at_zero(panel)
@@ -350,13 +387,13 @@ def _log_spaced_marker_indices(x: npt.ArrayLike) -> list[int]:
     return sorted({int(index) for index in np.searchsorted(log_x, np.linspace(log_x[0], log_x[-1], _MARKERS_PER_LINE))})
 
 
-def _draw_baselines(panel: Axes, references: Mapping[str, float] | None) -> None:
+def draw_baselines(panel: Axes, references: Mapping[str, float] | None) -> None:
     """Draw the accuracy of each baseline as a horizontal line."""
     for name, value in (references or {}).items():
         panel.axhline(100 * value, linewidth=1, zorder=1, **REFERENCES[name])
 
 
-def _add_legend(fig: Figure, panel: Axes, always: bool = False) -> None:
+def add_legend(fig: Figure, panel: Axes, always: bool = False) -> None:
     """Add a legend if `always` is set or there are several lines."""
     handles, labels = panel.get_legend_handles_labels()
     if always or len(labels) > 1:

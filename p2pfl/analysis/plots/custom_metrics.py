@@ -10,6 +10,7 @@ from p2pfl.analysis.measures import custom_metric_curves
 from p2pfl.analysis.plots.curves import plot_curves
 from p2pfl.analysis.plots.style import CaptionedFigure
 from p2pfl.analysis.plots.x_axes import describe_x_axes
+from p2pfl.telemetry.run_folder.outcome import SavedModel
 
 if TYPE_CHECKING:
     import pandas as pd
@@ -20,17 +21,19 @@ def plot_own_accuracy(
     stds: Mapping[str, "pd.DataFrame"] | None = None,
     lines: Mapping[str, Mapping[str, Any]] | None = None,
     texts: tuple[str, str, str] = ("", "", ""),
+    saved: SavedModel | None = None,
 ) -> list[CaptionedFigure]:
     """Plot the accuracy on the clients' own test data, if they have any.
 
     Args:
         texts: The file name suffix, the caption text for the block, and the caption text for the bands.
+        saved: The model to mark, if there is only one run.
     """
     curves = {label: mean for label, mean in means.items() if "own_accuracy" in mean and mean["own_accuracy"].count()}
     if not curves:
         return []
     caption = f"Accuracy of each peer on its own test data, averaged over peers, versus rounds{texts[1]}.{texts[2]}"
-    figure = plot_curves(curves, "own_accuracy", ["rounds"], stds, lines=lines)
+    figure = plot_curves(curves, "own_accuracy", ["rounds"], stds, lines=lines, saved=saved)
     return [CaptionedFigure(f"own-accuracy{texts[0]}", caption, figure)]
 
 
@@ -43,6 +46,7 @@ def plot_custom_metrics(
     costs: Sequence[str] = ("rounds",),
     bands: str = "",
     lines: Mapping[str, Mapping[str, Any]] | None = None,
+    saved: SavedModel | None = None,
 ) -> list[CaptionedFigure]:
     """Plot each custom metric against training cost, in a separate figure.
 
@@ -54,6 +58,7 @@ def plot_custom_metrics(
         costs: The x-axes, one per panel.
         bands: Text that explains the bands in the captions.
         lines: The line styles by label.
+        saved: The model to mark, if there is only one run.
     """
     by_run = {label: [custom_metric_curves(run) for run in label_runs] for label, label_runs in runs.items()}
     mean_metrics = {label: aggregate_over_seeds(tables, "mean") for label, tables in by_run.items()}
@@ -72,7 +77,9 @@ def plot_custom_metrics(
         caption = f"Custom metric {name} versus {describe_x_axes(list(costs))}{caption_suffix}.{bands}"
         figures.append(
             CaptionedFigure(
-                f"metric-{file_stem}{suffix}", caption, plot_curves(metric_curves, name, costs, stds, lines=lines)
+                f"metric-{file_stem}{suffix}",
+                caption,
+                plot_curves(metric_curves, name, costs, stds, lines=lines, saved=saved),
             )
         )
     return figures

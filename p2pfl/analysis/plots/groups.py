@@ -85,10 +85,11 @@ def plot_block(study: Study, groups: Sequence[RunGroup], description: str) -> li
         figures.append(
             CaptionedFigure(f"loss{suffix}", caption, curves.plot_curves(means, "test_loss", costs, stds, lines=lines))
         )
-    elif any(mean["train_loss"].notna().any() for mean in means.values()):
-        caption = f"Training loss, averaged over peers{caption_suffix}. The runs have no test scores.{cost_note}{bands}"
+    if any(mean["train_loss"].notna().any() for mean in means.values()):
+        name, note = ("training-loss", "") if figures else ("loss", " The runs have no test scores.")
+        caption = f"Training loss, averaged over peers{caption_suffix}.{note}{cost_note}{bands}"
         figure = curves.plot_curves(means, "train_loss", costs, stds, lines=lines)
-        figures.append(CaptionedFigure(f"loss{suffix}", caption, figure))
+        figures.append(CaptionedFigure(f"{name}{suffix}", caption, figure))
     figures += custom_metrics.plot_own_accuracy(means, stds, lines, (suffix, caption_suffix, bands))
     figures += suboptimality.plot_suboptimality(
         means, costs=costs, suffix=suffix, caption_suffix=caption_suffix, bands=bands, stds=stds, lines=lines

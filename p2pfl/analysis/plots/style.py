@@ -131,14 +131,15 @@ def figure(width: float = COLUMN, height: float = 2.4, square: bool = False) -> 
 
 
 def panels(count: int, height: float = 2.1, share_y: bool = False) -> tuple[Figure, list[Axes]]:
-    """Create a figure with `count` panels side by side, or stacked vertically if the figure is too narrow.
+    """Create a figure with `count` panels side by side, or in several rows if the figure is too narrow.
 
     Args:
         height: The figure's height in inches when the panels are side by side.
         share_y: Whether all panels use the same y-axis. Use `first_of_row` to find the panels that need a y-axis label.
     """
     figure_width = _width_override.get() or (COLUMN if count == 1 else PAGE)
-    columns = count if figure_width / count >= _MIN_PANEL_WIDTH_INCHES else 1
+    fitting = [n for n in range(2, count + 1) if count % n == 0 and figure_width / n >= _MIN_PANEL_WIDTH_INCHES]
+    columns = max(fitting, default=1)
     rows = count // columns
     fig = figure(figure_width, height if rows == 1 else height * _STACKED_HEIGHT_RATIO * rows)
     if rows > 1:

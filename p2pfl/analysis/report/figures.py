@@ -1,20 +1,32 @@
 """Selects and plots the figures of a report, each with a file name and a caption."""
 
 import math
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from typing import TYPE_CHECKING
 
 import numpy as np
+import numpy.typing as npt
 
 from p2pfl.analysis import consensus, measures
-from p2pfl.analysis.loading.interface import Measured, is_simulated, members, schedule_of, topology_label
-from p2pfl.analysis.plots import curves, custom_metrics, setting_sweeps, suboptimality, x_axes
+from p2pfl.analysis.display_labels import short_name
+from p2pfl.analysis.loading.interface import Measured, is_simulated, members, peers_of, schedule_of, topology_label
+from p2pfl.analysis.mixing import (
+    averages_exactly,
+    has_constant_members,
+    is_complete_graph,
+    is_plain_averaging,
+    mixing_schedule,
+)
+from p2pfl.analysis.plots import curves, custom_metrics, run_curves, setting_sweeps, suboptimality, x_axes
 from p2pfl.analysis.plots.groups import group_line_styles, plot_block
 from p2pfl.analysis.plots.label_counts import plot_label_counts
 from p2pfl.analysis.plots.style import CaptionedFigure
 from p2pfl.analysis.study import Study
 from p2pfl.errors import DataError
+from p2pfl.graphs.mixing import mixing_matrix
+from p2pfl.graphs.topology import Topology
 from p2pfl.old_names import renamed_getattr
+from p2pfl.printable import format_names
 
 if TYPE_CHECKING:
     import pandas as pd
@@ -24,119 +36,178 @@ _MAX_PLOTTED_NODES = 256  # larger networks, matrices and label counts are not p
 _MIN_COLOR_RANGE = 20  # minimum range of the accuracy color scale, in percentage points
 _VISIBLE_TRAFFIC_RATIO = 1.2  # traffic ratio above which edge widths differ visibly
 _MAX_DETAILED_GROUPS = 12  # groups whose network is also plotted
+_MAX_LISTED_SPANS = 3  # of the rounds in which a peer took part
+_ERROR_FIGURES = {  # column: (file name, start of the caption)
+    "test_loss": ("loss", "Test loss"),
+    "mae": ("mae", "Mean absolute test error, in the unit of the target,"),
+}
+_DISTANCE_CAPTIONS = {
+    "neighbor_distance": "Mean squared distance between neighbors' models before averaging.",
+    "consensus_distance": "The consensus distance is measured from the averaged model, after averaging.",
+    "predicted": (
+        "The prediction assumes that the models drift independently in each round. A measured value above it indicates "
+        "persistent drift, such as that caused by non-IID data."
+    ),
+}
 
 
 def plot_run(run: Measured, curve: "pd.DataFrame") -> list[CaptionedFigure]:
-    """Plot all figures for a single run, given its per-round metrics from `measures.curves`."""
-    figures: list[CaptionedFigure] = []
+    """Plot all figures that mean something for a single run, given its per-round metrics from `measures.curves`."""
     costs, cost_note = x_axes.choose_x_axes([curve], use_wall_time=not is_simulated(run))
-    if curve["accuracy"].notna().any():
-        figures.append(
-            CaptionedFigure(
-                "accuracy",
-                f"Test accuracy versus {x_axes.describe_x_axes(costs)} on "
-                f"{topology_label(run)}.{_peer_coverage_note(curve)}{cost_note}",
-                curves.plot_peer_accuracy(curve, costs, measures.baseline_accuracies(run)),
-            )
-        )
-    elif curve["test_loss"].notna().any():
-        caption = (
-            f"Test loss, averaged over peers, versus {x_axes.describe_x_axes(costs)} on "
-            f"{topology_label(run)}.{cost_note}"
-        )
-        figures.append(
-            CaptionedFigure("loss", caption, curves.plot_curves({topology_label(run): curve}, "test_loss", costs))
-        )
-    elif curve["train_loss"].notna().any():
-        figure = curves.plot_curves({topology_label(run): curve}, "train_loss", costs)
-        figures.append(CaptionedFigure("loss", "The mean training loss. The run has no test scores.", figure))
-    figures += custom_metrics.plot_own_accuracy({topology_label(run): curve})
-    figures += suboptimality.plot_suboptimality({topology_label(run): curve}, costs=costs)
-    try:
-        figure = curves.consensus(curve, ["rounds"], consensus.predicted_distance_for_run(run, curve))
-    except DataError:  # the distances are zero or were not measured
-        pass
-    else:
-        caption = (
-            "Mean squared distance between neighbors' models before averaging, and from the averaged model afterward "
-            "(consensus distance). The prediction assumes that the models drift independently in each round. A "
-            "measured value above it indicates persistent drift, such as that caused by non-IID data."
-        )
-        if not curves.apart({"": curve}):
-            caption = (
-                "Mean squared distance between neighbors' models before averaging. After averaging, all models are "
-                "identical."
-            )
-        figures.append(CaptionedFigure("consensus", caption, figure))
-    label = topology_label(run)
+    label, saved = short_name(topology_label(run)), run.outcome.model
+    notes = _describe_attendance(run) + cost_note
+    test_figures = _plot_test_scores(run, curve, costs, notes)
     return [
-        *figures,
-        *custom_metrics.plot_custom_metrics({label: [run]}, {label: curve}, costs=costs),
+        *test_figures,
+        *_plot_training_loss(run, curve, costs, notes, has_test_scores=bool(test_figures)),
+        *custom_metrics.plot_own_accuracy({"mean over peers": curve}, saved=saved),
+        *suboptimality.plot_suboptimality({label: curve}, costs=costs),
+        *_plot_distances(run, curve),
+        *custom_metrics.plot_custom_metrics(
+            {label: [run]}, {label: curves.with_missed_rounds(curve)}, costs=costs, saved=saved
+        ),
         *of_network(run),
     ]
 
 
-def of_network(run: Measured) -> list[CaptionedFigure]:
-    """Plot a run's network graph, mixing matrix, eigenvalues and label distribution across peers."""
-    from p2pfl.analysis.plots import topologies
-    from p2pfl.graphs.mixing import mixing_matrix
+def _plot_test_scores(run: Measured, curve: "pd.DataFrame", costs: list[str], notes: str) -> list[CaptionedFigure]:
+    """Plot the test accuracy, or else the test loss and the error in the unit of the target."""
+    versus = f"versus {x_axes.describe_x_axes(costs)} on {short_name(topology_label(run))}."
+    measured = run.metrics["peer"].nunique()
+    if curve["accuracy"].notna().any():
+        baselines = measures.baseline_accuracies(run)
+        if is_simulated(run) or measured > run_curves.MAX_PEER_LINES:
+            figure = curves.plot_peer_accuracy(curve, costs, baselines, run.outcome.model)
+        else:
+            figure = run_curves.plot_run_metric(run, curve, "accuracy", costs, baselines)
+        equal_note = " All peers have the same accuracy." if measured > 1 and curves.alike(curve) else ""
+        return [CaptionedFigure("accuracy", f"Test accuracy {versus}{equal_note}{notes}", figure)]
+    return [
+        CaptionedFigure(
+            name,
+            f"{title} {versus}{_note_infinite(curve, column)}{notes}",
+            run_curves.plot_run_metric(run, curve, column, costs),
+        )
+        for column, (name, title) in _ERROR_FIGURES.items()
+        if column in curve and np.isfinite(curve[column]).any()
+    ]
 
+
+def _plot_training_loss(
+    run: Measured, curve: "pd.DataFrame", costs: list[str], notes: str, *, has_test_scores: bool
+) -> list[CaptionedFigure]:
+    if not np.isfinite(curve["train_loss"]).any():
+        return []
+    if "steps" not in costs and x_axes.steps_per_round(curve) is None and curve["steps"].max() > 0:
+        costs = [costs[0], "steps", *costs[1:]]
+    caption = "Training loss of each round's local steps." + _note_infinite(curve, "train_loss")
+    if curve["validation_loss"].notna().any():
+        caption += " The validation loss is measured after averaging."
+    if not has_test_scores:
+        caption += " The run has no test scores."
+    figure = run_curves.plot_run_metric(run, curve, "train_loss", costs)
+    return [CaptionedFigure("training-loss" if has_test_scores else "loss", caption + notes, figure)]
+
+
+def _note_infinite(curve: "pd.DataFrame", column: str) -> str:
+    rounds = curve["rounds"][np.isinf(curve[column])].to_numpy()
+    return f" It was infinite in {_describe_rounds(rounds)}." if len(rounds) else ""
+
+
+def _plot_distances(run: Measured, curve: "pd.DataFrame") -> list[CaptionedFigure]:
+    """Plot how far the models are apart, and describe only the distances that are drawn."""
+    is_exact = averages_exactly(run) and is_plain_averaging(run)
+    predicted = None if is_exact else consensus.predicted_distance_for_run(run, curve)
+    lines = curves.distance_lines(curve, predicted)
+    if not lines:
+        return []
+    sentences = [_DISTANCE_CAPTIONS[name] for name in lines]
+    if not curves.apart({"": curve}):
+        sentences.append(
+            "After averaging, all models are identical." if is_simulated(run) else "The final models are identical."
+        )
+    figure = curves.consensus(curves.with_missed_rounds(curve) if predicted is None else curve, ["rounds"], predicted)
+    return [CaptionedFigure("consensus", " ".join(sentences), figure)]
+
+
+def of_network(run: Measured) -> list[CaptionedFigure]:
+    """Plot a run's network graph, mixing matrix, eigenvalues and label distribution across peers.
+
+    A complete graph is not drawn, and neither are the weights of two peers or of an exact average.
+    """
     figures: list[CaptionedFigure] = []
+    names, schedule = members(run), mixing_schedule(run) or schedule_of(run)
+    if schedule is not None and 2 < schedule.nodes == len(names) <= _MAX_PLOTTED_NODES:
+        subject = short_name(topology_label(run)) + ("" if schedule.static else " in the first round")
+        if not is_complete_graph(run):
+            figures.append(_plot_network(run, subject))
+        if mixing_schedule(run) is not None and not averages_exactly(run):
+            figures += _plot_weights(schedule.at(0), names, subject)
+    return figures + _plot_labels(run)
+
+
+def _plot_network(run: Measured, subject: str) -> CaptionedFigure:
+    from p2pfl.analysis.plots import topologies
+
     names, schedule = members(run), schedule_of(run)
-    label = topology_label(run)
-    if schedule is not None and schedule.nodes == len(names) <= _MAX_PLOTTED_NODES:
-        topology = schedule.at(0)
-        round_note = "" if schedule.static else " in the first round"
-        accuracy = measures.final_accuracy(run).reindex(list(names))
-        node_index = {name: node for node, name in enumerate(names)}
-        volume = {
-            (node_index[sender], node_index[receiver]): size
-            for sender, receiver, size in measures.volume(run).by_edge.itertuples(index=False)
-            if sender in node_index and receiver in node_index
-        }
-        # In a live run, no two edges carry exactly the same traffic.
-        is_traffic_uneven = bool(volume) and max(volume.values()) > _VISIBLE_TRAFFIC_RATIO * min(volume.values())
-        width_note = "Edge width shows the traffic" if is_traffic_uneven else "All edges carried about the same traffic"
-        color_note = "Node color shows each peer's test accuracy. " if len(accuracy.dropna()) else ""
-        figures.append(
-            CaptionedFigure(
-                "network",
-                f"The {label} network{round_note}. {color_note}{width_note}.",
-                topologies.plot_network(
-                    topology,
-                    100 * np.asarray(accuracy, dtype=np.float64) if len(accuracy.dropna()) else None,
-                    volume if is_traffic_uneven else None,
-                    names,
-                    "test accuracy (%)",
-                    percent_span(100 * accuracy.dropna()),
-                ),
-            )
+    assert schedule is not None
+    accuracy = 100 * measures.final_accuracy(run).reindex(list(names))
+    node_index = {name: node for node, name in enumerate(names)}
+    volume = {
+        (node_index[sender], node_index[receiver]): size
+        for sender, receiver, size in measures.volume(run).by_edge.itertuples(index=False)
+        if sender in node_index and receiver in node_index
+    }
+    caption = f"The network: {subject}."
+    if not has_constant_members(run):
+        caption += " This is the graph of all members. It was rebuilt whenever a peer joined or left."
+    if accuracy.count():
+        caption += " Node color shows each peer's test accuracy."
+    is_traffic_known = bool(volume) and (is_simulated(run) or run.metrics["peer"].nunique() == len(names))
+    # In a live run, no two edges carry exactly the same traffic.
+    is_traffic_uneven = is_traffic_known and max(volume.values()) > _VISIBLE_TRAFFIC_RATIO * min(volume.values())
+    if is_traffic_known:
+        caption += (
+            " Edge width shows the traffic." if is_traffic_uneven else " All edges carried about the same traffic."
         )
-        matrix = mixing_matrix(topology)
-        figures.append(
-            CaptionedFigure(
-                "mixing-matrix",
-                f"The mixing matrix (averaging weights) of {label}{round_note}. White cells are zero.",
-                topologies.plot_mixing_matrix(matrix, names),
-            )
-        )
-        figures.append(
-            CaptionedFigure(
-                "spectrum",
-                f"The eigenvalues of the mixing matrix of {label}{round_note}.",
-                topologies.plot_spectrum(matrix),
-            )
-        )
-    has_label_counts = measures.label_heterogeneity(run) is not None and len(names) <= _MAX_PLOTTED_NODES
-    if has_label_counts and run.partition["label"].nunique() > 1:  # a regression task has a single label
-        caption = "The number of training samples per peer and label."
-        measured_peers = set(run.metrics["peer"])  # a live peer's folder describes only its own partition
-        figures.append(
-            CaptionedFigure(
-                "labels", caption, plot_label_counts(run.partition, [name for name in names if name in measured_peers])
-            )
-        )
-    return figures
+    figure = topologies.plot_network(
+        schedule.at(0),
+        np.asarray(accuracy, dtype=np.float64) if accuracy.count() else None,
+        volume if is_traffic_uneven else None,
+        names,
+        "test accuracy (%)",
+        percent_span(accuracy.dropna()),
+    )
+    return CaptionedFigure("network", caption, figure)
+
+
+def _plot_weights(topology: Topology, names: Sequence[str], subject: str) -> list[CaptionedFigure]:
+    from p2pfl.analysis.plots import topologies
+
+    matrix = mixing_matrix(topology)
+    return [
+        CaptionedFigure(
+            "mixing-matrix",
+            f"The mixing matrix (averaging weights) of {subject}. White cells are zero.",
+            topologies.plot_mixing_matrix(matrix, names),
+        ),
+        CaptionedFigure(
+            "spectrum", f"The eigenvalues of the mixing matrix of {subject}.", topologies.plot_spectrum(matrix)
+        ),
+    ]
+
+
+def _plot_labels(run: Measured) -> list[CaptionedFigure]:
+    try:
+        partition = run.partition
+    except DataError:
+        return []
+    recorded = set(partition["peer"])  # a live peer's folder describes only its own samples
+    names = [name for name in members(run) if name in recorded]
+    if not 0 < len(names) <= _MAX_PLOTTED_NODES or partition["label"].nunique() < 2:  # a regression has one label
+        return []
+    caption = "The number of training samples per peer and label."
+    return [CaptionedFigure("labels", caption, plot_label_counts(partition, names))]
 
 
 def percent_span(values: Iterable[float]) -> tuple[float, float]:
@@ -175,15 +246,38 @@ def of_groups(study: Study) -> dict[str, list[CaptionedFigure]]:
     return figures
 
 
-def _peer_coverage_note(curve: "pd.DataFrame") -> str:
-    """Return a caption note if only one peer was measured, the peer count varies, or all accuracies are equal."""
-    min_peers, max_peers = curve["peers"].min(), curve["peers"].max()
-    if max_peers == 1:
-        return " Only one peer was measured."
-    count_note = (
-        f" The number of peers per round ranges from {min_peers} to {max_peers}." if min_peers < max_peers else ""
-    )
-    return count_note + (" All peers have the same accuracy." if curves.alike(curve) else "")
+def _describe_attendance(run: Measured) -> str:
+    """Return the caption sentences about peers that were not measured, joined late, or missed rounds."""
+    rows = run.metrics
+    if is_simulated(run):
+        counts = rows.groupby("round").size()
+        varies = counts.min() < counts.max()
+        return f" The number of peers per round ranges from {counts.min()} to {counts.max()}." if varies else ""
+    notes = []
+    names = list(rows["peer"].unique())
+    if len(names) < peers_of(run):
+        notes.append(f"Of the {peers_of(run)} peers, only {format_names(names, conjunction='and')} supplied metrics.")
+    last_round = rows["round"].max()
+    rounds_by_peer = {str(peer): np.unique(own) for peer, own in rows.groupby("peer")["round"]}
+    partial = [
+        f"{peer} took part in {_describe_rounds(rounds + 1)}"
+        for peer, rounds in rounds_by_peer.items()
+        if len(rounds) <= last_round
+    ]
+    if partial:
+        notes.append(f"Peer {format_names(partial, conjunction='and')}.")
+    if rows["round"].nunique() <= last_round:
+        notes.append("Costs cover only the rounds that are shown.")
+    return "".join(f" {note}" for note in notes)
+
+
+def _describe_rounds(rounds: npt.NDArray[np.int64]) -> str:
+    """Describe sorted round numbers, as in "rounds 1–12 and 45–60"."""
+    spans = np.split(rounds, np.flatnonzero(np.diff(rounds) > 1) + 1)
+    if len(spans) > _MAX_LISTED_SPANS:
+        return f"{len(rounds)} rounds"
+    texts = [f"{span[0]}–{span[-1]}" if len(span) > 1 else str(span[0]) for span in spans]
+    return f"{'rounds' if len(rounds) > 1 else 'round'} {format_names(texts, conjunction='and')}"
 
 
 of_run = plot_run  # name in release 0.1.0

@@ -6,11 +6,9 @@ from fnmatch import fnmatchcase
 from functools import cached_property, lru_cache
 from math import prod
 
-import torch
-
 from p2pfl.averaging.algorithms.algorithm import StepCorrection
 from p2pfl.errors import RecipeError
-from p2pfl.lazy_torch import Tensor
+from p2pfl.lazy_torch import Tensor, torch
 from p2pfl.printable import format_names
 from p2pfl.types import Buffers
 from p2pfl.vectors.layout import ModelLayout
@@ -113,12 +111,20 @@ def select_shared_tensors(layout: ModelLayout, pattern: str = "", buffers: Buffe
     return _select_shared_tensors(layout, pattern, buffers)
 
 
+def is_shared(name: str, pattern: str) -> bool:
+    """Return whether the setting `share` selects the tensor of this name."""
+    return any(fnmatchcase(name, name_pattern) for name_pattern in _split_patterns(pattern))
+
+
+def _split_patterns(pattern: str) -> list[str]:
+    return [name_pattern.strip() for name_pattern in pattern.split(",")] if pattern else ["*"]
+
+
 @lru_cache(maxsize=16)
 def _select_shared_tensors(layout: ModelLayout, pattern: str, buffers: Buffers) -> SharedTensors:
     first_buffer = len(layout.tensors) - layout.buffers
     names = [name for name, _ in layout.tensors]
-    patterns = [name_pattern.strip() for name_pattern in pattern.split(",")] if pattern else ["*"]
-    for name_pattern in patterns:
+    for name_pattern in _split_patterns(pattern):
         if not any(fnmatchcase(name, name_pattern) for name in names):
             raise RecipeError(
                 worded("the --share pattern", in_loop="the `share` pattern")
@@ -126,9 +132,7 @@ def _select_shared_tensors(layout: ModelLayout, pattern: str, buffers: Buffers) 
                 f"{format_names(names, _MAX_LISTED_TENSORS)}."
             )
     is_selected = [
-        any(fnmatchcase(name, name_pattern) for name_pattern in patterns)
-        and (index < first_buffer or buffers != "local")
-        for index, name in enumerate(names)
+        is_shared(name, pattern) and (index < first_buffer or buffers != "local") for index, name in enumerate(names)
     ]
     if all(is_selected):
         return SharedTensors(layout, layout, (slice(0, layout.size),))

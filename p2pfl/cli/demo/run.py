@@ -302,7 +302,9 @@ class Demo:
             "loss": mean_and_worst([final.loss for final in finals.values() if final.loss is not None], worst=max),
             "by_peer": {name: finals[name].accuracy if name in finals else None for name in sorted(finished)},
             "alone_by_peer": dict(zip(self.names, alone, strict=True)) if len(alone) == self.peers else None,
-            "consensus_distance": consensus_distance_from_files([self.model_path(name) for name in self.survivors]),
+            "consensus_distance": consensus_distance_from_files(
+                [self.model_path(name) for name in self.survivors], recipe.share
+            ),
             "bytes_sent": files.bytes_sent,
             "bytes_received": files.bytes_received,
             "control_bytes_sent": files.control_bytes_sent,

@@ -16,6 +16,7 @@ from p2pfl.cli.options import common as options
 from p2pfl.cli.options import run_folders
 from p2pfl.cli.output import printing
 from p2pfl.errors import UsageError
+from p2pfl.lazy_torch import import_for_command
 from p2pfl.printable import pluralize
 from p2pfl.telemetry.csv_text import dataframe_to_csv
 
@@ -100,6 +101,7 @@ def command(
         )
     console = printing.console(json)
     with console.status("reading runs …") as status:
+        import_for_command("pandas", "p2pfl.analysis.loading.find", "p2pfl.analysis.overview")
         from p2pfl.analysis.loading.find import search_run_folders
         from p2pfl.analysis.report.figure_record import FigureRecord, stamp_inputs
 

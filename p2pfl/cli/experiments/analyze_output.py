@@ -9,6 +9,7 @@ from rich.console import Console
 from rich.text import Text
 
 from p2pfl.cli.output.tables import number_column, print_table, text_column
+from p2pfl.lazy_torch import import_for_command
 
 if TYPE_CHECKING:
     import pandas as pd
@@ -39,6 +40,7 @@ class AnalysisOutput:
         """Write the figures and the HTML report, unless they are up to date."""
         if self.record.was_up_to_date:
             return
+        import_for_command("matplotlib", "matplotlib.backends.backend_agg", "p2pfl.analysis.report.figures")
         from p2pfl.analysis import tables
         from p2pfl.analysis.plots import style
 

@@ -188,22 +188,23 @@ def _batch_jobs(jobs: Sequence[BaselineJob], max_parallel: int) -> list[list[int
     return [*pooled, *(batch for start in range(max_parallel) if (batch := local_only[start::max_parallel]))]
 
 
-def consensus_distance_from_files(paths: Sequence[Path]) -> float | None:
+def consensus_distance_from_files(paths: Sequence[Path], share: str = "") -> float | None:
     """Return the consensus distance of saved models: their mean squared distance from the average model.
 
-    This is Ξ² = (1/n) Σ‖x_i − x̄‖² over the parameters. The result is None if a file is missing.
+    This is Ξ² = (1/n) Σ‖x_i − x̄‖² over the parameters that `share` selects. The result is None if a file is missing.
     """
     import numpy as np
     from safetensors import safe_open
     from safetensors.numpy import load_file
 
+    from p2pfl.averaging.shares.shared_tensors import is_shared
     from p2pfl.storage.models.model_files import parameter_names
 
     if not paths or not all(path.exists() for path in paths):
         return None
     models: list[Mapping[str, Any]] = [load_file(path) for path in paths]
     with safe_open(paths[0], "numpy") as file:
-        names = parameter_names(models[0], file.metadata() or {})
+        names = [name for name in parameter_names(models[0], file.metadata() or {}) if is_shared(name, share)]
     total = 0.0
     for name in names:
         stack = np.stack([model[name].astype(np.float64) for model in models])

@@ -11,6 +11,7 @@ from p2pfl.data.heterogeneity import measure_heterogeneity
 from p2pfl.graphs.named import is_generator_spec
 from p2pfl.learning.decision import class_counts
 from p2pfl.learning.learner import Evaluation
+from p2pfl.recipe.protocol_rules import build_averaging
 from p2pfl.simulation.results.record import SimulationRecorder
 from p2pfl.simulation.setup.data_split import labels_of
 from p2pfl.simulation.setup.engine_interface import FinalState
@@ -99,6 +100,7 @@ def build_summary(
         "mixing": recipe.mixing,
         "model": recipe.model,
         "parameters": (layout.whole or layout).size,
+        "share_bytes": build_averaging(recipe, layout, "0").exact_share_bytes,
         "data": recipe.data,
         "split": recipe.split,
         "alpha": recipe.alpha,

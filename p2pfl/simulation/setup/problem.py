@@ -16,7 +16,7 @@ from p2pfl.data.examples import Data, Examples
 from p2pfl.data.partition import Indices
 from p2pfl.data.sources.quadratic_objective import Objective
 from p2pfl.graphs.mixing import mixing_csr, push_sum_csr
-from p2pfl.graphs.sample_weighting import fedavg_csr, fedavg_weights, sample_weighted_csr
+from p2pfl.graphs.sample_weighting import sample_weights_csr
 from p2pfl.graphs.schedule import Schedule
 from p2pfl.graphs.spectra import second_eigenvalue_modulus
 from p2pfl.graphs.topology import Topology
@@ -159,8 +159,7 @@ class Problem:
         """
         recipe = self.recipe
         if recipe.sample_weight_fn is not None:
-            make_weights = fedavg_csr if recipe.sample_weight_fn is fedavg_weights else sample_weighted_csr
-            return make_weights(topology, self.counts)
+            return sample_weights_csr(recipe.sample_weight_fn, topology, self.counts)
         return push_sum_csr(topology) if recipe.method.algorithm.exchange == "push" else mixing_csr(topology)
 
     @property

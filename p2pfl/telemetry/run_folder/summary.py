@@ -42,6 +42,7 @@ class RunSummary(TypedDict):
     error: str | None
     folder: str | None
     outcome: NotRequired[Mapping[str, Any]]  # an `Outcome`
+    share_bytes: NotRequired[int | None]  # size of the message that carries a model, unless it is compressed
     personalization: NotRequired[str]  # a sentence that states the outcome of `personalize`
 
 
