@@ -58,7 +58,8 @@ def test_single_run_is_summarized_and_plotted_in_its_folder(single_run: Path) ->
     assert line_mentions(text, "spectral gap", "from the topology")
     plots = sorted(path.name for path in (single_run / "plots").glob("[!.]*"))
     assert plots == [
-        f"{name}.png" for name in ("accuracy", "consensus", "labels", "mixing-matrix", "network", "spectrum")
+        f"{name}.png"
+        for name in ("accuracy", "consensus", "labels", "mixing-matrix", "network", "spectrum", "training-loss")
     ]
 
 

@@ -52,7 +52,9 @@ def plot_label_counts(partition: "pd.DataFrame", peers: Sequence[str]) -> Figure
             for x, count in enumerate(row):
                 if count:
                     text_color = "white" if count > 0.55 * max_count else "black"
-                    panel.text(x, y, str(int(count)), ha="center", va="center", fontsize=6, color=text_color)
+                    panel.text(
+                        x, y, str(int(count)), ha="center", va="center", fontsize=6, color=text_color, in_layout=False
+                    )
     else:
         bar = fig.colorbar(image, ax=panel, label="examples", fraction=0.06, pad=0.02)
         ticks.set_linear_ticks(bar.ax.yaxis, integer=True)

@@ -12,6 +12,7 @@ from typing import Any, ParamSpec
 
 import matplotlib as mpl
 from matplotlib.axes import Axes
+from matplotlib.backends.backend_agg import FigureCanvasAgg
 from matplotlib.figure import Figure
 from matplotlib.text import Text
 
@@ -23,6 +24,7 @@ _P = ParamSpec("_P")
 COLUMN = 3.4  # width of one column of a two-column page, in inches
 PAGE = 7.0  # width of both columns, in inches
 FORMATS = ("png", "svg", "pdf")
+_PNG_COMPRESSION = 3  # the default of 6 takes twice as long
 _INCHES_PER_MM = 1 / 25.4
 _WIDTH_RANGE_MM = (50, 400)  # minimum and maximum figure width
 _MIN_PANEL_WIDTH_INCHES = 2.1  # narrower panels are stacked vertically
@@ -65,7 +67,6 @@ _RC_PARAMS: Any = {  # typed as Any because Matplotlib's type hints require lite
     "pdf.fonttype": 42,  # TrueType, because journals reject Type 3 fonts
     "svg.hashsalt": "p2pfl",  # makes SVG output reproducible
     "svg.fonttype": "path",
-    "axes.formatter.use_mathtext": True,
     "axes.formatter.limits": (-4, 5),
     "figure.dpi": 100,
     "savefig.dpi": 250,
@@ -223,8 +224,29 @@ def render(figure: Figure, file_format: str) -> bytes:
     """Return the content of a figure's file in one of the `FORMATS`."""
     buffer, metadata = io.BytesIO(), {"png": {}, "svg": {"Date": None}, "pdf": {"CreationDate": None}}[file_format]
     with mpl.rc_context(_RC_PARAMS):
-        figure.savefig(buffer, format=file_format, metadata=metadata)
+        if file_format == "png":
+            with _fixed_layout(figure):
+                figure.savefig(buffer, format="png", pil_kwargs={"compress_level": _PNG_COMPRESSION})
+        else:
+            figure.savefig(buffer, format=file_format, metadata=metadata)
     return buffer.getvalue()
+
+
+@contextmanager
+def _fixed_layout(figure: Figure) -> Iterator[None]:
+    """Lay out a figure for a PNG file in advance. Otherwise, `savefig` draws the figure twice."""
+    engine, dpi, canvas = figure.get_layout_engine(), figure.dpi, figure.canvas
+    try:
+        figure.set_dpi(_RC_PARAMS["savefig.dpi"])
+        FigureCanvasAgg(figure)  # the layout and the file then share one renderer, with its measured texts
+        if engine is not None:
+            engine.execute(figure)
+        figure.set_layout_engine(None)
+        yield
+    finally:
+        figure.set_layout_engine(engine)
+        figure.set_dpi(dpi)
+        figure.set_canvas(canvas)
 
 
 def as_svg(figure: Figure) -> bytes:

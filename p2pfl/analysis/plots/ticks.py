@@ -16,6 +16,7 @@ from matplotlib.ticker import (
     MaxNLocator,
     NullFormatter,
     NullLocator,
+    ScalarFormatter,
 )
 
 _TICK_STEPS = (1, 2, 5, 10)
@@ -32,6 +33,8 @@ def set_linear_ticks(axis: Axis, integer: bool = False) -> None:
     axis.set_major_locator(
         _LinearTickLocator(axis, steps=_TICK_STEPS, integer=integer, min_n_ticks=1 if integer else 2)
     )
+    if type(axis.get_major_formatter()) is ScalarFormatter:
+        axis.set_major_formatter(_LinearTickFormatter())
 
 
 def set_value_ticks(axis: Axis, data: npt.ArrayLike) -> None:
@@ -105,6 +108,17 @@ class _LinearTickLocator(MaxNLocator):
     def tick_values(self, vmin: float, vmax: float) -> Any:
         self.set_params(nbins=max(1, min(_MAX_TICKS + 1, self._target_axis.get_tick_space())))
         return super().tick_values(vmin, vmax)
+
+
+class _LinearTickFormatter(ScalarFormatter):
+    """A formatter that typesets only the common power of ten as math, because parsing math text is slow."""
+
+    def get_offset(self) -> str:
+        self.set_useMathText(True)
+        try:
+            return super().get_offset()
+        finally:
+            self.set_useMathText(False)
 
 
 class _LogTickLocator(LogLocator):

@@ -40,7 +40,7 @@ class AnalysisOutput:
         """Write the figures and the HTML report, unless they are up to date."""
         if self.record.was_up_to_date:
             return
-        import_for_command("matplotlib", "matplotlib.backends.backend_agg", "p2pfl.analysis.report.figures")
+        import_for_command("matplotlib", "p2pfl.analysis.report.figures")
         from p2pfl.analysis import tables
         from p2pfl.analysis.plots import style
 
