@@ -132,7 +132,7 @@ def test_single_run_json_contains_all_metrics_and_plots(single_run: Path, tmp_pa
     assert report["volume"]["busiest"] == {"peer": "0", "bytes": 16_000}
     assert report["references"] == {"alone": 0.2, "pooled": 0.98}
     assert set(report["to_target"].values()) == {None}
-    assert len(report["figures"]) == 6
+    assert len(report["figures"]) == 7
     assert all(Path(figure).read_text(encoding="utf-8").startswith("<?xml") for figure in report["figures"])
     assert report["report"] is None
 

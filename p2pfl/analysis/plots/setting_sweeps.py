@@ -101,7 +101,7 @@ def _figures_for_setting(
     if any(len(group.runs) > 1 or group.failed for group in groups):
         sizes = describe_sample_sizes(groups)
         error_bar_note = f" Error bars show one standard deviation s over {sizes} ({ON_LOGARITHMIC_AXES})."
-    caption_suffix = "".join(f", {name} = {value}" for name, value in fixed_settings.items())
+    caption_suffix = "".join(f", {name} = {study.display(value)}" for name, value in fixed_settings.items())
     caption = (
         f"Final {_FINAL_METRICS[column][0]} and consensus distance versus {setting}{caption_suffix}.{error_bar_note}"
     )

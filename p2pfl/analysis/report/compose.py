@@ -38,7 +38,7 @@ _GLOSSARY: Mapping[str, str] = {
     "spectral gap": "1 minus the second largest absolute eigenvalue of the mixing matrix. For a periodic topology, "
     "it is the value per round.",
     "MB per peer": "The model data sent by one peer, including framing. The expected total per round is peers × mean "
-    "degree × parameters × 4 bytes (8 bytes for float64).",
+    "degree × the size of a message.",
     "to target": "The cost until the mean accuracy first reached the target, interpolated between evaluations. For a "
     "simulation, wall-clock time is the running time of the simulator.",
     "alone, pooled, FedAvg": "Baselines on the same data: each peer trains alone, one model trains on all data, or "
