@@ -4,8 +4,6 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any, cast
 
-import msgspec
-
 from p2pfl.live.peer import Peer
 from p2pfl.live.result import Result
 from p2pfl.recipe.recipe import NetworkRecipe
@@ -59,7 +57,7 @@ def build_summary(
         "personalization": result.personalization,
         "error": result.error or None,
         "stopped_by": None,
-        "outcome": msgspec.to_builtins(result.outcome),
+        "outcome": result.outcome.to_dict(),
     }
     if result.share_bytes is not None:
         summary["share_bytes"] = result.share_bytes

@@ -72,7 +72,7 @@ def baseline_scores(summary: Mapping[str, Any], baselines: Mapping[str, Mapping[
             added["pooled"] = {
                 name: each if name.startswith("own_") else Score(each.mean) for name, each in pooled.items()
             }
-        results["outcome"] = msgspec.to_builtins(msgspec.structs.replace(outcome, baselines=outcome.baselines | added))
+        results["outcome"] = msgspec.structs.replace(outcome, baselines=outcome.baselines | added).to_dict()
     return results
 
 
@@ -88,5 +88,5 @@ def drop_incomplete_baselines(summary: Mapping[str, Any], folder: Path, rounds: 
     incomplete = dict.fromkeys((name for name in BASELINE_NAMES if summary.get(name) and name not in complete), None)
     if (outcome := stored_outcome(summary)) is not None:
         kept = {name: scores for name, scores in outcome.baselines.items() if name not in incomplete}
-        summary = {**summary, "outcome": msgspec.to_builtins(msgspec.structs.replace(outcome, baselines=kept))}
+        summary = {**summary, "outcome": msgspec.structs.replace(outcome, baselines=kept).to_dict()}
     return {**summary, **incomplete, **({"references": complete} if paths else {})}

@@ -8,7 +8,6 @@ from pathlib import Path
 from typing import Any
 from zipfile import ZipFile
 
-import msgspec
 import numpy as np
 import torch
 from torch import nn
@@ -203,7 +202,7 @@ def _run_once(problem: Problem, options: SimulationOptions, records: list[Simula
             previous=previous_summary,
             error=str(error),
         )
-        failure_summary["outcome"] = msgspec.to_builtins(build_outcome(record, failure_summary, previous_summary))
+        failure_summary["outcome"] = build_outcome(record, failure_summary, previous_summary).to_dict()
         record.write_summary(failure_summary)
         raise
     finally:
@@ -228,7 +227,7 @@ def _run_once(problem: Problem, options: SimulationOptions, records: list[Simula
         problem, final, ending.vectors, layout, options.folder, record, {}, tuned, ending.memory, personalized
     )
     write_models(run, options.save_models)
-    final["outcome"] = msgspec.to_builtins(build_outcome(record, final, previous_summary, tuned))
+    final["outcome"] = build_outcome(record, final, previous_summary, tuned).to_dict()
     record.write_summary(run.summary)
     # Save the checkpoint last, so that a run with a final checkpoint always has a summary, even if it is killed.
     record.save(ending.round, ending.vectors, ending.memory)

@@ -53,6 +53,7 @@ def write_peer_folders(folder: Path, **settings) -> list[Path]:
         summary = {
             "peer": name,
             "peers": 3,
+            "rounds": 4,
             "accuracy": {"mean": final_accuracy_value, "worst": final_accuracy_value},
             "bytes_sent": 8 * SHARE_BYTES,
         }

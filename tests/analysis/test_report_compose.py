@@ -260,7 +260,7 @@ def test_overview_has_predictions_and_measurements() -> None:
 @pytest.mark.slow
 def test_overview_of_single_live_peer_covers_only_that_peer() -> None:
     full_run = synthetic_run("ring", peers=4, rounds=4)
-    live_summary = {key: value for key, value in full_run.summary.items() if key != "engine"}
+    live_summary = {key: value for key, value in full_run.summary.items() if key != "engine"} | {"peer": "0"}
     run = replace(full_run, summary=live_summary, metrics=full_run.metrics[full_run.metrics["peer"] == "0"])
     row_labels = overview.readable(overview.of_run(run, curves(run)))[""].tolist()
     assert mentions(overview.title(run), "4 peers", "ring", "seed 0", "from 1")

@@ -275,7 +275,13 @@ def train_loops(folder, steps, after_step):
 
 def test_loop_scores_after_the_block_belong_to_the_common_model(tmp_path, caplog):
     sites, peers = train_loops(tmp_path, 5, lambda peer, site: peer.log(test_loss=site.loss(), dice=0.1))
-    assert (peers[0].result.outcome.model.kind, peers[0].result.outcome.scores) == ("common", {})
+    unscored = peers[0].result.outcome
+    assert (unscored.end, unscored.planned_rounds, unscored.model.kind, unscored.scores) == (
+        "completed",
+        None,
+        "common",
+        {},
+    )
     for site, peer in zip(sites, peers, strict=True):
         peer.log(test_loss=site.loss(), dice=0.75)
     expected = {"loss": mean(site.loss().item() for site in sites), "dice": 0.75}

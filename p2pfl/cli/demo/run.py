@@ -324,7 +324,7 @@ class Demo:
             summary["personalization"] = describe_personalization(helped, self.peers)
         outcome = derive_outcome(summary, {"rounds": recipe.rounds})
         peers = [final.outcome for final in finals.values() if final.outcome is not None]
-        summary["outcome"] = msgspec.to_builtins(_with_peers(outcome, peers) if peers else outcome)
+        summary["outcome"] = (_with_peers(outcome, peers) if peers else outcome).to_dict()
         try:
             folder.write_partition(
                 (name, label, count) for name, counts in demo_peers.partition.items() for label, count in counts.items()

@@ -128,9 +128,7 @@ class ForegroundRun:
             previous = folder.summary_or_empty()
             if _copy_previous_results(self.summary, previous, is_at_checkpoint=is_at_checkpoint):
                 earlier = read_outcome(previous, msgspec.structs.asdict(recipe), model_files(folder.path))
-                self.summary["outcome"] = msgspec.to_builtins(
-                    _continue_outcome(earlier, read_outcome(self.summary, {}))
-                )
+                self.summary["outcome"] = _continue_outcome(earlier, read_outcome(self.summary, {})).to_dict()
         if result.error and result.file is not None:
             self._printer.print_message(
                 f"the run was aborted. The model from round {result.round} is saved in {result.file}."

@@ -38,7 +38,7 @@ def record_verdict(summary: PeerSummary, verdict: Verdict | None, command: str =
     if final is not None and summary["accuracy"]:  # the rounds were scored without the decision weights
         summary["accuracy"] = mean_and_worst([final])
     if (outcome := stored_outcome(summary)) is not None:
-        summary["outcome"] = msgspec.to_builtins(with_verdict(outcome, summary["verdict"]))
+        summary["outcome"] = with_verdict(outcome, summary["verdict"]).to_dict()
 
 
 def wants_baseline(alone: str, result: "Result") -> bool:

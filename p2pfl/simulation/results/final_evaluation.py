@@ -24,7 +24,7 @@ def score_final_models(record: SimulationRecorder, ending: FinalState, layout: M
     honest = record.honest_peers(last)
     if record.has_replaced_models or (problem.test is not None and not last.evaluated):
         _replace_scores(record, last, ending, layout)
-    elif problem.test is not None and problem.peers <= _MAX_PEERS_FOR_TASK_METRICS:
+    elif problem.test is not None and problem.optimum is None and problem.peers <= _MAX_PEERS_FOR_TASK_METRICS:
         skipped = problem.task_metrics.keys() - {"accuracy", *last.metrics}
         if skipped:
             metrics = _task_metrics(_evaluate(record, ending, layout, honest)[0], problem.peers)

@@ -45,8 +45,10 @@ def build_outcome(
         model = replace(model, accuracies={})
     elif tuned is None and record.last_evaluated is not record.last:
         model = replace(model, accuracies=_accuracies(record))
-    own_metrics = [metric.name for metric in problem.metrics if metric.gets == "outputs"]
-    return replace(outcome, model=model, metric=choose_metric(model.scores, own_metrics))
+    preferred = [metric.name for metric in problem.metrics if metric.gets == "outputs"]
+    if problem.optimum is not None:  # the targets of a synthetic objective have no unit
+        preferred.append("loss")
+    return replace(outcome, model=model, metric=choose_metric(model.scores, preferred))
 
 
 def _accuracies(record: SimulationRecorder) -> dict[str, float]:

@@ -2,7 +2,7 @@
 
 import math
 from collections.abc import Iterable, Mapping, Sequence
-from typing import Literal, TypeAlias, get_args
+from typing import Any, Literal, TypeAlias, get_args
 
 import msgspec
 
@@ -106,6 +106,10 @@ class Outcome(msgspec.Struct, frozen=True):
     def other_model(self, kind: ModelKind) -> SavedModel | None:
         """Return the entry of `other_models` that is of a given kind, if there is one."""
         return next((model for model in self.other_models if model.kind == kind), None)
+
+    def to_dict(self) -> dict[str, Any]:
+        """Return the record as it is stored under the key `outcome` of summary.json."""
+        return msgspec.json.decode(msgspec.json.encode(self), type=dict[str, Any])
 
 
 def is_higher_better(name: str) -> bool | None:
