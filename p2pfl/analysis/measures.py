@@ -15,6 +15,7 @@ from p2pfl.errors import DataError, UsageError
 from p2pfl.storage.run_layout import VALIDATION_COLUMNS
 from p2pfl.telemetry.run_folder.folder import RunFolder
 from p2pfl.telemetry.run_folder.tables import METRICS_COLUMNS, OWN_TEST_COLUMNS, ROUNDS_COLUMNS
+from p2pfl.vectors.layout import ModelLayout
 
 if TYPE_CHECKING:
     import pandas as pd
@@ -300,7 +301,6 @@ def volume(run: Measured) -> Volume:
     else:
         senders = [name for name in dict.fromkeys([*members(run), *by_peer.index]) if name in by_peer.index]
     by_peer = by_peer.reindex(senders).fillna(0).astype(int)
-    size = parameters(run)
     by_edge = edges.groupby(["from", "to"])["bytes"].sum().reset_index()
     busiest = (str(by_peer.idxmax()), int(by_peer.max())) if len(by_peer) else None
     return Volume(
@@ -309,7 +309,7 @@ def volume(run: Measured) -> Volume:
         by_edge=by_edge,
         by_round=by_round,
         busiest=busiest,
-        analytic_per_round=expected_bytes_per_round(run, None if size is None else size * bytes_per_parameter(run)),
+        analytic_per_round=expected_bytes_per_round(run, None if "share_bytes" in run.summary else _model_bytes(run)),
     )
 
 
@@ -318,17 +318,29 @@ def parameters(run: Measured) -> int | None:
     recorded = run.summary.get("parameters")
     if recorded is not None:
         return int(recorded)
+    layout = _saved_layout(run)
+    return None if layout is None else layout.size
+
+
+def _saved_layout(run: Measured) -> ModelLayout | None:
+    """Return the names and shapes of the tensors in a run's first model file, if it has one."""
     folder = getattr(run, "folder", None)
     model_files = RunFolder(folder).model_files() if folder is not None else []
     if not model_files:
         return None
     from safetensors import safe_open
 
-    total = 0
     with safe_open(model_files[0], framework="numpy") as file:
-        for name in file.keys():  # noqa: SIM118  # `file` is not a dict
-            total += int(np.prod(file.get_slice(name).get_shape()))
-    return total
+        names = file.keys()
+        return ModelLayout(tuple((name, tuple(file.get_slice(name).get_shape())) for name in names))
+
+
+def _model_bytes(run: Measured) -> int | None:
+    """Estimate the size of a message with the whole model, including its header if the tensors' names are known."""
+    size, layout = parameters(run), _saved_layout(run)
+    if size is None:
+        return None
+    return size * bytes_per_parameter(run) + (0 if layout is None else len(layout.header))
 
 
 def bytes_per_parameter(run: Measured) -> int:

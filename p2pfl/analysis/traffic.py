@@ -9,6 +9,8 @@ from p2pfl.graphs import slicing
 if TYPE_CHECKING:
     import pandas as pd
 
+_ESTIMATE_TOLERANCE = 0.95  # a model file has a few more tensors than a message, such as BatchNorm's counters
+
 
 def bytes_sent(run: Measured) -> "pd.Series[int]":
     """Return the bytes that a peer sent for each row of `run.metrics`.
@@ -31,7 +33,7 @@ def expected_bytes_per_round(run: Measured, model_bytes: int | None) -> float | 
     The result is None if the size of a message or the number of receivers is unknown.
 
     Args:
-        model_bytes: The size of all parameters, for runs that have not recorded the size of their messages.
+        model_bytes: The size of the whole model, for runs that have not recorded the size of their messages.
     """
     rows, method = run.metrics, method_of(run)
     size = _share_bytes(run, model_bytes)
@@ -64,8 +66,8 @@ def _share_bytes(run: Measured, model_bytes: int | None) -> int | None:
     if model_bytes is None or method is None or run.recipe.compressor != "none" or run.recipe.share:
         return None
     size = model_bytes * method.algorithm.parts
-    if run.edges.empty or run.edges["bytes"].max() < size:  # frozen layers or slices have made the messages smaller
-        return None
+    if run.edges.empty or run.edges["bytes"].max() < _ESTIMATE_TOLERANCE * size:
+        return None  # frozen layers or slices have made the messages smaller
     return size
 
 

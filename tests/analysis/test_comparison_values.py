@@ -95,6 +95,18 @@ def test_distance_of_saved_models_excludes_local_layers_and_a_common_model(tmp_p
     assert summarize(folders)["consensus_distance"] == pytest.approx(distance)
 
 
+@pytest.mark.parametrize(("size", "is_sent_whole"), [(5, True), (500, False)])
+def test_expected_traffic_of_an_earlier_release_comes_from_its_model_file(tmp_path, size, is_sent_whole):
+    folder = write_live_run(tmp_path, compressor="quantize:bits=8")[0]  # which records no message size
+    recipe = folder / "recipe.toml"
+    recipe.write_text(recipe.read_text(encoding="utf-8").replace('"quantize:bits=8"', '"none"'), encoding="utf-8")
+    file = folder / "models" / "alice.safetensors"
+    file.parent.mkdir()
+    save_file({"weight": np.zeros(size, np.float32)}, file)
+    expected = 2 * file.stat().st_size if is_sent_whole else None
+    assert summarize([folder])["volume"]["analytic_per_round"] == expected
+
+
 def with_frozen_layer():
     return nn.Sequential(nn.Linear(2, 8).requires_grad_(False), nn.Linear(8, 2))
 

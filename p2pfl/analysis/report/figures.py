@@ -56,6 +56,8 @@ def plot_run(run: Measured, curve: "pd.DataFrame") -> list[CaptionedFigure]:
     costs, cost_note = x_axes.choose_x_axes([curve], use_wall_time=not is_simulated(run))
     label, saved = short_name(topology_label(run)), run.outcome.model
     notes = _describe_attendance(run) + cost_note
+    if run.outcome.end == "diverged":
+        notes = f" The run diverged, and values that are not finite are not drawn.{notes}"
     test_figures = _plot_test_scores(run, curve, costs, notes)
     return [
         *test_figures,
@@ -85,7 +87,7 @@ def _plot_test_scores(run: Measured, curve: "pd.DataFrame", costs: list[str], no
     return [
         CaptionedFigure(
             name,
-            f"{title} {versus}{_note_infinite(curve, column)}{notes}",
+            f"{title} {versus}{notes}",
             run_curves.plot_run_metric(run, curve, column, costs),
         )
         for column, (name, title) in _ERROR_FIGURES.items()
@@ -100,18 +102,13 @@ def _plot_training_loss(
         return []
     if "steps" not in costs and x_axes.steps_per_round(curve) is None and curve["steps"].max() > 0:
         costs = [costs[0], "steps", *costs[1:]]
-    caption = "Training loss of each round's local steps." + _note_infinite(curve, "train_loss")
+    caption = "Training loss of each round's local steps."
     if curve["validation_loss"].notna().any():
         caption += " The validation loss is measured after averaging."
     if not has_test_scores:
         caption += " The run has no test scores."
     figure = run_curves.plot_run_metric(run, curve, "train_loss", costs)
     return [CaptionedFigure("training-loss" if has_test_scores else "loss", caption + notes, figure)]
-
-
-def _note_infinite(curve: "pd.DataFrame", column: str) -> str:
-    rounds = curve["rounds"][np.isinf(curve[column])].to_numpy()
-    return f" It was infinite in {_describe_rounds(rounds)}." if len(rounds) else ""
 
 
 def _plot_distances(run: Measured, curve: "pd.DataFrame") -> list[CaptionedFigure]:
