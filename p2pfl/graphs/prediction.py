@@ -15,6 +15,12 @@ from typing import TYPE_CHECKING
 import numpy as np
 from scipy.sparse import csr_array
 
+from p2pfl.graphs.consensus_rounds import (
+    periods_from_powers,
+    rounds_from_gap,
+    rounds_from_powers,
+    rounds_from_simulation,
+)
 from p2pfl.graphs.links import NUM_SAMPLED_ROUNDS, LinkStatistics, count_links, link_statistics
 from p2pfl.graphs.mixing import mixing_csr
 from p2pfl.graphs.noise import (
@@ -52,6 +58,7 @@ from p2pfl.old_names import renamed_getattr
 
 GAMMAS = (0.9, 0.99)  # values of γ for which the effective number of neighbors is reported
 MIXING_THRESHOLD = 1e-3  # fraction of the initial distance to consensus that remains after the mixing time
+CONSENSUS_THRESHOLD = 1e-2  # the same for `consensus_rounds`
 _NONZERO_EIGENVALUE_THRESHOLD = 0.1  # an eigenvalue of this size cannot be a zero perturbed by rounding
 _MAX_SIMULATED_MIXING_TIME = 2000  # mixing time, in rounds, above which a simulation would take minutes
 
@@ -175,34 +182,40 @@ class Prediction:
             return None
         period = self.schedule.period or 1
         if self._can_solve_exactly and (self.singular_gap is None or self.singular_gap <= ZERO_TOLERANCE):
-            return period * self._periods_to_mix
-        # Count full periods only, since the rate over a period may not hold in each round. The 1e-9 absorbs rounding.
-        log_decay = math.log(1 - positive_gaps[0]) * period if positive_gaps[0] < 1 else -math.inf
-        return period * max(1, math.ceil(math.log(MIXING_THRESHOLD) / log_decay - 1e-9))
+            return period * (periods_from_powers(self._dense_product, MIXING_THRESHOLD)[0] + 1)
+        return rounds_from_gap(positive_gaps[0], period, MIXING_THRESHOLD)
+
+    @cached_property
+    def consensus_rounds(self) -> Estimate | None:
+        """The number of rounds until the distance to consensus ‖x − x̄‖ has fallen to 1 %, for the worst initial x.
+
+        The value is exact for a normal matrix with known eigenvalues, and for any static or periodic schedule of up to
+        1,024 nodes. Larger ones are estimated from the spectral gap. For a schedule that is resampled every round, it
+        is a Monte Carlo estimate in the mean-square sense. None if the value is infinite or cannot be computed.
+        """
+        period = self.schedule.period
+        if self.schedule.nodes == 1:
+            return Estimate(0, "exact")
+        if period is None:
+            rounds = rounds_from_simulation(self.schedule, CONSENSUS_THRESHOLD, self.seed)
+            known = [each for each in (rounds, self.exact_rounds) if each is not None]
+            return Estimate(min(known), "monte carlo") if known else None
+        gap = self.spectral_gap
+        if gap is None or gap <= ZERO_TOLERANCE:
+            return None if self.exact_rounds is None else Estimate(self.exact_rounds, "formula")
+        if self._can_solve_exactly and not self._has_closed_form:
+            return Estimate(
+                rounds_from_powers(self._period_matrices, self._dense_product, CONSENSUS_THRESHOLD), "exact"
+            )
+        rounds = rounds_from_gap(gap, period, CONSENSUS_THRESHOLD)
+        rounds = min(rounds, self.exact_rounds or rounds)
+        return Estimate(rounds, "exact" if self._has_closed_form else "formula")
 
     @property
-    def _periods_to_mix(self) -> int:
-        """The number of periods until the consensus error ‖(I − J) W …‖₂ is at most `MIXING_THRESHOLD`.
-
-        It is found by repeated squaring and bisection.
-        """
-        assert self._period_product is not None  # guaranteed by the caller's node limit
-        product = (
-            self._period_product if isinstance(self._period_product, np.ndarray) else self._period_product.toarray()
-        )
-
-        def exceeds_threshold(power: Dense) -> bool:
-            return float(np.linalg.eigvalsh(power.T @ power)[-1]) > MIXING_THRESHOLD**2
-
-        powers = [np.asarray(product - product.mean(axis=0))]  # entry k is the error after 2^k periods
-        while exceeds_threshold(powers[-1]):
-            powers.append(powers[-1] @ powers[-1])
-        error, periods = np.eye(len(product)), 0
-        for exponent in reversed(range(len(powers) - 1)):
-            candidate = error @ powers[exponent]
-            if exceeds_threshold(candidate):
-                error, periods = candidate, periods + (1 << exponent)
-        return periods + 1
+    def _dense_product(self) -> Dense:
+        product = self._period_product
+        assert product is not None  # guaranteed by the callers' node limit
+        return product if isinstance(product, np.ndarray) else product.toarray()
 
     @cached_property
     def exact_rounds(self) -> int | None:

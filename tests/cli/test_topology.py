@@ -343,7 +343,6 @@ def test_width_option_sets_image_width(run: Run, tmp_path: Path, command: str) -
     ("arguments", "columns", "expected"),
     [
         ((), 200, {"rounds to consensus"}),
-        ((), 40, set()),  # a narrow table omits the column, because neither topology reaches exact consensus
         (("--upload-limit", 5), 200, {"s to consensus"}),
     ],
 )

@@ -159,6 +159,8 @@ def test_directed_mixing_time_includes_rounds_that_increase_distance() -> None:
     assert prediction.singular_gap < 0
     distances = [np.linalg.norm((np.eye(4) - 0.25) @ np.linalg.matrix_power(matrix, rounds), 2) for rounds in range(60)]
     assert prediction.mixing_time == next(rounds for rounds, distance in enumerate(distances) if distance <= 1e-3)
+    assert prediction.consensus_rounds is not None
+    assert prediction.consensus_rounds.value == rounds_by_iteration(prediction.schedule)
 
 
 @pytest.mark.parametrize("name", ["ring", "torus", "star", "exponential", "one-peer-exponential", "base:k=2"])
@@ -329,3 +331,46 @@ def test_exact_rounds_of_large_schedule_are_found_or_marked_unknown() -> None:
         never = Prediction(schedule(name, 2048))
         assert (never.exact_rounds, never.exact_unknown) == (None, False)
     assert Prediction(schedule("one-peer-exponential", 5000)).exact_unknown
+
+
+def rounds_by_iteration(graph_schedule: Schedule) -> int:
+    """Average until no initial models keep more than 1 % of their distance from their average."""
+    models, rounds = np.eye(graph_schedule.nodes), 0
+    while np.linalg.norm(models - models.mean(axis=0), 2) > 0.01:
+        models = mixing_matrix(graph_schedule.at(rounds)) @ models
+        rounds += 1
+    return rounds
+
+
+@pytest.mark.parametrize(
+    ("name", "nodes"),
+    [
+        ("ring", 16),
+        ("torus", 16),
+        ("complete", 16),
+        ("star", 9),
+        ("exponential", 12),
+        ("one-peer-exponential", 12),
+        ("one-peer-exponential", 16),
+        ("base:k=2", 11),
+    ],
+)
+def test_consensus_rounds_match_iteration(name: str, nodes: int) -> None:
+    estimate = Prediction(schedule(name, nodes)).consensus_rounds
+    assert estimate is not None
+    assert (estimate.value, estimate.how) == (rounds_by_iteration(schedule(name, nodes)), "exact")
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("name", ["random-matching", "epidemic-local"])
+def test_consensus_rounds_of_random_schedule_match_mean_square_of_trials(name: str) -> None:
+    graph_schedule, trials, length = schedule(name, 16), 30, 25
+    squares = np.zeros(length)
+    for trial in range(trials):
+        models = np.eye(16)
+        for round in range(length):
+            models = mixing_matrix(graph_schedule.at(trial * length + round)) @ models
+            squares[round] += ((models - models.mean(axis=0)) ** 2).sum() / 15 / trials
+    estimate = Prediction(graph_schedule).consensus_rounds
+    assert estimate is not None
+    assert estimate.value == pytest.approx(1 + np.flatnonzero(squares <= 1e-4)[0], abs=1)

@@ -52,7 +52,8 @@ _LEGEND = {
     "variance 1 in every round. It depends only on the topology. Lower is better.",
     "s to consensus": "Seconds of rounds in which every peer waits for all neighbors, until the models are 1,000 "
     "times closer to their average. ≤ marks a time that depends on a limit for which only a lower bound is known.",
-    "rounds to consensus": "Rounds of averaging until all models are exactly equal. – means never or not computed.",
+    "rounds to consensus": "Rounds of averaging until the models' distance from their average has fallen to 1 %, from "
+    "the worst start. – means never or not computed.",
 }
 
 app = CommandApp(
@@ -177,6 +178,7 @@ def prediction_to_json(prediction: "Prediction", model_bytes: int) -> dict[str, 
     links = prediction.links
     finite_rounds = finite_time_rounds(schedule.at(0)) if schedule.static else None
     floor, contraction = prediction.noise_floor, prediction.contraction
+    consensus = prediction.consensus_rounds
     is_estimated = floor is not None and floor.how == "monte carlo"
     neighbors = {gamma: prediction.effective_neighbors(gamma) for gamma in GAMMAS}
     first = neighbors[GAMMAS[0]]
@@ -193,6 +195,8 @@ def prediction_to_json(prediction: "Prediction", model_bytes: int) -> dict[str, 
         "singular_gap": prediction.singular_gap,
         "gaps_how": prediction.estimation_method,
         "mixing_time": prediction.mixing_time,
+        "consensus_rounds": None if consensus is None else int(consensus.value),
+        "consensus_rounds_how": None if consensus is None else consensus.how,
         "contraction": _estimate_to_json(contraction),
         "effective_neighbors": {
             str(gamma): estimate.value if estimate else None for gamma, estimate in neighbors.items()
@@ -224,6 +228,8 @@ def _skipped_metrics(summary: dict[str, Any], exact_unknown: bool) -> Iterable[s
         yield "effective_neighbors"
     if summary["diameter"] is None and summary["period"] and not never_converges:
         yield "diameter"
+    if summary["consensus_rounds"] is None and not never_converges:
+        yield "consensus_rounds"
     if exact_unknown:
         yield "exact_rounds"
     if (

@@ -221,7 +221,7 @@ def _print_ranking(rows: Sequence[dict[str, Any]], ranked: "Sequence[Prediction]
             format_number(row["spectral_gap"], 3),
             format_number(row["effective_neighbors"]["0.9"], 3),
             format_noise_floor(row),
-            format_number(row["exact_rounds"]),
+            _format_consensus_rounds(row),
             format_number(row["bytes_per_round"] / 1e6, 3),
         )
         for row in rows
@@ -243,7 +243,7 @@ def _print_ranking(rows: Sequence[dict[str, Any]], ranked: "Sequence[Prediction]
     shown = print_table(console, ("topology", *map(number_column, titles)), cells, keys=1)
     print_legend(console, shown)
     gamma_note = " Effective neighbors are for γ=0.9." if "effective neighbors" in shown else ""
-    estimate_note = " ~ marks a Monte Carlo estimate." if any(row["noise_floor_estimate"] for row in rows) else ""
+    estimate_note = " ~ marks an estimate." if any(cell.startswith("~") for row in cells for cell in row[1:]) else ""
     notes = [
         f"{order}{estimate_note}{gamma_note} MB per round is the "
         f"total sent by all peers for a model of {format_number(model_bytes / 1e6, 3)} MB. To change the model size, "
@@ -256,6 +256,11 @@ def _print_ranking(rows: Sequence[dict[str, Any]], ranked: "Sequence[Prediction]
         console.print(note, style="dim")
     for warning in dict.fromkeys(warning for row in rows for warning in row.get("warnings", ())):
         printing.print_prose(console, f"warning: {printable(warning)}")
+
+
+def _format_consensus_rounds(row: Mapping[str, Any]) -> str:
+    prefix = "" if row["consensus_rounds_how"] in (None, "exact") else "~"
+    return prefix + format_number(row["consensus_rounds"])
 
 
 def _compare_on_data(names: Sequence[str], settings: Mapping[str, Setting], json: bool) -> list[dict[str, Any]]:
