@@ -34,6 +34,7 @@ class RunGroup:
         failed: The number of additional runs that ended with an error, such as a non-finite loss.
         at: The group's value of the setting named by the `best` argument of `study`, or None if there is no such
             setting.
+        missing: The number of additional runs that a sweep has planned, and that have neither finished nor failed.
     """
 
     label: str
@@ -41,6 +42,7 @@ class RunGroup:
     runs: Mapping[Hashable, Measured]
     failed: int = 0
     at: Any = None
+    missing: int = 0
 
     @property
     def key(self) -> GroupKey:
@@ -96,7 +98,8 @@ class RunGroup:
     def sample_size(self) -> str:
         """A description of what the group's means cover, such as "3 seeds" or "2 seeds, 1 failed"."""
         finished = pluralize(len(self.runs), "seed" if self.seed_count == len(self.runs) else "run")
-        return f"{finished}, {self.failed} failed" if self.failed else finished
+        absent = {"failed": self.failed, "missing": self.missing}
+        return ", ".join([finished, *(f"{count} {state}" for state, count in absent.items() if count)])
 
     @property
     def first(self) -> Measured:
@@ -135,9 +138,10 @@ class RunGroup:
 
 def describe_sample_sizes(groups: Sequence[RunGroup]) -> str:
     """Return the caption text for the number of runs per group, such as "3 seeds" or "1 to 3 runs"."""
-    sizes = sorted({len(group.runs) for group in groups})
+    drawn = [group for group in groups if group.runs] or groups
+    sizes = sorted({len(group.runs) for group in drawn})
     failed = sum(group.failed for group in groups)
-    text = f"{sizes[0]} to {sizes[-1]} runs" if len(sizes) > 1 else replace(groups[0], failed=0).sample_size
+    text = f"{sizes[0]} to {sizes[-1]} runs" if len(sizes) > 1 else replace(drawn[0], failed=0, missing=0).sample_size
     return f"{text}, without the {failed} that failed" if failed else text
 
 

@@ -1,7 +1,8 @@
 """Groups runs that differ only in their seeds, and compares the groups with each other and with theory."""
 
 import re
-from collections.abc import Hashable, Iterable, Mapping, Sequence
+from collections import Counter
+from collections.abc import Collection, Hashable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import cached_property
 from itertools import combinations
@@ -21,19 +22,23 @@ from p2pfl.analysis.display_labels import short_names
 from p2pfl.analysis.group import SEED_PURPOSES, GroupKey, nan_mean
 from p2pfl.analysis.group import RunGroup as RunGroup
 from p2pfl.analysis.input_labels import label_inputs, sweep_labels
+from p2pfl.analysis.loading.find import RunSearchResult
 from p2pfl.analysis.loading.find import find_runs as find_runs
 from p2pfl.analysis.loading.interface import Measured, peers_of, topology_label
 from p2pfl.analysis.methods import METHOD, find_bundle, method_label
 from p2pfl.analysis.numeric_settings import parse_numeric_setting
 from p2pfl.analysis.ranking import all_runs_are_quadratic, choose_ranking_metric, group_score
 from p2pfl.analysis.statistics import Paired, RankCorrelation, holm, paired, spearman
+from p2pfl.analysis.swept_baselines import blocks_of, label_baselines, shared_panels
 from p2pfl.averaging.algorithms.named import make_algorithm
 from p2pfl.errors import DataError, UsageError
 from p2pfl.old_names import renamed_getattr
+from p2pfl.printable import format_names, pluralize, printable
 from p2pfl.recipe.from_settings import ATTACK_SETTINGS
 from p2pfl.recipe.recipe import AVERAGING_SETTINGS, Recipe
 from p2pfl.simulation.network.limits import LIMIT_SETTINGS
 from p2pfl.specs import did_you_mean_suffix, plugins
+from p2pfl.telemetry.run_folder.roster import Roster, is_repetition_setting
 from p2pfl.telemetry.run_folder.sweep_record import read_record
 
 SEEDS = ("seed", "data_seed", "init_seed", "topology_seed")
@@ -109,6 +114,8 @@ class Study:
         names: The short names that readers see for custom functions and files, keyed by the setting's value.
         methods: The settings of each method by its label, if methods are compared.
         on_own_data: Whether the groups are ranked on the clients' own test data.
+        missing: The number of planned runs that have neither finished nor failed, for each group without a result.
+        roster: The state of every run that was found or planned.
     """
 
     compared: str
@@ -121,6 +128,8 @@ class Study:
     names: Mapping[str, str] = field(default_factory=dict)
     methods: Mapping[str, Mapping[str, Any]] = field(default_factory=dict)
     on_own_data: bool = False
+    missing: Mapping[GroupKey, int] = field(default_factory=dict)
+    roster: Roster = field(default_factory=Roster)
 
     @property
     def labels(self) -> list[str]:
@@ -136,9 +145,60 @@ class Study:
         return by_block
 
     @cached_property
+    def empty_groups(self) -> list[RunGroup]:
+        """The groups without a finished run."""
+        failed = {(within, label): count for label, within, count in self.lost}
+        return [
+            RunGroup(key[1], key[0], {}, failed.get(key, 0), missing=self.missing.get(key, 0))
+            for key in {**failed, **self.missing}
+        ]
+
+    @cached_property
+    def is_complete(self) -> bool:
+        """Whether every run that belongs to the comparison has finished."""
+        groups = (*self.groups, *self.tried, *self.empty_groups)
+        has_gaps = any(group.failed or group.missing for group in groups)
+        return not (has_gaps or self.roster.absent_count or self._cut_short)
+
+    @property
+    def best_adjective(self) -> str:
+        """What tables call the leading group: "best", or "best finished" if a competitor may lack a result."""
+        return "best" if self.is_complete else "best finished"
+
+    @property
+    def has_swept_baselines(self) -> bool:
+        """Whether a baseline, such as FedAvg, is one of the groups."""
+        return any(not group.first.recipe.averages_models for group in self.groups)
+
+    def describe_absent(self, with_error: bool = False) -> list[str]:
+        """Return at most two lines that name the runs without a final result. Every ranking shows them."""
+        lines = self.roster.describe(with_error=True) if with_error else [*self._roster_lines]
+        failed = [group for group in (*(self.tried or self.groups), *self.empty_groups) if group.failed]
+        if failed and not self.roster.entries:  # the caller has passed only the failed runs
+            names = [" ".join(f"{key}={value}" for key, value in self.settings_of(group).items()) for group in failed]
+            size = pluralize(sum(group.failed for group in failed), "run")
+            lines = [printable(f"Failed ({size}): {format_names(names)}.")]
+        if self._cut_short:
+            folders = format_names([_run_name(run) for run in self._cut_short])
+            size = pluralize(len(self._cut_short), "run")
+            text = printable(f"Failed or ended early, and counted with the last measured value ({size}): {folders}.")
+            lines = [*lines[:1], " ".join([*lines[1:], text])]
+        return lines
+
+    @cached_property
+    def _roster_lines(self) -> list[str]:
+        return self.roster.describe()
+
+    @cached_property
+    def _cut_short(self) -> list[Measured]:
+        """The runs that are included although they did not finish, because their own folders were passed."""
+        runs = {id(run): run for group in self.groups for run in group.runs.values()}.values()
+        return [run for run in runs if not run.summary or run.summary.get("error") or run.summary.get("stopped")]
+
+    @cached_property
     def cells(self) -> dict[tuple[Any, ...], list[RunGroup]]:
-        """Like `blocks`, but in the same order in every block, and with an empty group wherever all runs failed."""
-        groups = [*self.groups, *(RunGroup(label, within, {}, failed) for label, within, failed in self.lost)]
+        """Like `blocks`, but in the same order in every block, and with an empty group wherever no run finished."""
+        groups = [*self.groups, *self.empty_groups]
         numbers = parse_numeric_setting(self.compared, [group.label for group in groups])
         order = numbers.by_value if numbers is not None else {}
         groups.sort(key=lambda g: (_block_sort_key(g.within), order.get(g.label, 0), self.display(g.label).lower()))
@@ -181,7 +241,8 @@ class Study:
     def block_baselines(self, within: tuple[Any, ...]) -> dict[str, float]:
         """Return the mean accuracy of each baseline that applies to all groups in a block.
 
-        The result is empty if the compared setting also affects the baselines, as alpha does.
+        The result is empty if the compared setting also affects the baselines, as alpha does. It omits the baselines
+        that are groups of the block.
         """
         groups = self.blocks.get(within, [])
         compared = next(iter(self.methods.values()), [self.compared])
@@ -191,6 +252,8 @@ class Study:
         for group in groups:
             for name, value in self.group_baselines(group).items():
                 accuracies.setdefault(name, []).append(value)
+        for group in groups:
+            accuracies.pop(group.first.recipe.algorithm, None)
         return {name: float(np.mean(accuracies[name])) for name in measures.REFERENCES if name in accuracies}
 
     @cached_property
@@ -247,7 +310,8 @@ class Study:
         if self.compared != "topology":
             return []
         results = []
-        for within, groups in self.blocks.items():
+        for within, block in self.blocks.items():
+            groups = [group for group in block if group.first.recipe.averages_models]
             if len(groups) < _MIN_RANKED_TOPOLOGIES:
                 continue
             floors = [group.noise_floor for group in groups]
@@ -276,6 +340,7 @@ def study(
     color: str = "",
     panel: str = "",
     on_own_data: bool = False,
+    found: RunSearchResult | None = None,
 ) -> Study:
     """Build a `Study` by grouping runs that differ only in their seeds and detecting which settings vary.
 
@@ -290,6 +355,7 @@ def study(
             "auto" prefers the algorithm, the robust rule or the compressor to the topology.
         panel: The setting that changes from one block to the next. Any other settings that vary change more slowly.
         on_own_data: Whether to rank the groups, and to select `best`, on the clients' own data.
+        found: The search that has found the runs. The study then also counts and names those that have not finished.
 
     Raises:
         DataError: If there are no runs, or two runs have the same settings and seeds.
@@ -299,25 +365,29 @@ def study(
         raise DataError("there are no runs to compare")
     if on_own_data and not any(run.summary.get("own_test") for run in runs):
         raise DataError("the runs' clients have no test data of their own. Remove on_own_data.")
-    has_swept_baselines = _are_baselines_methods([*runs, *failed])
+    found = found or RunSearchResult([], [])
+    requests = _requested_settings([*runs, *failed, *found.missing], found.roster)
 
     def is_reference(run: Measured) -> bool:
-        return not run.recipe.averages_models and not (has_swept_baselines and _is_in_grid(run))
+        return not run.recipe.averages_models and not requests[id(run)]
 
-    reference_runs = tuple(filter(is_reference, runs))
-    if len(reference_runs) < len(runs):
+    reference_runs = tuple(run for run in runs if not run.recipe.averages_models)
+    if not all(map(is_reference, runs)):
         runs = [run for run in runs if not is_reference(run)]
         failed = [run for run in failed if not is_reference(run)]
+    elif any(requests.values()):
+        raise DataError(" ".join(["only baselines have finished.", *found.roster.describe(with_error=True)]))
     else:
         reference_runs = ()  # all runs are baselines, so compare them with each other
-    settings = [_comparable_settings(run, has_swept_baselines) for run in (*runs, *failed)]
-    _ignore_algorithm_topologies(settings)
-    label_inputs((*runs, *failed), [_seeds_of(run) for run in (*runs, *failed)], settings)
+    members = [*runs, *failed, *found.missing]
     best, color, panel = (name.replace("-", "_") for name in (best, color, panel))
+    settings = _label_settings(members, requests, {best, panel, *([color] if color == "algorithm" else [])})
     compared, within = _assign_roles(_varying(settings), best, "auto" if color == METHOD else color, panel)
-    names = _display_names((*runs, *failed), settings)
+    names = _display_names(members, settings)
+    others = [entry for run, entry in zip(members, settings, strict=True) if run.recipe.averages_models]
+    shared = shared_panels(others, compared, within, panel) if len(others) < len(members) else {}
     methods = {}
-    if bundle := find_bundle(settings, compared, [name for name in within if name != panel]):
+    if bundle := find_bundle(settings, compared, [name for name in within if name != panel and name not in shared]):
         compared = METHOD
         within = tuple(name for name in within if name not in bundle)
         for entry in settings:
@@ -325,17 +395,26 @@ def study(
             entry[METHOD] = method_label(method, names)
             methods[entry[METHOD]] = method
     runs_by_key: dict[GroupKey, dict[Any, dict[Hashable, Measured]]] = {}
-    failures_by_key: dict[GroupKey, dict[Any, int]] = {}
-    for position, entry in enumerate(settings):
-        key, value = (tuple(entry[name] for name in within), str(entry[compared])), entry[best] if best else None
-        if position >= len(runs):
-            failure_counts = failures_by_key.setdefault(key, {})
-            failure_counts[value] = failure_counts.get(value, 0) + 1
-        else:
-            _add_run(runs_by_key.setdefault(key, {}).setdefault(value, {}), runs[position])
+    failures: dict[GroupKey, Counter[Any]] = {}  # by the value of `best`
+    missing: dict[GroupKey, Counter[Any]] = {}
+    placed_baselines = set()
+    for position, (run, entry) in enumerate(zip(members, settings, strict=True)):
+        if requests[id(run)] and not run.recipe.averages_models:  # a grid may repeat a baseline for each topology
+            if (copy := (run.recipe.algorithm, _seeds_of(run), *entry.values())) in placed_baselines:
+                continue
+            placed_baselines.add(copy)
+        value = entry[best] if best else None
+        for block in blocks_of(entry, within, {} if run.recipe.averages_models else shared):
+            key = block, str(entry[compared])
+            if position < len(runs):
+                _add_run(runs_by_key.setdefault(key, {}).setdefault(value, {}), run)
+            else:
+                counts = failures if position < len(runs) + len(failed) else missing
+                counts.setdefault(key, Counter())[value] += 1
+    none: Counter[Any] = Counter()
     candidates = {
         key: [
-            RunGroup(key[1], key[0], entry, failures_by_key.get(key, {}).get(value, 0), value)
+            RunGroup(key[1], key[0], entry, failures.get(key, none)[value], value, missing.get(key, none)[value])
             for value, entry in by_value.items()
         ]
         for key, by_value in runs_by_key.items()
@@ -346,7 +425,7 @@ def study(
         selection_column = selection_metric(groups, on_own_data)
         groups = [select_best_group(alternatives, selection_column) for alternatives in candidates.values()]
         boundary_notes = [
-            describe_boundary_value(best, entry, [*runs_by_key[entry.key], *failures_by_key.get(entry.key, ())])
+            describe_boundary_value(best, entry, [*runs_by_key[entry.key], *failures.get(entry.key, ())])
             for entry in groups
         ]
         is_test_score = selection_column in ("accuracy", "test_loss", "own_accuracy", "own_test_loss")
@@ -359,11 +438,7 @@ def study(
     groups.sort(
         key=lambda entry: (_block_sort_key(entry.within), order.get(entry.label, ranks[id(entry)]), entry.label)
     )
-    failed_groups = tuple(
-        (key[1], key[0], sum(failure_counts.values()))
-        for key, failure_counts in failures_by_key.items()
-        if key not in runs_by_key
-    )
+    failed_groups = tuple((key[1], key[0], counts.total()) for key, counts in failures.items() if key not in candidates)
     return Study(
         compared,
         within,
@@ -375,6 +450,8 @@ def study(
         names,
         methods,
         on_own_data,
+        {key: counts.total() for key, counts in missing.items() if key not in candidates},
+        found.roster,
     )
 
 
@@ -382,21 +459,54 @@ def _varying(settings: Sequence[Mapping[str, Any]]) -> list[str]:
     return [key for key in settings[0] if len({repr(entry[key]) for entry in settings}) > 1]
 
 
-def _is_in_grid(run: Measured) -> bool:
-    """Return whether a sweep's grid listed the run, as opposed to its `references`."""
-    folder = getattr(run, "folder", None)
-    record = None if folder is None else read_record(folder)
-    return record is not None and bool(record.settings)
+def _requested_settings(runs: Sequence[Measured], roster: Roster) -> dict[int, Mapping[str, Any]]:
+    """Return the settings that a sweep's grid has requested for each run, by the run's `id`. Other runs have none."""
+    listed = {entry.folder: entry.settings for entry in roster.entries}
+    requests: dict[int, Mapping[str, Any]] = {}
+    for run in runs:
+        folder = getattr(run, "folder", None)
+        if folder is None or folder in listed:
+            requests[id(run)] = {} if folder is None else listed[folder]
+        else:
+            record = read_record(folder)
+            requests[id(run)] = record.settings if record else {}
+    return requests
 
 
-def _are_baselines_methods(runs: Sequence[Measured]) -> bool:
-    """Return whether a grid lists a baseline, such as FedAvg, among methods with their own settings."""
-    listed = [run for run in runs if run.recipe.averages_models or _is_in_grid(run)]
-    if len({run.recipe.averages_models for run in listed}) < 2:
-        return False
-    settings = [_comparable_settings(run, names_baselines=True) for run in listed]
-    others = [name for name in _varying(settings) if name not in ("topology", "mixing")]
-    return bool(find_bundle(settings, "algorithm", others))
+def _label_settings(
+    runs: Sequence[Measured], requests: Mapping[int, Mapping[str, Any]], roles: Collection[str]
+) -> list[dict[str, Any]]:
+    """Return the settings by which each run is grouped. `roles` is the argument of `label_baselines`."""
+    settings = [_comparable_settings(run) for run in runs]
+    seeds = [_seeds_of(run) for run in runs]
+    baselines, others = [], []
+    for run, entry in zip(runs, settings, strict=True):
+        if requests[id(run)] and not run.recipe.averages_models:
+            entry["algorithm"] = run.recipe.algorithm
+            baselines.append(entry)
+        else:
+            others.append(entry)
+    _ignore_algorithm_topologies(others)
+    label_inputs(runs, seeds, settings)
+    label_baselines(baselines, others, roles)
+    _separate_requests(settings, seeds, [requests[id(run)] for run in runs])
+    return settings
+
+
+def _separate_requests(
+    settings: Sequence[dict[str, Any]], seeds: Sequence[Hashable], requests: Sequence[Mapping[str, Any]]
+) -> None:
+    """Restore the swept values that only the requests tell apart, such as two engines or two seeds of a dataset."""
+    first_requests: dict[Hashable, Mapping[str, Any]] = {}
+    keys: dict[str, None] = {}
+    for entry, seed, request in zip(settings, seeds, requests, strict=True):
+        first = first_requests.setdefault((seed, *entry.values()), request)
+        differing = [key for key in request if key in first and str(first[key]) != str(request[key])]
+        if request.get("algorithm") in measures.REFERENCES:  # a baseline is the same on every topology
+            differing = [key for key in differing if key != "topology"]
+        keys |= dict.fromkeys(key for key in differing if not is_repetition_setting(key))
+    for entry, request in zip(settings, requests, strict=True):
+        entry.update((key, request.get(key, entry.get(key, ""))) for key in keys)
 
 
 def _assign_roles(varying: Sequence[str], best: str, color: str, panel: str) -> tuple[str, tuple[str, ...]]:
@@ -451,7 +561,7 @@ def _seeds_of(run: Measured) -> Hashable:
     return run.recipe.seed, *map(run.recipe.seed_for, SEED_PURPOSES), run.recipe.fold
 
 
-def _comparable_settings(run: Measured, names_baselines: bool = False) -> dict[str, Any]:
+def _comparable_settings(run: Measured) -> dict[str, Any]:
     recipe: Recipe = run.recipe
     settings = {key: value for key, value in msgspec.structs.asdict(recipe).items() if key not in _IGNORED_SETTINGS}
     settings["peers"] = peers_of(run)
@@ -459,9 +569,7 @@ def _comparable_settings(run: Measured, names_baselines: bool = False) -> dict[s
     # The spec of synthetic data includes its seed and its number of groups, which equals the number of peers. Neither
     # makes it a different dataset.
     settings["data"] = re.sub(r"(?<=[:,])(seed|groups)=\d+,?", "", recipe.data).rstrip(",:")
-    if not recipe.averages_models and names_baselines:
-        settings["topology"] = recipe.topology
-    elif not recipe.averages_models:
+    if not recipe.averages_models:
         settings["algorithm"] = "gossip"  # a baseline is identified by its label in the topology column
     return settings
 

@@ -31,6 +31,7 @@ HEADINGS: Mapping[str, tuple[str, float, int]] = {
     "seeds": ("seeds", 1, 0),
     "folds": ("held-back parts", 1, 0),
     "failed": ("failed", 1, 0),
+    "missing": ("missing", 1, 0),
     "accuracy": ("accuracy, %", 100, 1),
     "worst": ("worst peer, %", 100, 1),
     "own_accuracy": ("on own test data (%)", 100, 1),
@@ -61,6 +62,7 @@ _GROUP_ONLY_COLUMNS = (
     "seeds",
     "folds",
     "failed",
+    "missing",
     "reached",
     "noise_floor",
     "spectral_gap",
@@ -71,6 +73,7 @@ REACHED = (
     "seeds",
     "folds",
     "failed",
+    "missing",
     "accuracy",
     "worst",
     "own_accuracy",
@@ -83,6 +86,7 @@ REACHED_LOSS = (
     "seeds",
     "folds",
     "failed",
+    "missing",
     "test_loss",
     "train_loss",
     "suboptimality",
@@ -95,6 +99,7 @@ BRIEF = (
     "seeds",
     "folds",
     "failed",
+    "missing",
     "accuracy",
     "worst",
     "own_accuracy",
@@ -108,8 +113,9 @@ BRIEF = (
 
 _CAPTIONS = {  # text that follows the study's title in the caption of each LaTeX table
     "comparison": ". ± is the sample standard deviation over {repeats}",
-    "tests": ": difference from the best group, with two-sided tests that are paired by seed. Holm's correction covers "
-    "the t-tests of all pairs. The intervals and the other p-values are corrected for the selection of the best group",
+    "tests": ": difference from the {best} group, with two-sided tests that are paired by seed. Holm's correction "
+    "covers the t-tests of all pairs. The intervals and the other p-values are corrected for the selection of that "
+    "group",
     "prediction": ": rank correlation (Spearman's ρ) between the predicted noise floor and the measured results",
 }
 
@@ -152,13 +158,14 @@ def comparison_table(study: "Study", target: float | None = None) -> "pd.DataFra
     that each mean covers. A custom metric has the prefix `metric_`.
 
     `failed` counts the runs that ended with an error, which are excluded from all metrics. It is NaN if no run in the
-    study failed. `reached` counts the seeds that reached the target accuracy, and the costs to the target are averaged
-    over those seeds.
+    study failed. Likewise, `missing` counts the planned runs that have neither finished nor failed. `reached` counts
+    the seeds that reached the target accuracy, and the costs to the target are averaged over those seeds.
     """
     import pandas as pd
 
     rows = []
     any_failed = bool(study.lost) or any(group.failed for group in study.groups)
+    any_missing = bool(study.missing) or any(group.missing for group in study.groups)
     for group in study.groups:
         run_metrics = [final_metrics(run, group.curves[seeds], target) for seeds, run in group.runs.items()]
         row: dict[str, Any] = {study.compared: group.label, **dict(zip(study.within, group.within, strict=True))}
@@ -177,14 +184,12 @@ def comparison_table(study: "Study", target: float | None = None) -> "pd.DataFra
             row[name], counts[f"{name}_n"] = stats.mean if stats else math.nan, len(values)
             row[f"{name}_std"] = stats.std if stats and stats.std is not None else math.nan
         row |= dict.fromkeys(measures.REFERENCES, math.nan) | study.group_baselines(group) | counts
-        rows.append(row | study.settings_of(group) | _custom_metric_columns(group))
-    for label, within, failed in study.lost:
-        group_settings = {
-            study.compared: label,
-            **study.methods.get(label, {}),
-            **dict(zip(study.within, within, strict=True)),
-        }
-        rows.append(dict.fromkeys(rows[0], math.nan) | group_settings | {"seeds": 0, "failed": failed})
+        row |= study.settings_of(group) | _custom_metric_columns(group)
+        rows.append(row | {"missing": group.missing if any_missing else math.nan})
+    for group in study.empty_groups:
+        row = dict.fromkeys(rows[0], math.nan) | {study.compared: group.label} | study.settings_of(group)
+        row |= {"seeds": 0, "failed": group.failed if any_failed else math.nan}
+        rows.append(row | {"missing": group.missing if any_missing else math.nan})
     return pd.DataFrame(rows)
 
 
@@ -329,12 +334,15 @@ def agreements_table(agreements: Sequence["Agreement"], study: "Study") -> "pd.D
     return pd.DataFrame(rows)
 
 
-def caption(title: str, name: str, table: "pd.DataFrame", target: float | None = None) -> str:
-    """Return the caption for the LaTeX table called `name`: "comparison", "tests" or "prediction"."""
+def caption(title: str, name: str, table: "pd.DataFrame", target: float | None = None, best: str = "best") -> str:
+    """Return the caption for the LaTeX table called `name`: "comparison", "tests" or "prediction".
+
+    `best` is the study's `best_adjective`.
+    """
     has_spread = any("±" in str(value) for column in table for value in table[column])
     text = _CAPTIONS[name] if has_spread or name != "comparison" else ""
     has_folds = HEADINGS["folds"][0] in table or "folds" in table
-    text = text.format(repeats="seeds and cross-validation folds" if has_folds else "seeds")
+    text = text.format(repeats="seeds and cross-validation folds" if has_folds else "seeds", best=best)
     if target is not None and name == "comparison":
         text += f". {describe_target(target)}"
     return f"{title}{text}."

@@ -52,6 +52,7 @@ def embed_study(study: "Study", title: str) -> InteractiveViews:
         "done": len(runs),
         "total": len(runs),
         "runs": runs,
+        "absent": study.describe_absent(),
     }
     return _embed({"sweep": sweep})
 

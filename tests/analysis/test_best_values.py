@@ -137,7 +137,7 @@ def test_comparison_table_counts_failed_runs(runs, tmp_path):
     assert table.loc[("ring", 0.05), ["seeds", "failed"]].tolist() == [1, 1]
     assert table.loc[("ring", 0.3), ["seeds", "failed"]].tolist() == [0, 2]
     assert table.loc[("complete", 0.3), ["seeds", "failed"]].tolist() == [2, 0]
-    assert any(mentions(note, "Failed runs", "error") for note in compose.study_notes(result))
+    assert mentions(*result.describe_absent(), "Failed", "3 runs", "topology=ring lr=0.3")
 
 
 @pytest.mark.exhaustive

@@ -88,6 +88,16 @@ def test_unavailable_settings_are_rejected(options, facts):
         study(grid(), **options)
 
 
+@pytest.mark.parametrize(
+    ("third", "rival", "is_significant"),
+    [((0.50, 0.53, 0.51), "d2", True), ((0.20, 0.90, 0.50), "relay", False), ((0.5,), "relay", False)],
+)
+def test_lead_is_significant_only_over_all_others(third, rival, is_significant):
+    runs = seeds((0.80, 0.84, 0.81), algorithm="gossip") + seeds((0.70, 0.72, 0.72), algorithm="d2")
+    (lead,) = overview_of(runs + seeds(third, algorithm="relay")).leads
+    assert (lead.group.label, lead.rival.label, lead.is_significant) == ("gossip", rival, is_significant)
+
+
 def test_third_setting_adds_rows_of_panels():
     overview = overview_of(grid(alpha=0.1) + grid(alpha=1.0), color="topology", panel="algorithm")
     panels = overview.plot().figure.axes
@@ -101,7 +111,7 @@ def test_failed_and_missed_seeds_are_counted():
     overview = overview_of(runs, [*lucky[1:], *seeds((0, 0, 0), algorithm="relay")], target=0.7)
     assert overview.formatted.to_numpy().tolist() == [
         ["d2", "1/3", "90.0", "–", "∞ (1/3)"],
-        ["gossip", "3", "63.3 ± 15.3", "best", "∞ (1/3)"],
+        ["gossip", "3", "63.3 ± 15.3", "best finished", "∞ (1/3)"],
         ["relay", "0/3", "–", "–", "∞ (0/3)"],
     ]
     legend = [text.get_text() for text in overview.plot().figure.legends[0].get_texts()]

@@ -1,23 +1,17 @@
 """Finds runs in folders and reports those that cannot be compared with the others."""
 
-import csv
-from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass
-from itertools import takewhile
-from pathlib import Path, PureWindowsPath
-from typing import Any
-
-import msgspec
+from dataclasses import dataclass, field
+from pathlib import Path
 
 from p2pfl.analysis.loading.join import merge_peer_runs
 from p2pfl.analysis.loading.run import Run, load_run
+from p2pfl.analysis.loading.stand_ins import build_stand_ins
 from p2pfl.errors import DataError
-from p2pfl.printable import pluralize, without_period
-from p2pfl.recipe.recipe import Recipe
-from p2pfl.storage.run_layout import BASELINES_DIR, EVENTS_FILE, SUMMARY_FILE, SWEEP_RESULTS_FILE
-from p2pfl.telemetry.csv_text import read_records
+from p2pfl.printable import format_names, pluralize, without_period
+from p2pfl.storage.run_layout import BASELINES_DIR, EVENTS_FILE, SUMMARY_FILE, SWEEP_PLAN_FILE, SWEEP_RESULTS_FILE
 from p2pfl.telemetry.run_folder.folder import RunFolder
+from p2pfl.telemetry.run_folder.roster import FAILED, PENDING, Roster, read_roster
 from p2pfl.telemetry.run_folder.sweep_record import read_record
 
 
@@ -28,15 +22,28 @@ class RunSearchResult:
     Attributes:
         runs: The runs that can be analyzed.
         failed: The runs inside a multi-run folder that ended with an error, such as a non-finite loss.
+        missing: The runs that a sweep has planned, and that have neither finished nor failed.
+        roster: The state of every run inside a multi-run folder.
     """
 
     runs: list[Run]
     failed: list[Run]
+    missing: list[Run] = field(default_factory=list)
+    roster: Roster = field(default_factory=Roster)
+
+    @property
+    def is_single(self) -> bool:
+        """Whether there is only one run, and no sweep has planned another to compare it with."""
+        has_rivals = self.roster.unlisted or any(entry.settings for entry in self.roster.absent)
+        return len(self.runs) == 1 and not has_rivals
 
 
 def find_runs(paths: Sequence[str | Path], warn: Callable[[str], None] = lambda text: None) -> list[Run]:
     """Return the runs in the given folders that can be analyzed, as found by `search_run_folders`."""
-    return search_run_folders(paths, warn).runs
+    found = search_run_folders(paths, warn)
+    for line in found.roster.describe(with_error=True):
+        warn(line)
+    return found.runs
 
 
 def search_run_folders(paths: Sequence[str | Path], warn: Callable[[str], None] = lambda text: None) -> RunSearchResult:
@@ -45,15 +52,14 @@ def search_run_folders(paths: Sequence[str | Path], warn: Callable[[str], None] 
     Folders written by different peers of the same live run are merged into one run.
 
     Args:
-        warn: Callback that receives a warning for each incomplete run. Unfinished or stopped runs inside a multi-run
-            folder are skipped. A run is still included if its own folder was passed, or if it ended early because no
-            peers were left.
+        warn: Callback that receives warnings about the runs that are included although they ended early: those whose
+            own folder was passed, and those that had no peers left. The roster names the runs that are not included.
 
     Raises:
         DataError: If a path contains no usable run.
     """
     runs: dict[Path, Run] = {}
-    failed: dict[Path, Run] = {}
+    rosters = []
     for path in map(Path, paths):
         if (path / EVENTS_FILE).exists():
             run = runs[path.resolve()] = load_run(path)
@@ -72,84 +78,57 @@ def search_run_folders(paths: Sequence[str | Path], warn: Callable[[str], None] 
             raise DataError(
                 f"{path} {problem}. Pass the output folder of a run or a sweep, such as runs/demo-20260101-120000."
             )
-        run_folders = [file.parent for file in sorted(path.rglob(EVENTS_FILE)) if not _is_baseline_folder(file.parent)]
-        if outdated := {folder for folder in run_folders if (record := read_record(folder)) and record.is_outdated}:
-            warn(f"skipping {pluralize(len(outdated), 'run')} of {path} whose inputs have changed since")
-            run_folders = [folder for folder in run_folders if folder not in outdated]
-        finished = {folder: load_run(folder) for folder in run_folders if RunFolder(folder).has_summary}
-        for folder in sorted(set(run_folders) - set(finished)):
-            warn(f"skipping {folder} because the run is not finished")
-        if not finished:
-            raise DataError(
-                f"{path} contains no finished run: none of its subfolders has both {EVENTS_FILE} and {SUMMARY_FILE}. "
-                "Pass the output folder of a run or a sweep."
-            )
-        included = {folder: run for folder, run in finished.items() if not run.summary.get("stopped")}
-        for folder, run in finished.items():
-            if early_end := _describe_early_end(run):
-                consequence = "the results are from the last rounds that it completed"
-                hint = "" if run.summary.get("error") else ". Resume the run to include it."
-                warn(
-                    f"{folder} {early_end}"
-                    + (f", so {consequence}" if folder in included else f" and is skipped{hint}")
-                )
+        roster = _read_roster(path, warn)
+        rosters.append(roster)
+        finished = sorted(entry.folder for entry in roster.entries if entry.state == "finished")
+        included = [load_run(folder) for folder in finished if RunFolder(folder).has_events]
         if not included:
-            raise DataError(
-                f"{path} contains no run that completed all of its rounds. Resume the runs, or pass their folders "
-                "individually."
-            )
-        runs |= {folder.resolve(): run for folder, run in included.items()}
-        failed |= {folder.resolve(): run for folder, run in finished.items() if run.summary.get("error")}
-        for results in sorted(path.rglob(SWEEP_RESULTS_FILE)):
-            unrecorded = _unrecorded_failures(results, finished, warn)
-            for error, count in Counter(run.summary["error"] for run in unrecorded).items():
-                warn(f"{pluralize(count, 'run')} of {results.parent} failed: {error}")
-            failed |= {run.folder.resolve(): run for run in unrecorded}
-    return RunSearchResult(merge_peer_runs(list(runs.values())), list(failed.values()))
+            raise DataError(_explain_no_result(path, roster))
+        if short := [run for run in included if _describe_early_end(run) and run.outcome.end != "converged"]:
+            names = format_names([str(run.folder) for run in short])
+            warn(f"{names} ended before the last round, so the results are from the last rounds that were completed")
+        runs |= {run.folder.resolve(): run for run in included}
+    return _with_absent_runs(runs, rosters)
 
 
-@dataclass(frozen=True)
-class _UnrecordedRun(Run):
-    """A run that failed without writing a summary, such as an algorithm that rejected its topology."""
+def _read_roster(path: Path, warn: Callable[[str], None]) -> Roster:
+    """Return the roster of all runs and sweeps below a folder."""
+    folders = [file.parent for file in sorted(path.rglob(EVENTS_FILE)) if not _is_baseline_folder(file.parent)]
+    if outdated := [folder for folder in folders if (record := read_record(folder)) and record.is_outdated]:
+        warn(f"skipping {pluralize(len(outdated), 'run')} of {path} whose inputs have changed since")
+    sweeps = {file.parent for name in (SWEEP_PLAN_FILE, SWEEP_RESULTS_FILE) for file in path.rglob(name)}
+    return read_roster(path, sorted(sweeps), folders, warn)
 
-    settings: Recipe
-    entries: dict[str, Any]
-    recipe = property(lambda self: self.settings)
-    summary = property(lambda self: self.entries)
+
+def _explain_no_result(path: Path, roster: Roster) -> str:
+    if not roster.absent:
+        return (
+            f"{path} contains no finished run: none of its subfolders has both {EVENTS_FILE} and {SUMMARY_FILE}. "
+            "Pass the output folder of a run or a sweep."
+        )
+    advice = roster.describe_completion()
+    if not advice and any(entry.state == "unfinished" for entry in roster.entries):
+        advice = ["Resume the runs, or pass their folders individually."]
+    return " ".join([f"{path} contains no run that has finished.", *roster.describe(with_error=True), *advice])
 
 
-def _unrecorded_failures(results: Path, finished: Mapping[Path, Run], warn: Callable[[str], None]) -> list[Run]:
-    """Return the failed runs that appear only in a sweep's results file.
-
-    The file lists the swept settings as they were typed. Runs record them in a resolved form, so the settings are taken
-    from the recorded runs wherever possible.
-    """
-    try:
-        rows = {
-            results.parent / PureWindowsPath(row["folder"]).name: row  # splits at both kinds of slashes
-            for row in read_records(results.read_bytes())
-            if row.get("folder")
-        }
-        recorded = [(row, finished[folder]) for folder, row in rows.items() if folder in finished]
-        failures: list[Run] = []
-        for folder, row in rows.items():
-            if not row.get("error") or folder in finished or not recorded:
-                continue
-            swept = [key for key in takewhile("accuracy_mean".__ne__, row) if key in Recipe.__struct_fields__]
-            _, closest = max(recorded, key=lambda entry: sum(entry[0][key] == row[key] for key in swept))
-            alike = {key: run for other, run in recorded for key in swept if other[key] == row[key]}
-            settings = {key: getattr(alike[key].recipe, key) if key in alike else row[key] for key in swept}
-            recipe = msgspec.convert(msgspec.structs.asdict(closest.recipe) | settings, Recipe, strict=False)
-            same_topology = alike.get("topology") if "topology" in swept else closest
-            topology = same_topology.summary.get("topology", "") if same_topology else ""
-            entries = {"error": row["error"], "peers": recipe.peers, "topology": topology}
-            if record := read_record(folder):
-                entries |= {"identity": record.identity, "labels": record.labels}
-            failures.append(_UnrecordedRun(folder, recipe, entries))
-    except (OSError, csv.Error, msgspec.ValidationError) as error:
-        warn(f"cannot read {results} ({error}), so runs that failed before their first round are not counted")
-        return []
-    return failures
+def _with_absent_runs(runs: Mapping[Path, Run], rosters: Sequence[Roster]) -> RunSearchResult:
+    """Combine the runs, keyed by resolved folder, with those that the rosters list without a result."""
+    by_folder = {entry.folder.resolve(): entry for each in rosters for entry in each.entries}
+    entries = [entry for folder, entry in by_folder.items() if entry.state == "finished" or folder not in runs]
+    axes = dict.fromkeys(axis for each in rosters for axis in each.axes)
+    roster = Roster(tuple(entries), tuple(axes), sum(each.unlisted for each in rosters))
+    failures = [entry for entry in entries if entry.state in FAILED]
+    failed = {each.folder: load_run(each.folder) for each in failures if RunFolder(each.folder).summary_or_empty()}
+    recorded = {entry.folder: runs[folder] for folder, entry in by_folder.items() if folder in runs} | failed
+    unrecorded = [entry for entry in failures if entry.settings and entry.folder not in failed]
+    pending = [entry for entry in entries if entry.state in PENDING and entry.is_planned and entry.settings]
+    return RunSearchResult(
+        merge_peer_runs(list(runs.values())),
+        [*failed.values(), *build_stand_ins(unrecorded, roster, recorded)],
+        build_stand_ins(pending, roster, recorded),
+        roster,
+    )
 
 
 def _describe_early_end(run: Run) -> str:

@@ -12,7 +12,7 @@ from p2pfl.analysis.report import figures
 from p2pfl.analysis.report.html import InteractiveViews, ReportSection, render_page
 from p2pfl.analysis.study import Study
 from p2pfl.printable import pluralize
-from p2pfl.recipe.recipe import NetworkRecipe
+from p2pfl.recipe.recipe import BASELINE_ALGORITHMS, NetworkRecipe
 from p2pfl.recipe.settings import SETTINGS
 
 if TYPE_CHECKING:
@@ -88,7 +88,11 @@ def title(study: Study) -> str:
     plurals = {"method": "methods", "topology": "topologies", "algorithm": "algorithms", "mixing": "weightings"}
     plurals |= {"compressor": "compressors", "robust": "Byzantine-robust aggregation rules"}
     subject = plurals.get(study.compared, f"values of {study.compared}")
-    count = len({group.label for cell in study.cells.values() for group in cell})
+    labels = {group.label for cell in study.cells.values() for group in cell}
+    count = len(labels)
+    if study.compared == "topology" and 0 < (baselines := len(labels & set(BASELINE_ALGORITHMS))) < count:
+        topologies = "1 topology" if count - baselines == 1 else f"{count - baselines} topologies"
+        return f"{topologies} and {pluralize(baselines, 'baseline')} compared{peers_text}"
     return (
         f"{count} {subject} compared{peers_text}"
         if count > 1
@@ -108,15 +112,11 @@ def reference_lines(study: Study) -> list[str]:
 
 
 def study_notes(study: Study) -> list[str]:
-    """Return notes on a study's results: how best values were selected, failed runs, and the meaning of ±."""
+    """Return notes on a study's results: how best values were selected, and the meaning of ±."""
     groups = study.groups
     notes = [f"{note}." for note in study.best.notes] if study.best is not None else []
     if any(run.recipe.tune for group in groups for run in group.runs.values()):
         notes.append("Final scores of the peers are measured after fine-tuning, and curves before it.")
-    if sum(group.failed for group in groups) + sum(failed for *_, failed in study.lost):
-        notes.append(
-            "Failed runs ended with an error, such as a non-finite loss. They are excluded from all other results."
-        )
     if all(len(group.runs) == 1 for group in groups):
         return notes
     folds = {run.recipe.fold for group in groups for run in group.runs.values()}
@@ -141,6 +141,7 @@ def of_study(
     folders: Sequence[str],
     interactive: InteractiveViews | None = None,
     first: Sequence[ReportSection] = (),
+    answer: Sequence[str] = (),
 ) -> str:
     """Return the HTML report for a comparison of several runs.
 
@@ -154,14 +155,16 @@ def of_study(
         folders: The folders of the runs.
         interactive: The interactive views to embed, from `page.standalone`.
         first: The sections with which the report starts, such as the overview of a sweep.
+        answer: The lines above those sections, from `SweepOverview.answer`.
     """
     labels = study.labels
+    absent = study.describe_absent()
     rounds = " or ".join(map(str, sorted({group.first.recipe.rounds for group in study.groups})))
     sizes = describe_sample_sizes(study.groups)
     lead = f"{len(folders)} runs: {_describe_task(study.groups[0].first)}, {rounds} rounds. Means over {sizes}."
     has_accuracy = study.ranking_metric == "accuracy"
     target_note = f"{tables.describe_target(target)}." if target is not None and has_accuracy else ""
-    text = [line for line in (target_note, *reference_lines(study), *study_notes(study)) if line]
+    text = [line for line in (target_note, *absent, *reference_lines(study), *study_notes(study)) if line]
     summary_tables = [
         for_display(
             tables.format_comparison(table, labels, tables.main_columns(study)),
@@ -177,13 +180,15 @@ def of_study(
     ]
     if len(tests):
         explanation = (
-            "Each group is compared, seed by seed, with the group that has the best mean "
+            f"Each group is compared, seed by seed, with the group that has the {study.best_adjective} mean "
             f"{study.ranking_metric.replace('_', ' ')} among those with the same other settings. The best group was "
             "selected on the same results, so its lead is slightly overestimated."
         )
         parts.append(
             ReportSection(
-                "Significance tests over seeds", text=[explanation, *(f"{note}." for note in notes)], tables=[tests]
+                "Significance tests over seeds",
+                text=[explanation, *absent, *(f"{note}." for note in notes)],
+                tables=[tests],
             )
         )
     if len(ranks):
@@ -191,7 +196,7 @@ def of_study(
             "Spearman's ρ measures how well the noise floor, which is computed before training, predicts the ranking "
             "of the topologies."
         )
-        parts.append(ReportSection("Predicted versus measured ranking", text=[explanation], tables=[ranks]))
+        parts.append(ReportSection("Predicted versus measured ranking", text=[explanation, *absent], tables=[ranks]))
     parts.append(
         ReportSection(
             "All metrics", tables=[for_display(tables.format_comparison(table, labels), study.names)], collapsed=True
@@ -208,7 +213,8 @@ def of_study(
     common_settings = {key: value for key, value in settings.items() if key.partition(" ")[0] not in varying}
     parts.append(ReportSection("Settings common to all runs", terms=common_settings, collapsed=True))
     parts.append(ReportSection("Runs", text=list(folders), collapsed=True))
-    return render_page(title(study), lead, [part for part in parts if _has_content(part)], _FOOTER, interactive)
+    sections = [part for part in parts if _has_content(part)]
+    return render_page(title(study), lead, sections, _FOOTER, interactive, answer)
 
 
 def _describe_task(run: "Measured") -> str:

@@ -64,6 +64,7 @@ header.report p, .report figcaption, .report .note { color: var(--soft); }
 .report a { color: inherit; text-underline-offset: .15em; }
 .report .scrolls { overflow-x: auto; margin: .8rem 0; }
 .report table { border-collapse: collapse; font-size: .86rem; font-variant-numeric: tabular-nums; width: auto; }
+.report .answer { color: var(--ink); margin: .3rem 0; font-weight: 500; }
 .report th, .report td { padding: .32rem .7rem; text-align: right; vertical-align: baseline; white-space: nowrap;
   border: 0; }
 .report th { font-size: inherit; font-weight: 600; color: inherit; border-bottom: 1.5px solid var(--ink);
@@ -105,6 +106,7 @@ def render_page(
     sections: Sequence[ReportSection],
     footer: str,
     interactive: InteractiveViews | None = None,
+    answer: Sequence[str] = (),
 ) -> str:
     """Render the complete HTML page of a report.
 
@@ -112,6 +114,7 @@ def render_page(
         subtitle: The sentence below the title.
         footer: The footer text, which names the program that generated the report.
         interactive: The interactive views, placed above the sections.
+        answer: The lines with which the report starts.
     """
     policy = "default-src 'none'; img-src data:; style-src 'unsafe-inline'"
     if interactive is not None:  # the views export charts as images through blob: URLs
@@ -119,6 +122,7 @@ def render_page(
     contents = "".join(
         f'<li><a href="#part-{index}">{escape(section.title)}</a></li>' for index, section in enumerate(sections)
     )
+    answer_html = "".join(f'<p class="answer">{escape(line)}</p>\n' for line in answer)
     images = iter(run_on_all_cores([partial(as_svg, each.figure) for section in sections for each in section.figures]))
     body = "\n".join(_render_section(index, section, images) for index, section in enumerate(sections))
     return f"""<!doctype html>
@@ -133,7 +137,7 @@ def render_page(
 <body>
 <header class="report">
 <h1>{escape(title)}</h1>
-<p>{escape(subtitle)}</p>
+{answer_html}<p>{escape(subtitle)}</p>
 <nav aria-label="Contents"><ol>{contents}</ol></nav>
 </header>
 {interactive.body if interactive else ""}<main class="report">

@@ -19,8 +19,9 @@ from p2pfl.analysis.loading.find import search_run_folders
 from p2pfl.analysis.plots import curves, groups
 from p2pfl.analysis.plots.style import CaptionedFigure
 from p2pfl.analysis.ranking import RANKING_METRICS, RankingMetric
+from p2pfl.analysis.report.lead import Lead, describe_leads, find_leads
 from p2pfl.analysis.study import Comparison, Study, study
-from p2pfl.printable import pluralize
+from p2pfl.printable import pluralize, printable
 
 _MAX_COMPACT_WIDTH_MM = 120  # a table for a wider space keeps the document's font size
 
@@ -41,9 +42,10 @@ def compare(
         UsageError: If a folder contains no finished run, or an argument does not match the settings that were swept.
     """
     found = search_run_folders(folders)
-    return SweepOverview(
-        study(found.runs, found.failed, best, color=color or "auto", panel=panel, on_own_data=on_own_data), target
+    grouped = study(
+        found.runs, found.failed, best, color=color or "auto", panel=panel, on_own_data=on_own_data, found=found
     )
+    return SweepOverview(grouped, target)
 
 
 @dataclass(frozen=True)
@@ -69,6 +71,27 @@ class SweepOverview:
         return self.target if self.study.ranking_metric == "accuracy" else None
 
     @cached_property
+    def leads(self) -> list[Lead]:
+        """The leading group of each panel that has a result, and whether its lead is significant."""
+        return find_leads(self.study, self._family)
+
+    @property
+    def answer(self) -> list[str]:
+        """At most four lines: how many runs are compared, which have no result, and which value leads."""
+        groups = self.study.tried or self.study.groups
+        roster = self.study.roster
+        compared = {id(run) for group in groups for run in group.runs.values()}
+        finished = sum(entry.state == "finished" and bool(entry.settings) for entry in roster.entries)
+        count = max(len(compared), finished)  # the copies of a baseline for each topology are shown once
+        if roster.absent_count:
+            kind = "planned runs" if finished else "runs"
+            heading = f"Compared {count} of {count + roster.absent_count} {kind}."
+        else:
+            heading = f"Compared {pluralize(count, 'run')}."
+        leaders = printable(describe_leads(self.study, self.leads))
+        return [heading, *self.study.describe_absent(with_error=True), leaders]
+
+    @cached_property
     def table(self) -> pd.DataFrame:
         """One row for each combination of the swept settings, at full precision."""
         tests = {(c.within, c.label, c.against): c.test for c in self._family}
@@ -85,7 +108,9 @@ class SweepOverview:
             row |= {"std": values.std(), "is_best": group.key in self._best_keys, "against": against}
             row |= {"pairs": test.n if test else 0, "difference": test.difference if test else math.nan}
             row |= {"low": low, "high": high, "t_p": test and test.t_p, "holm_p": test and test.holm_p}
-            rows.append(row | self._rounds_to_target(group) | self.study.settings_of(group))
+            rows.append(
+                row | self._rounds_to_target(group) | self.study.settings_of(group) | {"missing": group.missing}
+            )
         return pd.DataFrame(rows).astype({"t_p": float, "holm_p": float})
 
     @cached_property
@@ -99,16 +124,17 @@ class SweepOverview:
                 settings[self.study.best.setting] = group.at if group.runs else "–"
             row = {name: self.study.display(value) for name, value in settings.items()}
             started = len(group.runs) + group.failed
-            row[f"{self._unit}s"] = f"{cell['runs']}/{started}" if cell["runs"] < started else str(started)
+            planned = started + group.missing
+            row[f"{self._unit}s"] = f"{cell['runs']}/{planned}" if cell["runs"] < planned else str(planned)
             row[metric.heading] = format_cell(metric.scale * cell["mean"], metric.scale * cell["std"], metric.digits)
             row["p, Holm"] = format_p_value(None if math.isnan(cell["holm_p"]) else cell["holm_p"])
             if self._references[group.within] is group:
-                row["p, Holm"] = "best"
+                row["p, Holm"] = self.study.best_adjective
             elif _has_unpaired_runs(cell):
                 row["p, Holm"] += f" ({cell['pairs']})"
             if (target := self.reachable_target) is not None:
                 rounds = format_cell(cell["median_rounds"], math.nan, 1)
-                row[f"rounds to {100 * target:g} %"] = f"{rounds} ({cell['reached']}/{started})"
+                row[f"rounds to {100 * target:g} %"] = f"{rounds} ({cell['reached']}/{started})" if started else "–"
             rows.append(row)
         return pd.DataFrame(rows)
 
@@ -127,16 +153,11 @@ class SweepOverview:
             notes = [f"Mean ± standard deviation over {unit}s"]
         else:
             notes = [f"No result has more than one {unit}"]
-        if any(group.failed for group in self._cells):
-            notes.append(
-                "a/b: only a of b runs finished; the others diverged or failed. Means and tests cover the finished "
-                "runs, which can favor such a row, so it counts as best only if no row is complete"
-            )
+        if any(group.failed or group.missing for group in self._cells):
+            notes.append("a/b: only a of b runs finished, and means and tests cover those")
+        if any(group.failed and group.runs for group in self._cells):
+            notes.append("That can favor a row with a failed run, so it counts as best only if every row has one")
         summaries = [run.summary for group in self._cells for run in group.runs.values()]
-        if early := sum(bool(summary.get("error") or summary.get("stopped")) for summary in summaries):
-            notes.append(
-                f"The results include the last measured value of {pluralize(early, 'run')} that failed or ended early"
-            )
         if any(summary.get("tuned") for summary in summaries):
             notes.append("The results are measured after fine-tuning, and the curves before it")
         elif self.study.on_own_data and any(summary.get("personalization") for summary in summaries):
@@ -145,14 +166,14 @@ class SweepOverview:
         if size := sum(test.t_p is not None for test in tests):
             pairing = "seed" if unit == "seed" else "seed and fold (Nadeau-Bengio correction)"
             notes.append(
-                f"p: two-sided t-test, paired by {pairing}, against the best {compared}{scope}. Holm's correction "
-                f"covers every pair of rows{scope} ({pluralize(size, 'test')})"
+                f"p: two-sided t-test, paired by {pairing}, against the {self.study.best_adjective} {compared}{scope}. "
+                f"Holm's correction covers every pair of rows{scope} ({pluralize(size, 'test')})"
             )
         rows = zip(self._cells, self.table.to_dict("records"), strict=True)
         compared_rows = [row for group, row in rows if self._references[group.within] is not group]
         if any(map(_has_unpaired_runs, compared_rows)):
             notes.append("The number of pairs follows p if the reference lacks some of a row's runs")
-        if any(math.isnan(row["holm_p"]) for row in compared_rows):
+        if any(row["runs"] and math.isnan(row["holm_p"]) for row in compared_rows):
             notes.append("A dash for p: no test, because there are fewer than two pairs or all differences are equal")
         if (target := self.reachable_target) is not None:
             notes.append(
@@ -164,14 +185,15 @@ class SweepOverview:
     @property
     def caption(self) -> str:
         """The caption of the table."""
-        return f"{self.title}. {self.notes}"
+        return " ".join([f"{self.title}.", *self.study.describe_absent(), self.notes])
 
     def to_latex(self, width: float | None = None) -> str:
         """Return the table as LaTeX for a space that is `width` mm wide, by default one column of a two-column page."""
         table, heading = self.formatted.drop(columns=list(self.study.within)), self._metric.heading
+        scope = " of each section" if self.study.within else ""
         return to_latex(
             table,
-            f"{self.caption} The best mean{' of each section' if self.study.within else ''} is bold.",
+            f"{self.caption} The {self.study.best_adjective} mean{scope} is bold.",
             f"tab:{self.name}",
             sections=[self._panel_title(group.within) for group in self._cells] if self.study.within else (),
             bold=[(row, heading) for row, group in enumerate(self._cells) if group.key in self._best_keys],
@@ -199,6 +221,7 @@ class SweepOverview:
         if any(len(group.runs) > 1 for group in self._cells):
             logarithmic = "" if self._metric.is_accuracy else f" s ({curves.ON_LOGARITHMIC_AXES})"
             caption += f" Bands show one standard deviation{logarithmic}."
+        caption = " ".join([caption, *study.describe_absent()])
         return CaptionedFigure(self.name, caption, curves.plot_panels(panels, metric, per_row, self.reachable_target))
 
     @cached_property
@@ -251,7 +274,8 @@ class SweepOverview:
         if (target := self.reachable_target) is None:
             return {}
         rounds = [measures.cost_to_target(curve, target)["rounds"] or math.inf for curve in group.curves.values()]
-        median = float(np.median(rounds + [math.inf] * group.failed))
+        rounds_of_all = rounds + [math.inf] * group.failed
+        median = float(np.median(rounds_of_all)) if rounds_of_all else math.nan
         return {"target_accuracy": target, "reached": sum(map(math.isfinite, rounds)), "median_rounds": median}
 
 

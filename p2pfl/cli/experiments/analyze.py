@@ -114,12 +114,14 @@ def command(
         loaded_runs = search_result.runs
         folder = out or _default_folder(runs)
         wants_comparison = bool(best or color or panel)
-        is_single = len(loaded_runs) == 1 and not wants_comparison
+        is_single = search_result.is_single and not wants_comparison
         if html is None and not is_single:
             html = folder / "report.html"
         record = FigureRecord(inputs, folder, html, (runs, target, best, color, panel, format, width))
         output = AnalysisOutput(folder, format, target, width, html, console, status, record)
         if is_single:
+            for line in search_result.roster.describe(with_error=True):
+                printing.print_line(console, line)
             results = _analyze_run(output, loaded_runs[0], csv, latex)
         else:
             results = compare_runs(output, search_result, best, color, panel, csv, latex)

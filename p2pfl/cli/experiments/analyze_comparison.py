@@ -1,6 +1,7 @@
 """The part of `p2pfl analyze` that compares several runs."""
 
 from dataclasses import dataclass
+from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from rich.console import Console
@@ -9,6 +10,7 @@ from rich.text import Text
 from p2pfl.analysis.display_labels import for_display
 from p2pfl.cli.experiments.analyze_output import AnalysisOutput, Drawing, print_frame
 from p2pfl.cli.experiments.topology import print_legend
+from p2pfl.cli.output.printing import print_line
 from p2pfl.telemetry.csv_text import dataframe_to_csv
 
 if TYPE_CHECKING:
@@ -55,24 +57,29 @@ def compare_runs(
     """Print and write the comparison of several runs, and return it for the JSON output."""
     from p2pfl.analysis import tables
     from p2pfl.analysis.report import compose
+    from p2pfl.analysis.report.lead import leads_to_json
     from p2pfl.analysis.report.sweep_overview import SweepOverview
     from p2pfl.analysis.study import study as build_study
 
     runs = found.runs
-    study = build_study(runs, found.failed, best, color=color or "auto", panel=panel)
+    build = partial(build_study, runs, found.failed, best, found=found)
+    study = build(color=color or "auto", panel=panel)
     overviews = [SweepOverview(study, output.target)]
     if any(run.summary.get("own_test") for run in runs):
-        own = build_study(runs, found.failed, best, color=color or "auto", panel=panel, on_own_data=True)
-        overviews.append(SweepOverview(own))
-    if not (color or panel or study.methods):  # the names of the other files depend on the default grouping
-        study = build_study(runs, found.failed, best)
+        overviews.append(SweepOverview(build(color=color or "auto", panel=panel, on_own_data=True)))
+    if not (color or panel or study.methods or study.has_swept_baselines):
+        study = build()  # the names of the other files depend on the default grouping
+    answer = [*overviews[0].answer, *(own.answer[-1] for own in overviews[1:])]
+    completion = found.roster.describe_completion()
+    for line in (*answer, *completion):
+        print_line(output.console, line)
     comparison = ComparisonTables.from_study(study, output.target)
     if study.within:  # otherwise the overview repeats the tables that follow
         _print_overview(output, overviews[0])
     print_comparison(output.console, comparison, with_tests=not study.within)
     for overview in overviews[1:]:
         _print_overview(output, overview)
-    output.draw(lambda: _plot_comparison(overviews, comparison, runs))
+    output.draw(lambda: _plot_comparison(overviews, comparison, runs, answer))
     if csv:
         output.written.append(tables.write(output.folder / "comparison.csv", dataframe_to_csv(comparison.groups)))
         tests = tables.exact_tests_table(comparison.comparisons, study)
@@ -81,16 +88,20 @@ def compare_runs(
         target = overviews[0].reachable_target
         columns = tables.BRIEF if study.ranking_metric == "accuracy" else tables.REACHED_LOSS
         brief = for_display(tables.format_comparison(comparison.groups, comparison.labels, columns))
-        failure_note = " Failed runs are left out." if comparison.groups["failed"].notna().any() else ""
+        absent_note = "".join(f" {line}" for line in study.describe_absent())
         for name, table in (("comparison", brief), ("tests", comparison.tests), ("prediction", comparison.ranks)):
             if len(table):
-                caption = tables.caption(compose.title(study), name, table, target) + failure_note
+                caption = tables.caption(compose.title(study), name, table, target, study.best_adjective) + absent_note
                 brief, constant_note = tables.drop_constant_columns(for_display(table, study.names), comparison.labels)
                 key_columns = sum(label in brief for label in comparison.labels)
                 text = tables.to_latex(brief, caption + constant_note, f"tab:{name}", key_columns)
                 output.written.append(tables.write(output.folder / f"{name}.tex", text))
     exported = {each.name.replace("-", "_"): _export_overview(output, each, csv, latex) for each in overviews}
     return {
+        "answer": [*answer, *completion],
+        "leads": leads_to_json(overviews[0].study, overviews[0].leads),
+        "absent": found.roster.to_json(),
+        "is_complete": study.is_complete,
         "runs": len(runs),
         **exported,
         "compared": study.compared,
@@ -135,7 +146,9 @@ def _export_overview(output: AnalysisOutput, overview: "SweepOverview", csv: boo
     }
 
 
-def _plot_comparison(overviews: "list[SweepOverview]", comparison: ComparisonTables, runs: "list[Run]") -> "Drawing":
+def _plot_comparison(
+    overviews: "list[SweepOverview]", comparison: ComparisonTables, runs: "list[Run]", answer: list[str]
+) -> "Drawing":
     from p2pfl.analysis import tables
     from p2pfl.analysis.report import compose, figures
     from p2pfl.analysis.report.html import ReportSection
@@ -152,9 +165,8 @@ def _plot_comparison(overviews: "list[SweepOverview]", comparison: ComparisonTab
             first.append(ReportSection(title, [overview.caption], [overview.formatted], [figure]))
         notes, tests = tables.notes(comparison.comparisons), for_display(comparison.tests, study.names)
         folders, views = [str(run.folder) for run in runs], standalone.embed_study(study, compose.title(study))
-        return compose.of_study(
-            study, comparison.groups, tests, notes, comparison.ranks, blocks, comparison.target, folders, views, first
-        )
+        results = (study, comparison.groups, tests, notes, comparison.ranks)
+        return compose.of_study(*results, blocks, comparison.target, folders, views, first, answer)
 
     return [*(captioned for plots in blocks.values() for captioned in plots), *overview_figures], compose_report
 
@@ -186,7 +198,8 @@ def print_comparison(console: Console, comparison: ComparisonTables, with_tests:
             len(labels),
         )
     if with_tests and len(comparison.tests):
-        heading = f"Difference in mean {study.ranking_metric.replace('_', ' ')} from the best group, paired by seed"
+        metric = study.ranking_metric.replace("_", " ")
+        heading = f"Difference in mean {metric} from the {study.best_adjective} group, paired by seed"
         print_frame(console, heading, for_display(comparison.tests, study.names), len(labels))
         console.print(*(Text(f"{note}.") for note in tables.notes(comparison.comparisons)), sep="\n")
     if len(comparison.ranks):

@@ -28,6 +28,8 @@ from p2pfl.recipe.folds import expand_folds
 from p2pfl.recipe.read_options import READ_SETTINGS, read_options
 from p2pfl.recipe.settings import OUTPUT, SETTINGS
 from p2pfl.storage.run_layout import SWEEP_RESULTS_FILE
+from p2pfl.telemetry.run_folder.roster import Roster, is_repetition_setting, read_roster
+from p2pfl.telemetry.run_folder.sweep_plan import SweepCommand, read_plan, record_command
 
 if TYPE_CHECKING:
     import pandas as pd
@@ -174,6 +176,12 @@ def command(
         progress_bars(console, (BarColumn(), TextColumn("{task.description}", markup=False)), silent=json) as bars,
     ):
         progress = _SweepProgress(console, bars, silent=json)
+
+        def on_progress(step: "Step") -> None:
+            if step.row is None:  # the sweep has written its plan, and starts
+                _record_command(folder)
+            progress.show_run(step)
+
         frame = sweep(
             plan,
             out=folder,
@@ -182,22 +190,60 @@ def command(
             address=address,
             track=track,
             references=None if references is None else parse_references(references),
-            progress=progress.show_run,
+            progress=on_progress,
             say=progress.print_line,
             shard=shard,
         )
     varied = list(frame.columns[: list(frame.columns).index("accuracy_mean")])
-    saved = _with_final_scores(frame)
-    worst_cases = [] if worst is None else _worst_cases(saved, varied, worst.replace("-", "_"))
+    roster = _roster_of_latest_call(folder)
+    planned = _with_absent_runs(_with_final_scores(frame), varied, roster)
+    worst_cases = [] if worst is None else _worst_cases(planned, varied, worst.replace("-", "_"))
     failed = int(frame["error"].notna().sum())
     if json:
         rows = frame.astype(object).where(frame.notna(), None).to_dict("records")
         report = {"runs": len(frame), "failed": failed, "results": str(folder / SWEEP_RESULTS_FILE), "rows": rows}
+        report["absent"] = roster.to_json()
         print_json(report if worst is None else {**report, "worst": worst_cases})
     else:
-        _print_results(console, saved, varied, folder, worst_cases)
+        _print_results(console, planned, varied, folder, worst_cases, roster)
     if failed:
         sys.exit(1)
+
+
+def _record_command(folder: Path) -> None:
+    """Record this command without its shard in the sweep's plan, so that an analysis can print how to complete it."""
+    if sys.argv[1:2] != ["sweep"]:  # another program has called the function
+        return
+    arguments = []
+    words = iter(sys.argv[2:])
+    for word in words:
+        if word == "--shard":
+            next(words, None)
+        elif word != "--json" and not word.startswith("--shard="):
+            arguments.append(word)
+    record_command(folder, SweepCommand(arguments, str(Path.cwd()), str(folder)))
+
+
+def _roster_of_latest_call(folder: Path) -> Roster:
+    """Return the state of this command's runs in all shards, without those that earlier commands have planned."""
+    roster = read_roster(folder, [folder])
+    folders = {folder / run.folder for call in read_plan(folder).calls[-1:] for run in call.runs}
+    return Roster(tuple(entry for entry in roster.entries if entry.folder in folders), roster.axes)
+
+
+def _with_absent_runs(frame: "pd.DataFrame", varied: list[str], roster: Roster) -> "pd.DataFrame":
+    """Return the results with a row for every planned run, and with the column `is_finished`."""
+    import pandas as pd
+
+    absent = {entry.folder.name: entry for entry in roster.absent if not entry.is_baseline}
+    names = frame["folder"].map(lambda folder: Path(folder).name)
+    is_finished = frame["error"].isna() & frame["stopped"].ne(True) & ~names.isin(absent)
+    rows = frame.assign(is_finished=is_finished).to_dict("records")
+    listed = set(names)
+    for name, entry in absent.items():
+        if name not in listed:
+            rows.append({key: entry.settings.get(key) for key in varied} | {"is_finished": False})
+    return pd.DataFrame(rows, columns=[*frame.columns, "is_finished"]).astype({"is_finished": bool})
 
 
 def _describe_tables(console: Console, plan: "Sweep") -> None:
@@ -302,9 +348,9 @@ def _worst_cases(frame: "pd.DataFrame", varied: list[str], key: str) -> list[dic
 
     Each entry also lists the other settings with which the worst case occurs.
     """
-    others = [other for other in varied if other != key and not _is_repetition_setting(other)]
+    others = [other for other in varied if other != key and not is_repetition_setting(other)]
     cases = []
-    for value, rows in frame.dropna(subset="accuracy_mean").groupby(key, sort=False):
+    for value, rows in frame[frame["is_finished"]].dropna(subset="accuracy_mean").groupby(key, sort=False):
         cells = rows.groupby(others or [key], sort=False)["accuracy_mean"].mean().reset_index()
         worst_row: dict[Any, Any] = cells.to_dict("records")[int(cells["accuracy_mean"].argmin())]
         worst_settings = {other: worst_row[other] for other in others}
@@ -334,20 +380,28 @@ def _print_worst_cases(console: Console, worst: list[dict[str, Any]]) -> None:
 
 
 def _print_results(
-    console: Console, frame: "pd.DataFrame", varied: list[str], folder: Path, worst: list[dict[str, Any]]
+    console: Console,
+    frame: "pd.DataFrame",
+    varied: list[str],
+    folder: Path,
+    worst: list[dict[str, Any]],
+    roster: Roster,
 ) -> None:
     """Print the results of a sweep, grouped by the swept settings and averaged over seeds and folds."""
     from p2pfl.simulation.sweeps.results_table import own_columns
 
-    groups = [key for key in varied if not _is_repetition_setting(key)]
+    groups = [key for key in varied if not is_repetition_setting(key)]
     candidates = ("accuracy_mean", "accuracy_worst", "loss_mean", "suboptimality")
     metrics = [name for name in candidates if frame[name].notna().any()]
     on_own_data = [name for name in ("own_accuracy_mean",) if name in frame and frame[name].notna().any()]
-    metrics = [*metrics[:2], *on_own_data, "consensus_distance", *own_columns(frame)[:_MAX_CUSTOM_METRICS]]
+    custom = own_columns(frame.drop(columns="is_finished"))
+    metrics = [*metrics[:2], *on_own_data, "consensus_distance", *custom[:_MAX_CUSTOM_METRICS]]
     columns = [*map(TableColumn, groups), *(number_column(name.replace("_", " ")) for name in ("runs", *metrics))]
-    failed, stopped = frame["error"].notna(), frame["stopped"].eq(True)
-    finished = frame[~failed & ~stopped]
-    cells: list[tuple[Any, pd.DataFrame]] = list(frame.groupby(groups, sort=False)) if groups else [((), frame)]
+    failed = frame["error"].notna()
+    finished = frame[frame["is_finished"]]
+    cells: list[tuple[Any, pd.DataFrame]] = (
+        list(frame.groupby(groups, sort=False, dropna=False)) if groups else [((), frame)]
+    )
     table_rows = []
     for values, all_rows in cells[:_MAX_ROWS]:
         rows = all_rows[all_rows.index.isin(finished.index)]
@@ -370,21 +424,13 @@ def _print_results(
                 style="red",
             )
         )
-    if stopped.any():
-        subject = "run was" if stopped.sum() == 1 else "runs were"
-        console.print(
-            Text(f"{stopped.sum()} {subject} stopped before the last round. Run the same command again to resume.")
-        )
+    for line in (*roster.describe(), *roster.describe_completion()):
+        print_line(console, line)
     print_line(console, f"Results: {folder / SWEEP_RESULTS_FILE}")
     if len(finished):
         console.print(Text("Next:", style="bold"))
         for command in ("analyze", "page"):
             print_line(console, f"  p2pfl {command} {shell_quote(folder)}")
-
-
-def _is_repetition_setting(key: str) -> bool:
-    """Return whether a setting is a seed or fold, whose runs are repetitions that the results are averaged over."""
-    return key.endswith("seed") or key == "fold"
 
 
 def _format_setting_value(value: object) -> str:

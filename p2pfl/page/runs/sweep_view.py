@@ -5,12 +5,12 @@ import math
 import re
 import time
 from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
-import msgspec
-
 from p2pfl.page.runs.file_tailer import FileReplacedError, FileTailer, to_finite_float
+from p2pfl.page.runs.path_settings import strip_directories
 from p2pfl.page.runs.run_status import RunStatus, StatusReader, subfolders
 from p2pfl.printable import printable
 from p2pfl.specs.dataset_names import QUADRATIC
@@ -18,6 +18,8 @@ from p2pfl.storage.run_layout import BASELINES_DIR, ROUNDS_FILE, SWEEP_PLAN_FILE
 from p2pfl.telemetry.csv_text import read_records
 from p2pfl.telemetry.run_folder.final_scores import final_scores
 from p2pfl.telemetry.run_folder.folder import RunFolder
+from p2pfl.telemetry.run_folder.roster import read_roster
+from p2pfl.telemetry.run_folder.sweep_plan import SweepPlan, read_plan
 from p2pfl.telemetry.run_folder.sweep_record import read_record
 from p2pfl.telemetry.run_folder.tables import parse_csv_lines
 
@@ -32,13 +34,6 @@ _COLUMNS = {  # the column of rounds.csv for each metric that the page can show
     "train_loss": "train_loss",
 }
 _IGNORED_SETTINGS = ("workers", "device")  # settings that do not affect results
-
-
-class _Plan(msgspec.Struct):
-    """The number of runs in a sweep, and the names of the settings that vary."""
-
-    runs: int = 0
-    grid: list[str] = []
 
 
 def is_sweep(folder: Path) -> bool:
@@ -61,6 +56,10 @@ class SweepView:
         self._progress = (0, 0)
         self._results_stamp: tuple[int, int] | None = None
         self._errors: dict[str, Mapping[str, str]] = {}
+        self._plan = SweepPlan()
+        self._plan_stamp: tuple[int, int] | None = None
+        self._absent: list[str] = []
+        self._absent_states: list[object] = []
 
     def snapshot(self, folder_id: Callable[[Path], str] = lambda folder: folder.name) -> dict[str, Any]:
         """Read any changed files, and return the comparison of the runs in the format of `server.Site.sweep`.
@@ -103,6 +102,7 @@ class SweepView:
             "total": total,
             "left_s": _estimate_remaining_s(statuses, total),
             "runs": rows,
+            "absent": self._describe_absent(rows),
         }
 
     def progress(self) -> tuple[int, int]:
@@ -117,16 +117,29 @@ class SweepView:
         return self._progress
 
     def run_folders(self) -> list[Path]:
-        """Return the folders of the grid's runs, including the baselines that it lists, once they have ended."""
+        """Return the folders of the grid's runs, including the baselines that it lists."""
         baselines = subfolders(self.folder / BASELINES_DIR)
-        listed = [folder for folder in baselines if (record := read_record(folder)) and record.settings]
+        planned = {
+            self.folder / run.folder for call in self._read_plan().calls for run in call.runs if not run.baseline
+        }
+        listed = [each for each in baselines if each in planned or ((record := read_record(each)) and record.settings)]
         return [*subfolders(self.folder), *listed]
 
-    def _read_plan(self) -> _Plan:
-        try:
-            return msgspec.json.decode((self.folder / SWEEP_PLAN_FILE).read_bytes(), type=_Plan)
-        except (OSError, msgspec.MsgspecError, RecursionError):
-            return _Plan()  # sweeps of earlier releases have no plan file
+    def _read_plan(self) -> SweepPlan:
+        """Return the sweep's plan, which is read again only after a change."""
+        with suppress(OSError):  # sweeps of earlier releases have no plan file
+            stat = (self.folder / SWEEP_PLAN_FILE).stat()
+            if (stamp := (stat.st_size, stat.st_mtime_ns)) != self._plan_stamp:
+                self._plan, self._plan_stamp = read_plan(self.folder), stamp
+        return self._plan
+
+    def _describe_absent(self, rows: Sequence[Mapping[str, Any]]) -> list[str]:
+        """Return the lines that name the runs without a result. The folders are read again only after a change."""
+        states = [self._plan_stamp, *((row["id"], row["state"]) for row in rows)]
+        if states != self._absent_states:
+            roster = read_roster(self.folder, [self.folder], [run.folder for run in self._runs.values()])
+            self._absent, self._absent_states = roster.describe(shorten=strip_directories), states
+        return self._absent
 
     def _read_failures(self) -> dict[str, Mapping[str, str]]:
         """Return the rows of results.csv for failed runs, keyed by folder name."""

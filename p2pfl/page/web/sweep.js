@@ -17,7 +17,8 @@ const INITIAL_ROWS = 30; // number of runs listed until the user expands the tab
  * `sweep` is the result of `Site.sweep` in p2pfl/page/server.py. `linked` means that each run has a page to link to.
  */
 export function Sweep({ sweep, linked = true }) {
-  const { title, done, total, left_s, runs } = sweep;
+  const { title, done, total, left_s, runs, absent = [] } = sweep;
+  const isComplete = absent.length === 0;
   const loss = sweep.measure === "loss";
   const name = loss ? LOSS_NAMES[sweep.metric ?? "test_loss"] : "accuracy";
   const measure = { name, format: loss ? formatNumber : percent, loss, isGap: sweep.metric === "suboptimality" };
@@ -32,7 +33,13 @@ export function Sweep({ sweep, linked = true }) {
         <progress max=${total} value=${done} aria-label="Finished runs"></progress>
       </div>`
     }
-    ${done >= total && html`<p class="meaning">${summarizeSweep(groups, measure)}${summarizeOwn(groups, measure)}</p>`}
+    ${
+      done >= total &&
+      html`<p class="meaning">
+        ${summarizeSweep(groups, measure, isComplete)}${summarizeOwn(groups, measure, isComplete)}
+      </p>`
+    }
+    ${absent.map((line) => html`<p class="meaning absent"><bdi>${line}</bdi></p>`)}
     <div class="charts">
       <${Curves} title=${title} groups=${groups} compared=${sweep.compared} measure=${measure} />
     </div>
@@ -99,21 +106,23 @@ function meanCurve(curves) {
 const sampleSize = ({ seeds, failed }) =>
   `${seeds} ${seeds === 1 ? "seed" : "seeds"}${failed ? `, ${failed} failed` : ""}`;
 
-function summarizeSweep(groups, { name, format }) {
+function summarizeSweep(groups, { name, format }, isComplete) {
   const measured = groups.filter(({ last }) => last !== null);
   if (!measured.length) return "No run has finished with any metrics.";
   const mean = (group) => format(group.last) + (group.runs.length > 1 ? ` (mean of ${sampleSize(group)})` : "");
   const [best, worst] = [measured[0], measured.at(-1)];
   if (best === worst) return `The final mean ${name}${groups.length > 1 ? ` of ${best.label}` : ""} is ${mean(best)}.`;
   const result = `with ${/^[aeiou]/.test(name) ? "an" : "a"} ${name} of ${mean(best)}`;
-  return `The best setting is ${best.label}, ${result}. The worst is ${worst.label}, with ${mean(worst)}.`;
+  const subject = isComplete ? "The" : "Among the runs with a result, the";
+  return `${subject} best setting is ${best.label}, ${result}. The worst is ${worst.label}, with ${mean(worst)}.`;
 }
 
-function summarizeOwn(groups, { format, loss }) {
+function summarizeOwn(groups, { format, loss }, isComplete) {
   const scores = groups.map(({ label, runs }) => ({ label, own: finalMean(runs, "own") }));
   const ranked = scores.filter(({ own }) => own !== null).sort((a, b) => (loss ? a.own - b.own : b.own - a.own));
   if (ranked.length < 2) return "";
-  return ` On the clients' own test data, the best is ${ranked[0].label}, with ${format(ranked[0].own)}.`;
+  const best = isComplete ? "best" : "best of them";
+  return ` On the clients' own test data, the ${best} is ${ranked[0].label}, with ${format(ranked[0].own)}.`;
 }
 
 /** Compare two labels: numbers come first, by value, followed by the other labels in string order. */

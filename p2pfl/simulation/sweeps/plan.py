@@ -73,12 +73,17 @@ class Plan:
     def cells(self, out: Path, hasher: Callable[[], FileHasher] = FileHasher) -> Iterator[Cell]:
         """Yield every combination, with the last axis varying fastest. Incompatible settings make a job that fails."""
         known: dict[Any, str] = {}
+        fedavg_folders: set[str] = set()
         for labels in itertools.product(*self.axes.values()):
             chosen = dict(zip(self.axes, labels, strict=True))
             values = {**self.sweep.base, **self.fixed, **{key: self.axes[key][label] for key, label in chosen.items()}}
             objects = {key: value for key, value in values.items() if _is_object(key, value)}
             names = {key: label for key, label in chosen.items() if key in objects or label != values[key]}
             settings = with_peer_count({key: value for key, value in values.items() if key not in objects})
+            ignores_topology = "algorithm" in chosen and settings["algorithm"] == "fedavg"
+            if ignores_topology:  # the topologies are meant for the other algorithms
+                settings.pop("topology", None)
+                names.pop("topology", None)
             try:
                 recipe, references = build_run_recipe(settings), self.sweep.references
             except RecipeError:
@@ -90,7 +95,11 @@ class Plan:
             }
             shown = {**msgspec.structs.asdict(recipe), **dict.fromkeys(objects.keys() - {"track"}, OWN), **names}
             shown |= {} if "workers" in chosen else {"workers": 0}  # every run has one core
-            yield Cell(shown, create_job(recipe, out, objects, names, known, hasher), baselines)
+            job = create_job(recipe, out, objects, names, known, hasher)
+            if job.folder not in fedavg_folders:
+                yield Cell(shown, job, baselines)
+            if ignores_topology:
+                fedavg_folders.add(job.folder)
 
 
 def as_grids(grid: object) -> list[Mapping[str, Any]]:

@@ -6,8 +6,6 @@ from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, NamedTuple
 
-import msgspec
-
 from p2pfl.errors import UsageError
 from p2pfl.simulation.baselines import baseline_scores
 from p2pfl.simulation.sweeps.earlier_runs import recorded_folders
@@ -15,11 +13,12 @@ from p2pfl.simulation.sweeps.jobs import Row, SweepJob
 from p2pfl.simulation.sweeps.plan import Cell
 from p2pfl.storage.files import atomic_files
 from p2pfl.storage.files.file_lock import FileLock
-from p2pfl.storage.run_layout import BASELINES_DIR, SWEEP_PLAN_FILE, SWEEP_RECORD_FILE, SWEEP_RESULTS_FILE
+from p2pfl.storage.run_layout import BASELINES_DIR, SWEEP_RECORD_FILE, SWEEP_RESULTS_FILE
 from p2pfl.telemetry.csv_text import dataframe_to_csv
 from p2pfl.telemetry.run_folder.final_scores import final_scores
 from p2pfl.telemetry.run_folder.folder import RunFolder
 from p2pfl.telemetry.run_folder.outcome_from_summary import read_outcome
+from p2pfl.telemetry.run_folder.sweep_plan import PlannedRun, SweepCall, add_call, read_plan
 from p2pfl.telemetry.run_folder.sweep_record import SweepRecord, read_record, write_record
 
 if TYPE_CHECKING:
@@ -93,12 +92,8 @@ class ResultsTable:
         self._ended: dict[Path, _Ended] = {}
         self._unrecorded: dict[Path, _Ended] = {}  # runs whose folder was in use
         self._next_write_time = 0.0
-        self._earlier_axes: list[str] = []
-        with suppress(OSError, msgspec.MsgspecError, LookupError, TypeError):
-            self._earlier_axes = [*map(str, msgspec.json.decode((out / SWEEP_PLAN_FILE).read_bytes())["grid"])]
-        with suppress(OSError):  # the plan file is needed only for monitoring
-            plan = {"runs": len(self._settings), "grid": [*dict.fromkeys((*self._earlier_axes, *axes))]}
-            atomic_files.write(out / SWEEP_PLAN_FILE, msgspec.json.encode(plan) + b"\n")
+        self._earlier_axes = read_plan(out).grid
+        add_call(out, _describe_call(cells, out), axes)
 
     def add(self, job: SweepJob, row: Row) -> None:
         """Record the result of a job."""
@@ -199,6 +194,21 @@ class ResultsTable:
         integer_columns = [name for name in _INTEGER_COLUMNS if name not in axes]
         frame[integer_columns] = frame[integer_columns].astype("Int64")  # nullable integers
         return frame
+
+
+def _describe_call(cells: Sequence[Cell], out: Path) -> SweepCall:
+    """Return the entry of plan.json for the cells of a sweep and their baselines."""
+    common = dict(cells[0].settings) if cells else {}
+    runs = {}
+    for cell in cells:
+        folder = Path(cell.job.folder).relative_to(out).as_posix()
+        settings = {key: value for key, value in cell.settings.items() if key not in common or common[key] != value}
+        runs[folder] = PlannedRun(folder, settings, cell.job.identity, cell.job.labels)
+    for cell in cells:
+        for name, job in cell.baselines.items():
+            folder = Path(job.folder).relative_to(out).as_posix()
+            runs.setdefault(folder, PlannedRun(folder, baseline=name))
+    return SweepCall(common, list(runs.values()))
 
 
 def _varied_keys(settings: Sequence[Mapping[str, Any]]) -> list[str]:

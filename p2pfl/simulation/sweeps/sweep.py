@@ -88,7 +88,7 @@ def sweep(
     Each run gets its own folder, whose name is derived from its settings and from the content of its files, functions
     and objects. Finished runs are skipped, and interrupted runs resume from their checkpoint. results.csv also keeps
     the rows of earlier calls, unless their inputs have changed. `out`/plan.json is written at the start, and lists the
-    number of runs and the settings that vary.
+    runs, so that an analysis can name those that are missing.
 
     In the main thread, the first Ctrl-C stops the active runs after their current round and starts no new runs. A
     second Ctrl-C stops them immediately. Completed work is kept.

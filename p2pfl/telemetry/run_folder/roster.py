@@ -1,0 +1,281 @@
+"""Lists the runs that a comparison should have, and names those without a result. Every ranking shows these lines."""
+
+import csv
+from collections import Counter
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from contextlib import suppress
+from dataclasses import dataclass, field, replace
+from functools import cached_property
+from itertools import combinations, takewhile
+from pathlib import Path, PureWindowsPath
+from typing import Any, Literal, TypeAlias
+
+from p2pfl.printable import format_names, pluralize, printable, shell_join, shell_quote, without_period
+from p2pfl.storage.run_layout import BASELINES_DIR, SWEEP_RESULTS_FILE
+from p2pfl.storage.run_lock import is_run_folder_locked
+from p2pfl.telemetry.csv_text import read_records
+from p2pfl.telemetry.run_folder.folder import RunFolder
+from p2pfl.telemetry.run_folder.outcome_from_summary import read_outcome
+from p2pfl.telemetry.run_folder.sweep_plan import SweepCommand, read_plan
+from p2pfl.telemetry.run_folder.sweep_record import read_record
+
+RunState: TypeAlias = Literal["finished", "missing", "running", "unfinished", "diverged", "failed"]
+
+PENDING: tuple[RunState, ...] = ("missing", "running", "unfinished")  # these runs can still get a result
+FAILED: tuple[RunState, ...] = ("diverged", "failed")
+_MAX_NAMES = 4  # for each state
+_MAX_VALUE_CHARS = 48
+
+
+@dataclass(frozen=True)
+class RosterEntry:
+    """A run that was planned or started. See `SweepJob` for `identity` and `labels`.
+
+    Attributes:
+        name: What readers call the run if its settings are unknown.
+        settings: The settings that a sweep's grid has requested, or an empty mapping for any other run.
+        is_baseline: Whether the run is one of a sweep's `references`, which are not ranked.
+        is_planned: Whether a sweep's plan lists the run.
+        command: The command that has planned the run, if it is known and still refers to the run's sweep.
+    """
+
+    folder: Path
+    name: str
+    settings: Mapping[str, Any] = field(default_factory=dict)
+    identity: Mapping[str, str] = field(default_factory=dict)
+    labels: Mapping[str, str] = field(default_factory=dict)
+    is_baseline: bool = False
+    is_planned: bool = False
+    command: SweepCommand | None = None
+    state: RunState = "missing"
+    error: str = ""
+
+
+@dataclass(frozen=True)
+class Roster:
+    """The runs of a comparison, with or without a result.
+
+    Attributes:
+        axes: The names of the swept settings.
+        unlisted: The number of missing runs in sweeps of earlier releases, whose plans only count their runs.
+    """
+
+    entries: tuple[RosterEntry, ...] = ()
+    axes: tuple[str, ...] = ()
+    unlisted: int = 0
+
+    @property
+    def absent(self) -> list[RosterEntry]:
+        """The runs without a result, including baselines."""
+        return [entry for entry in self.entries if entry.state != "finished"]
+
+    @property
+    def absent_count(self) -> int:
+        """The number of runs that would be ranked if they had a result."""
+        return self.unlisted + sum(not entry.is_baseline for entry in self.absent)
+
+    @cached_property
+    def varied(self) -> list[str]:
+        """The names of the requested settings that differ between the runs: first the axes, and seeds last."""
+        requests = [entry.settings for entry in self.entries if entry.settings]
+        keys = dict.fromkeys([*self.axes, *(key for settings in requests for key in settings)])
+        varied = [key for key in keys if len({str(each[key]) for each in requests if key in each}) > 1]
+        return sorted(varied, key=is_repetition_setting)
+
+    def describe(self, with_error: bool = False, shorten: Callable[[str, str], str] | None = None) -> list[str]:
+        """Return at most two lines that name the runs without a result, such as "Missing (2 runs): topology=star."
+
+        Args:
+            with_error: Whether to add the most frequent error of the failed runs.
+            shorten: A function of a setting's name and value that returns the text to show for the value.
+        """
+        lines = []
+        for states in (PENDING, FAILED):
+            sentences = [text for state in states if (text := self._describe_state(state, shorten))]
+            if sentences and with_error and states is FAILED:
+                sentences += self._describe_errors()
+            if sentences:
+                lines.append(printable(" ".join(sentences)))
+        return lines
+
+    def describe_completion(self) -> list[str]:
+        """Return a line on how to execute the planned runs that lack a result, unless there are none or one runs."""
+        pending = [entry for entry in self.entries if entry.state in PENDING and entry.is_planned]
+        if not (pending or self.unlisted) or any(entry.state == "running" for entry in pending):
+            return []
+        command = pending[0].command if pending else None
+        if command is None or self.unlisted or any(entry.command != command for entry in pending):
+            return ["To complete the sweep, start it again with the same arguments, but without a shard."]
+        is_here = Path(command.directory) == Path.cwd()
+        place = "" if is_here else f" in {shell_quote(command.directory)}"
+        return [f"To complete the sweep, run{place}: {shell_join(['p2pfl', 'sweep', *command.arguments])}"]
+
+    def to_json(self) -> list[dict[str, Any]]:
+        """Return one entry of the JSON output for each run without a result."""
+        varied = self.varied if self.absent else []
+        return [
+            {
+                "state": entry.state,
+                "settings": {key: entry.settings[key] for key in varied if key in entry.settings},
+                "is_baseline": entry.is_baseline,
+                "error": entry.error or None,
+                "folder": str(entry.folder),
+            }
+            for entry in self.absent
+        ]
+
+    def _describe_state(self, state: RunState, shorten: Callable[[str, str], str] | None) -> str:
+        entries = [entry for entry in self.entries if entry.state == state]
+        count = sum(not entry.is_baseline for entry in entries)
+        names = []
+        for shared in self._shared_settings(state):
+            names.append(" ".join(f"{key}={_format_value(key, value, shorten)}" for key, value in shared.items()))
+        names += dict.fromkeys(entry.name for entry in entries if not entry.settings)
+        if state == "missing" and self.unlisted:
+            count += self.unlisted
+            names.append("settings not recorded")
+        if not names:
+            return ""
+        counts = {"run": count, "baseline run": sum(entry.is_baseline for entry in entries)}
+        size = ", ".join(pluralize(number, noun) for noun, number in counts.items() if number)
+        return f"{state.capitalize()} ({size}): {format_names(names, _MAX_NAMES)}."
+
+    def _shared_settings(self, state: RunState) -> list[dict[str, str]]:
+        """Return short combinations of settings that together select exactly the grid's runs in a given state."""
+        grid = [entry for entry in self.entries if entry.settings]
+        unnamed = [entry for entry in grid if entry.state == state]
+        if not unnamed:
+            return []
+        varied = self.varied or self.axes or list(grid[0].settings)[:1]
+        others = [entry for entry in grid if entry.state != state]
+        found: dict[tuple[tuple[str, str], ...], None] = {}
+        for keys in _subsets(varied):
+            taken = set() if len(keys) == len(varied) else {_values(entry, keys) for entry in others}
+            found |= dict.fromkeys(values for entry in unnamed if (values := _values(entry, keys)) not in taken)
+            unnamed = [entry for entry in unnamed if _values(entry, keys) in taken]
+            if not unnamed:
+                break
+        return [dict(values) for values in found]
+
+    def _describe_errors(self) -> list[str]:
+        errors = Counter(entry.error for entry in self.entries if entry.state == "failed")
+        if not errors:
+            return []
+        heading = "Error" if len(errors) == 1 else f"Most frequent of {len(errors)} errors"
+        return [f"{heading}: {without_period(errors.most_common(1)[0][0])}."]
+
+
+def is_repetition_setting(key: str) -> bool:
+    """Return whether a setting is a seed or fold, whose runs are repetitions that the results are averaged over."""
+    return key.endswith("seed") or key == "fold"
+
+
+def read_roster(
+    root: Path, sweeps: Iterable[Path], folders: Iterable[Path] = (), warn: Callable[[str], None] = lambda text: None
+) -> Roster:
+    """Return the roster of the runs in a folder, except those whose inputs have changed since.
+
+    Args:
+        sweeps: The folders of the sweeps whose plans and results count.
+        folders: The folders of further runs.
+        warn: A callback that receives a warning for each results.csv that cannot be read.
+    """
+    entries: dict[Path, RosterEntry] = {}
+    axes: list[str] = []
+    counted = {}  # the number of runs of each plan that does not list them
+    for sweep in sweeps:
+        plan = read_plan(sweep)
+        axes += plan.grid
+        if not plan.calls:
+            counted[sweep] = plan.runs
+        try:
+            entries |= {entry.folder: entry for entry in _entries_of_results(sweep)}
+        except (OSError, csv.Error) as error:
+            warn(f"cannot read {sweep / SWEEP_RESULTS_FILE} ({error}), so runs that only it lists are not counted")
+        for call in plan.calls:
+            command = call.command if _refers_to(call.command, sweep) else None
+            for run in call.runs:
+                folder = _run_folder(sweep, run.folder)
+                name = f"baseline {run.baseline}" if run.baseline else folder.name
+                settings = call.settings_of(run)
+                entry = RosterEntry(folder, name, settings, run.identity, run.labels, bool(run.baseline), True, command)
+                if folder not in entries or settings:
+                    entries[folder] = entry
+    for folder in folders:
+        is_baseline = folder.parent.name == BASELINES_DIR
+        entries.setdefault(folder, RosterEntry(folder, folder.relative_to(root).as_posix(), is_baseline=is_baseline))
+    current = [found for entry in entries.values() if (found := _with_state(entry))]
+    unlisted = 0
+    for sweep, runs in counted.items():
+        known = sum(not entry.is_baseline and entry.folder.is_relative_to(sweep) for entry in current)
+        unlisted += max(0, runs - known)
+    return Roster(tuple(current), tuple(dict.fromkeys(axes)), unlisted)
+
+
+def _entries_of_results(sweep: Path) -> Iterator[RosterEntry]:
+    """Yield the runs in results.csv, which is the only record of their requested settings in release 0.1.0."""
+    with suppress(FileNotFoundError):  # no run has ended yet
+        for row in read_records((sweep / SWEEP_RESULTS_FILE).read_bytes()):
+            if row.get("folder") and "accuracy_mean" in row:
+                folder = _run_folder(sweep, row["folder"])
+                settings = {key: row[key] for key in takewhile(lambda key: key != "accuracy_mean", row)}
+                has_record = read_record(folder) is not None
+                if has_record or row.get("error") or RunFolder(folder).has_events:  # otherwise, it was deleted
+                    yield RosterEntry(folder, folder.name, settings, error="" if has_record else row.get("error", ""))
+
+
+def _run_folder(sweep: Path, recorded: str) -> Path:
+    """Return the folder of a run in a sweep that may have been moved, or copied from another system."""
+    path = PureWindowsPath(recorded)  # splits at both kinds of slashes
+    is_baseline = path.parent.name == BASELINES_DIR and sweep.name != BASELINES_DIR
+    return sweep / BASELINES_DIR / path.name if is_baseline else sweep / path.name
+
+
+def _refers_to(command: SweepCommand | None, sweep: Path) -> bool:
+    """Return whether a command would write to a sweep's folder, which is not so if that was moved or copied."""
+    try:
+        return command is not None and Path(command.directory, command.out).samefile(sweep)
+    except (OSError, ValueError):
+        return False
+
+
+def _with_state(entry: RosterEntry) -> RosterEntry | None:
+    """Complete an entry from the run's folder, or return None if the run is outdated and no longer planned."""
+    record = read_record(entry.folder)
+    if record is not None and record.is_outdated:
+        return entry if entry.is_planned else None
+    if record is not None and record.settings and not (entry.is_planned and entry.settings):
+        entry = replace(entry, settings=record.settings, identity=record.identity, labels=record.labels)
+        entry = replace(entry, is_baseline=False)
+    files = RunFolder(entry.folder)
+    summary = files.summary_or_empty()
+    outcome = read_outcome(summary or {"error": record.error if record else entry.error}, {})
+    has_diverged = outcome.end == "diverged" and "engine" in summary  # the other peers of a live run continue
+    if summary and not summary.get("stopped") and not has_diverged:
+        return replace(entry, state="finished", error="")
+    if is_run_folder_locked(entry.folder):
+        return replace(entry, state="running", error="")
+    if outcome.end == "diverged" or outcome.end == "failed":
+        return replace(entry, state=outcome.end, error=outcome.reason)
+    return replace(entry, state="unfinished" if files.has_events else "missing")
+
+
+def _subsets(keys: Sequence[str]) -> Iterator[tuple[str, ...]]:
+    """Yield ever longer subsets of the varied settings to name runs by. Trying all of them would take too long."""
+    yield from combinations(keys, 1)
+    yield from combinations(keys, 2)
+    if methods := tuple(key for key in keys if not is_repetition_setting(key)):
+        yield methods
+    yield tuple(keys)
+
+
+def _values(entry: RosterEntry, keys: Sequence[str]) -> tuple[tuple[str, str], ...]:
+    return tuple((key, str(entry.settings.get(key, ""))) for key in keys)
+
+
+def _format_value(key: str, value: str, shorten: Callable[[str, str], str] | None) -> str:
+    text = value if shorten is None else shorten(key, value)
+    if len(text) > _MAX_VALUE_CHARS:
+        half = _MAX_VALUE_CHARS // 2
+        return f"{text[:half]}…{text[-half:]}"
+    return text or "none"
