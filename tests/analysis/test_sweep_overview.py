@@ -42,7 +42,7 @@ def seeds(accuracies, **settings):
             template(),
             recipe=msgspec.structs.replace(template().recipe, seed=seed, **settings),
             metrics=template().metrics.assign(test_accuracy=accuracy),
-            summary=dict(template().summary),
+            summary={**template().summary, "accuracy": {"mean": accuracy, "worst": accuracy}},
         )
         for seed, accuracy in enumerate(accuracies)
     ]
