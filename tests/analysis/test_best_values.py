@@ -26,7 +26,9 @@ def runs():
         for lr in RATES:
             for seed in (0, 1):
                 run = synthetic_run(topology, rounds=3, peers=4, seed=seed, lr=lr)
-                run.metrics["test_accuracy"] = {0.05: 0.5, 0.3: 0.8, 1.9: 0.6}[lr] + 0.01 * seed
+                accuracy = {0.05: 0.5, 0.3: 0.8, 1.9: 0.6}[lr] + 0.01 * seed
+                run.metrics["test_accuracy"] = accuracy
+                run.summary["accuracy"] = {"mean": accuracy, "worst": accuracy}
                 all_runs.append(run)
     return all_runs
 
@@ -97,10 +99,10 @@ def test_value_with_failed_runs_is_not_selected_as_best(runs):
 @pytest.mark.exhaustive
 def test_best_value_is_selected_on_validation_set_if_present(runs):
     for run in runs:
-        run.metrics["validation_accuracy"] = 1 - run.recipe.lr / 2
+        run.summary["metrics"] = {"validation_accuracy": 1 - run.recipe.lr / 2}
     result = study(runs, best="lr")
     for run in runs:
-        del run.metrics["validation_accuracy"]
+        del run.summary["metrics"]
     assert {group.at for group in result.groups} == {0.05}
     assert mentions(result.best.notes[0], "best lr", "mean validation accuracy")
 

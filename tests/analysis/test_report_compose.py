@@ -119,12 +119,13 @@ def test_groups_without_accuracy_are_ranked_and_tested_by_loss() -> None:
     ]
     for run in runs:
         run.metrics["test_accuracy"] = np.nan
+        run.summary["accuracy"] = None
     result = study(runs)
     assert (result.figure, result.within) == ("test_loss", ())
     assert [group.label for group in result.groups] == ["ring", "star"]
     tests = tables.tests_table(result.comparisons(), result)
     assert float(tests["test loss"][0]) > 0
-    assert [captioned.name for captioned in figures.of_study(result)[""]][:2] == ["loss", "consensus"]
+    assert [captioned.name for captioned in figures.of_study(result)[""]][:2] == ["loss", "training-loss"]
 
 
 @pytest.mark.exhaustive

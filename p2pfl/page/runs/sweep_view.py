@@ -135,7 +135,7 @@ class SweepView:
 
     def _describe_absent(self, rows: Sequence[Mapping[str, Any]]) -> list[str]:
         """Return the lines that name the runs without a result. The folders are read again only after a change."""
-        states = [self._plan_stamp, *((row["id"], row["state"]) for row in rows)]
+        states: list[object] = [self._plan_stamp, *((row["id"], row["state"]) for row in rows)]
         if states != self._absent_states:
             roster = read_roster(self.folder, [self.folder], [run.folder for run in self._runs.values()])
             self._absent, self._absent_states = roster.describe(shorten=strip_directories), states
