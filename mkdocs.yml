@@ -174,6 +174,7 @@ nav:
           - reference/loop_optimizers.md
           - reference/algorithm_interface.md
           - reference/simulation.md
+          - reference/diagnosis.md
           - reference/analysis.md
       - Networks:
           - reference/networking.md

@@ -29,6 +29,7 @@ from typing import TYPE_CHECKING
 from p2pfl.old_names import install_import_hook, lazy_getattr
 
 if TYPE_CHECKING:
+    from p2pfl.analysis.diagnosis import Diagnosis, diagnose
     from p2pfl.analysis.loading.run import Run, load_run
     from p2pfl.averaging.algorithms.algorithm import Algorithm, Local, LocalResult, Steering, StepCorrection
     from p2pfl.averaging.compression.compressor import Compressor
@@ -105,6 +106,8 @@ _HOMES = {
     "join_network": "p2pfl.storage.keys.network_keys",
     "load_data": "p2pfl.data.sources.load",
     "load_model": "p2pfl.learning.inference.predictor",
+    "Diagnosis": "p2pfl.analysis.diagnosis",
+    "diagnose": "p2pfl.analysis.diagnosis",
     "load_run": "p2pfl.analysis.loading.run",
     "load_topology": "p2pfl.recipe.topology_files",
     "recommend": "p2pfl.simulation.recommendation.recommend",
@@ -124,6 +127,7 @@ __all__ = [
     "Client",
     "Compressor",
     "Data",
+    "Diagnosis",
     "FederatedDataLoader",
     "FederatedDataset",
     "FitResult",
@@ -153,6 +157,7 @@ __all__ = [
     "build_model",
     "connect",
     "create_network",
+    "diagnose",
     "federate",
     "gossip",
     "join_network",

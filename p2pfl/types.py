@@ -2,7 +2,7 @@
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
-from typing import Literal, TypeAlias
+from typing import Literal, NamedTuple, TypeAlias
 
 PeerId: TypeAlias = str  # hash of a public key as 52 base32 characters, never used to order peers
 Seat: TypeAlias = str  # unique index ("0", "1", …) or name that determines a member's position
@@ -36,3 +36,12 @@ def seat_order(seat: Seat) -> tuple[int, int, str]:
 def is_index(seat: Seat) -> bool:
     """Return whether a member's seat is a numeric index rather than a name."""
     return seat.isascii() and seat.isdigit()
+
+
+class RoundScores(NamedTuple):
+    """The scores after a zero-based round, with None for those that were not measured."""
+
+    round: int
+    test_accuracy: float | None
+    test_loss: float | None
+    train_loss: float | None

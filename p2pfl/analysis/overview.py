@@ -35,9 +35,9 @@ def summarize_run(run: Measured, curve: "pd.DataFrame", target: float | None = N
         "algorithm": run.recipe.algorithm,
         "seed": run.recipe.seed,
         "accuracy": asdict(measures.spread(accuracy)) if len(accuracy) else None,
-        "mean_model_accuracy": _last_value(curve["mean_model_accuracy"]),
+        "mean_model_accuracy": _averaged_model_accuracy(run, curve),
         "references": measures.baseline_accuracies(run),
-        "test_loss": _last_value(curve["test_loss"]),
+        "test_loss": run.outcome.mean("loss") if has_saved_scores(run) else _last_value(curve["test_loss"]),
         "consensus_distance": _last_value(curve["consensus_distance"]),
         "consensus_distance_settled": _nan_to_none(measures.steady_state_mean(curve["consensus_distance"])),
         "relative_distance": _last_value(curve["relative_distance"]),
@@ -64,10 +64,23 @@ def summarize_run(run: Measured, curve: "pd.DataFrame", target: float | None = N
     }
 
 
+def has_saved_scores(run: Measured) -> bool:
+    """Return whether a run's saved model was scored. If not, `summarize_run` has the scores of the last round."""
+    return bool(run.outcome.scores)
+
+
+def _averaged_model_accuracy(run: Measured, curve: "pd.DataFrame") -> float | None:
+    average = run.outcome.other_model("average")
+    if average is not None and "accuracy" in average.scores:
+        return average.scores["accuracy"].mean
+    return _last_value(curve["mean_model_accuracy"])
+
+
 def _final_custom_metrics(run: Measured) -> dict[str, float]:
-    """Return the last value of each custom metric, averaging per-peer metrics over the peers."""
+    """Return each custom metric of the saved model, or else its last value, averaged over the peers."""
     columns = {str(name): column.dropna() for name, column in measures.custom_metric_curves(run).items()}
-    return {name: float(column.iloc[-1]) for name, column in columns.items() if len(column)}
+    last = {name: float(column.iloc[-1]) for name, column in columns.items() if len(column)}
+    return last | {name: score.mean for name, score in run.outcome.scores.items() if name in last}
 
 
 def title(run: Measured) -> str:

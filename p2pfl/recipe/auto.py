@@ -11,7 +11,7 @@ from typing import Any, Literal
 from p2pfl.errors import UsageError
 from p2pfl.recipe.settings import MAX_COUNT, SETTINGS
 from p2pfl.specs import is_function_reference, parse_name
-from p2pfl.types import AUTO, Setting
+from p2pfl.types import AUTO, RoundScores, Setting
 
 # The settings that `auto` may choose. The first of a group decides: if it is explicit, or if the choice conflicts with
 # another setting, the others keep their defaults. A learning rate, for example, only suits its optimizer.
@@ -34,7 +34,6 @@ _GROUPS = (
 AUTOMATIC_SETTINGS = tuple(dict.fromkeys(name for group in _GROUPS for name in group))
 MAX_COMPLETE_PEERS = 12  # with more peers, sending every model to every peer costs more than it gains
 VALIDATION_FRACTION = 0.15  # the fraction of the training samples that a run with `stop_after` holds out by default
-_STILL_IMPROVING = 0.01  # relative decrease of the loss in the last fifth of a run
 _MIN_PHOTO_SIDE = 64  # pixels; smaller images lack the detail that a pretrained backbone looks for
 _MAX_PHOTO_SIZE = 160  # pixels; takes half the time of the backbone's own 224
 _NARROW_TABLE, _WIDE_TABLE = 50, 100  # inputs
@@ -202,21 +201,19 @@ def format_choices(resolved: Mapping[str, Any]) -> str:
     return ", ".join(listed)
 
 
-def suggest_auto(settings: Mapping[str, Any], losses: Sequence[float]) -> str:
-    """Return a hint if a finished run without `auto` has diverged or was still improving, or else "".
+def suggest_auto(settings: Mapping[str, Any], rounds: Sequence[RoundScores]) -> str:
+    """Return a hint if a finished run without `auto` has passed its best round or was still improving, or else ""."""
+    from p2pfl.optimization.trend import LearningCurves, find_state  # lazy, since --help needs no NumPy
 
-    Args:
-        losses: The test loss after each evaluated round.
-    """
-    if len(losses) < 2 or settings.get("stop_after") or _is_private(settings):
+    if settings.get("stop_after") or _is_private(settings):
         return ""
     model = str(settings.get("model", ""))
     advice = "Try --rounds auto" if is_function_reference(model) or model == "own" else "Try --model auto"
-    if not losses[-1] <= 2 * max(min(losses), 1.0):
-        return f"The test loss is far above its lowest value. {advice}, which keeps the best round."
-    earlier = losses[: -max(1, len(losses) // 5)]
-    if losses[-1] < min(earlier) - _STILL_IMPROVING * abs(min(earlier)):
+    state, _ = find_state(LearningCurves.from_rounds(rounds))
+    if state == "still improving":
         return f"The model was still improving. {advice}, which trains until it has converged."
+    if state in ("overfitting", "diverged"):
+        return f"The model was better in an earlier round. {advice}, which keeps the best round."
     return ""
 
 

@@ -3,6 +3,7 @@
 RECIPE_FILE = "recipe.toml"  # also used in project folders
 TOPOLOGY_FILE = "topology.toml"  # exists only if the recipe uses a custom topology
 SUMMARY_FILE = "summary.json"
+ARGUMENTS_FILE = "arguments.json"  # of `p2pfl start`, by parameter
 EVENTS_FILE = "events.jsonl"  # rotated in live runs (see `storage.files.rotation`)
 METRICS_FILE = "metrics.csv"  # one row per peer and round
 EDGES_FILE = "edges.csv"  # one row per model share

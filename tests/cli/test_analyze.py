@@ -11,12 +11,8 @@ import pytest
 from rich.text import Text
 from typer.testing import CliRunner
 
-from p2pfl.analysis import overview
-from p2pfl.analysis.loading.run import load_run
-from p2pfl.analysis.measures import curves
 from p2pfl.analysis.study import find_runs, study
 from p2pfl.cli.app import app
-from p2pfl.cli.experiments.analyze import print_run_summary
 from p2pfl.cli.experiments.analyze_comparison import ComparisonTables, print_comparison
 from p2pfl.cli.output import printing
 from p2pfl.errors import P2pflError
@@ -49,18 +45,27 @@ def sweep(tmp_path_factory: pytest.TempPathFactory) -> Path:
 @pytest.mark.fast
 def test_single_run_is_summarized_and_plotted_in_its_folder(single_run: Path) -> None:
     text = analyze(single_run, "--target", ".1")
+    assert [line.split()[0] for line in text.splitlines()[:2]] == ["State:", "Result:"]
+    assert line_mentions(text, "accuracy 20.6 %", "round 8")
+    assert line_mentions(text, "alone 20.0 %", "98.0 %")
     assert line_mentions(text, "9 peers", "ring", "seed 0")
-    assert line_mentions(text, "noise floor", "unit noise")
     assert line_mentions(text, "target", "rounds")
-    assert "consensus distance, last round " in text
-    assert line_mentions(text, "busiest peer", "peer 0")
-    assert mentions(text, "sent per round", "computed from", "predicted:")  # reworded by `for_display`
-    assert line_mentions(text, "spectral gap", "from the topology")
+    assert line_mentions(text, "spectral gap", "0.156")  # 1 − (1 + 2 cos(2π / 9)) / 3
+    assert len(text.splitlines()) <= 25
     plots = sorted(path.name for path in (single_run / "plots").glob("[!.]*"))
     assert plots == [
         f"{name}.png"
         for name in ("accuracy", "consensus", "labels", "mixing-matrix", "network", "spectrum", "training-loss")
     ]
+
+
+@pytest.mark.exhaustive
+def test_two_peers_get_no_rows_about_the_topology_but_the_report_has_them(tmp_path):
+    run = write_run_files(synthetic_run("complete", peers=2), tmp_path / "pair")
+    text = analyze(run, "--html", tmp_path / "report.html")
+    assert not re.search("spectral|noise floor|consensus", text)
+    report = (tmp_path / "report.html").read_text(encoding="utf-8")
+    assert report.index("State:") < report.index("spectral gap")
 
 
 @pytest.mark.exhaustive
@@ -100,7 +105,7 @@ def test_killed_run_is_analyzed_up_to_last_round(single_run: Path, tmp_path: Pat
     for table in killed.glob("*.csv"):
         table.write_bytes(table.read_bytes() + b"8,1")  # a truncated row
     text = analyze(killed)
-    assert "has no summary.json" in text
+    assert mentions(text.splitlines()[0], "killed", "8")
     assert "9 peers on ring, seed 0" in text
     assert (killed / "plots" / "accuracy.png").exists()
 
@@ -108,16 +113,11 @@ def test_killed_run_is_analyzed_up_to_last_round(single_run: Path, tmp_path: Pat
 @pytest.mark.exhaustive
 @pytest.mark.parametrize("width", [60, 80, 100])
 def test_numbers_are_not_broken_in_narrow_terminal(
-    single_run: Path, sweep: Path, width: int, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+    sweep: Path, width: int, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     monkeypatch.setenv("COLUMNS", str(width))
     monkeypatch.setenv("TERM", "xterm")
     monkeypatch.setenv("FORCE_COLOR", "1")  # the legend is wrapped only in a terminal
-    run = load_run(single_run)
-    print_run_summary(printing.console(json=False), run, overview.of_run(run, curves(run)))
-    text = Text.from_ansi(capsys.readouterr().out).plain
-    assert re.search(r"^test accuracy, mean .* 20\.6 % ", text, re.MULTILINE)
-    assert max(map(len, text.splitlines())) <= width
     print_comparison(printing.console(json=False), ComparisonTables.from_study(study(find_runs([sweep])), None))
     text = Text.from_ansi(capsys.readouterr().out).plain
     assert re.search(r"^star .* 20\.1±0\.6 ", text, re.MULTILINE)
@@ -127,6 +127,9 @@ def test_numbers_are_not_broken_in_narrow_terminal(
 def test_single_run_json_contains_all_metrics_and_plots(single_run: Path, tmp_path: Path) -> None:
     report = json.loads(analyze(single_run, "--json", "--out", tmp_path, "--target", "1", "--format", "svg"))
     assert report["runs"] == 1
+    assert next(iter(report)) == "diagnosis"
+    assert report["diagnosis"]["score"] == pytest.approx(report["accuracy"]["mean"])
+    assert "noise floor" in report["definitions"]
     assert set(report["accuracy"]) == {"mean", "worst", "p5", "std", "jain"}
     assert report["predicted"]["effective_neighbors"].keys() == {"0.9", "0.99"}
     assert report["volume"]["busiest"] == {"peer": "0", "bytes": 16_000}

@@ -9,6 +9,7 @@ from p2pfl.recipe.auto import DataProfile, suggest_auto
 from p2pfl.recipe.from_settings import RequestedSettings, build_run_recipe, recipe_to_settings, resolve_auto
 from p2pfl.recipe.toml import Sweep, read_recipe, recipe_template
 from p2pfl.simulation.sweeps.jobs import create_job
+from p2pfl.types import RoundScores
 
 TABLE = DataProfile("table", (12,), 2)
 PROFILES = [TABLE, DataProfile("image", (1, 28, 28), 10), DataProfile("text", (16,), 2)]
@@ -103,7 +104,8 @@ def test_new_recipe_file_leaves_the_choices_to_auto(tmp_path) -> None:
     ],
 )
 def test_run_that_diverged_or_was_still_improving_suggests_auto(settings, losses, hint) -> None:
-    assert hint in suggest_auto(settings, losses) if hint else not suggest_auto(settings, losses)
+    rounds = [RoundScores(round, None, loss, None) for round, loss in enumerate(losses)]
+    assert hint in suggest_auto(settings, rounds) if hint else not suggest_auto(settings, rounds)
 
 
 @pytest.mark.parametrize(

@@ -69,7 +69,7 @@ def search_run_folders(paths: Sequence[str | Path], warn: Callable[[str], None] 
                     "recorded so far."
                 )
             elif early_end := _describe_early_end(run):
-                if not run.summary["rounds"]:
+                if not run.summary["rounds"] and run.outcome.end != "diverged":
                     raise DataError(f"{path} {early_end}, so there is nothing to analyze")
                 warn(f"{path} {early_end}, so the results are from the last rounds that it completed")
             continue

@@ -4,6 +4,7 @@ from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING, Any
 
 from p2pfl.analysis import overview, tables
+from p2pfl.analysis.diagnosis import diagnose
 from p2pfl.analysis.display_labels import for_display
 from p2pfl.analysis.group import describe_sample_sizes
 from p2pfl.analysis.loading.interface import is_simulated, peers_of
@@ -14,13 +15,14 @@ from p2pfl.analysis.study import Study
 from p2pfl.printable import pluralize
 from p2pfl.recipe.recipe import BASELINE_ALGORITHMS, NetworkRecipe
 from p2pfl.recipe.settings import SETTINGS
+from p2pfl.telemetry.run_folder.outcome import Outcome, format_score
 
 if TYPE_CHECKING:
     import pandas as pd
 
     from p2pfl.analysis.loading.interface import Measured
 
-_GLOSSARY: Mapping[str, str] = {
+GLOSSARY: Mapping[str, str] = {
     "accuracy": "The fraction of test samples that a peer's final model classifies correctly, averaged over peers.",
     "worst peer, 5th percentile, std across peers": "The lowest accuracy of any peer, the accuracy that 95 % of the "
     "peers reach, and the standard deviation of the peers' accuracies.",
@@ -68,16 +70,34 @@ def of_run(
         drawn: The run's figures, from `figures.plot_run`.
         interactive: The interactive views to embed, from `page.standalone`.
     """
+    notes = [] if overview.has_saved_scores(run) else ["The scores below are the last that the run measured."]
     curves = [captioned for captioned in drawn if captioned.name not in _NETWORK_FIGURES]
     parts = [
-        ReportSection("Results", tables=[for_display(overview.format_summary(facts))]),
+        ReportSection("Scores of the saved models", tables=_score_tables(run.outcome)),
+        ReportSection("Results", notes, [for_display(overview.format_summary(facts))]),
         ReportSection("Learning curves and consensus", figures=curves),
         ReportSection("Network and data", figures=[captioned for captioned in drawn if captioned not in curves]),
-        ReportSection("Definitions of the metrics", terms=_GLOSSARY, collapsed=True),
+        ReportSection("Definitions of the metrics", terms=GLOSSARY, collapsed=True),
         ReportSection("Recipe", terms=_settings_with_help(run), collapsed=True),
     ]
     lead = f"{pluralize(facts['rounds'], 'round')} of {run.recipe.algorithm}, {_describe_task(run)}."
-    return render_page(overview.title(run), lead, [part for part in parts if _has_content(part)], _FOOTER, interactive)
+    sections = [part for part in parts if _has_content(part)]
+    return render_page(overview.title(run), lead, sections, _FOOTER, interactive, diagnose(run).lines)
+
+
+def _score_tables(outcome: Outcome) -> "list[pd.DataFrame]":
+    """Return a table of the mean scores of the saved models and the baselines, unless there are none."""
+    import pandas as pd
+
+    if outcome.model is None or not outcome.scores:
+        return []
+    models = [outcome.model, *outcome.other_models]
+    rows = {f"{model.kind}, round {model.round}": model.scores for model in models if model.scores} | outcome.baselines
+    cells = [
+        [label, *(format_score(name, scores[name].mean if name in scores else None) for name in outcome.scores)]
+        for label, scores in rows.items()
+    ]
+    return [pd.DataFrame(cells, columns=["model", *outcome.scores])]
 
 
 def title(study: Study) -> str:
@@ -207,7 +227,7 @@ def of_study(
     parts.append(
         ReportSection("Networks, mixing matrices, spectra and data", [seed_note], figures=networks, collapsed=True)
     )
-    parts.append(ReportSection("Definitions of the metrics", terms=_GLOSSARY, collapsed=True))
+    parts.append(ReportSection("Definitions of the metrics", terms=GLOSSARY, collapsed=True))
     varying = {*study.labels, *study.settings_of(study.groups[0]), "seed", "data_seed", "init_seed", "topology_seed"}
     settings = _settings_with_help(study.groups[0].first)
     common_settings = {key: value for key, value in settings.items() if key.partition(" ")[0] not in varying}

@@ -1,29 +1,20 @@
-"""`p2pfl analyze`: compares the results of runs with theoretical predictions in tables, plots and an HTML report."""
+"""`p2pfl analyze`: diagnoses one run or compares several, with tables, plots and an HTML report."""
 
 import math
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Any, Literal
+from typing import Annotated, Any, Literal
 
 import typer
-from rich.console import Console
-from rich.text import Text
 
-from p2pfl.analysis.display_labels import for_display
 from p2pfl.cli.experiments.analyze_comparison import compare_runs
-from p2pfl.cli.experiments.analyze_output import AnalysisOutput, Drawing, print_frame
-from p2pfl.cli.experiments.topology import print_legend
+from p2pfl.cli.experiments.analyze_output import AnalysisOutput
+from p2pfl.cli.experiments.analyze_run import analyze_run
 from p2pfl.cli.options import common as options
 from p2pfl.cli.options import run_folders
 from p2pfl.cli.output import printing
 from p2pfl.errors import UsageError
 from p2pfl.lazy_torch import import_for_command
 from p2pfl.printable import pluralize
-from p2pfl.telemetry.csv_text import dataframe_to_csv
-
-if TYPE_CHECKING:
-    import pandas as pd
-
-    from p2pfl.analysis.loading.run import Run
 
 EXAMPLES = """Examples:
 
@@ -94,7 +85,7 @@ def command(
     latex: Annotated[bool, typer.Option("--latex", help="Also write the tables as LaTeX.")] = False,
     json: options.Json = False,
 ) -> None:
-    """Report the accuracy, consensus distance and traffic of a run with their predicted values, or compare runs."""
+    """Report whether a run converged, how good its saved model is and what limits it, or compare runs."""
     if target is not None and not 0 < target <= 1:
         raise UsageError(
             f"--target {target:g} is out of range. Use a fraction above 0 and at most 1, such as 0.9 for 90 %."
@@ -110,7 +101,8 @@ def command(
 
             check_width(width)
         inputs = stamp_inputs(runs)
-        search_result = search_run_folders(runs, lambda text: console.print(Text(text)))
+        warnings: list[str] = []
+        search_result = search_run_folders(runs, warnings.append)
         loaded_runs = search_result.runs
         folder = out or _default_folder(runs)
         wants_comparison = bool(best or color or panel)
@@ -120,13 +112,16 @@ def command(
         record = FigureRecord(inputs, folder, html, (runs, target, best, color, panel, format, width))
         output = AnalysisOutput(folder, format, target, width, html, console, status, record)
         if is_single:
-            for line in search_result.roster.describe(with_error=True):
-                printing.print_line(console, line)
-            results = _analyze_run(output, loaded_runs[0], csv, latex)
+            results = analyze_run(output, loaded_runs[0], csv, latex)
+            warnings = search_result.roster.describe(with_error=True)  # the diagnosis says how the run ended
         else:
             results = compare_runs(output, search_result, best, color, panel, csv, latex)
+        for warning in warnings:
+            printing.print_prose(console, warning)
     if json:
         printing.print_json(_to_json_types(results))
+        return
+    if not (results["figures"] or results["tables"]):
         return
     console.print()
     if "overview" in results:
@@ -139,6 +134,8 @@ def command(
     printing.print_line(console, outcome)
     if html:
         printing.print_line(console, f"HTML report: {html}")
+    else:
+        printing.print_line(console, "For all metrics and their definitions, add --html report.html.")
 
 
 def _default_folder(runs: list[Path]) -> Path:
@@ -146,47 +143,6 @@ def _default_folder(runs: list[Path]) -> Path:
     if len(runs) == 1:
         return runs[0] / "plots"
     return run_folders.create_run_folder("analysis")
-
-
-def _analyze_run(output: AnalysisOutput, run: "Run", csv: bool, latex: bool) -> dict[str, Any]:
-    from p2pfl.analysis import measures, overview, tables
-
-    curve = measures.curves(run)
-    summary = overview.summarize_run(run, curve, output.target)
-    print_run_summary(output.console, run, summary)
-    output.draw(lambda: _plot_run(run, curve, summary))
-    if csv:
-        output.written.append(tables.write(output.folder / "curves.csv", dataframe_to_csv(curve.reset_index())))
-    if latex:
-        text = tables.to_latex(for_display(overview.format_summary(summary)), f"{overview.title(run)}.", "tab:run")
-        output.written.append(tables.write(output.folder / "summary.tex", text))
-    return {"runs": 1, **summary, **output.files()}
-
-
-def _plot_run(run: "Run", curve: "pd.DataFrame", summary: dict[str, Any]) -> "Drawing":
-    from p2pfl.analysis.report import figures
-
-    plots = figures.plot_run(run, curve)
-
-    def compose_report() -> str:
-        from p2pfl.analysis.loading.join import JoinedRun
-        from p2pfl.analysis.report import compose
-        from p2pfl.page import standalone
-        from p2pfl.page.runs import folder_feed
-
-        is_single_folder = not isinstance(run, JoinedRun)  # the web page can replay only a single run folder
-        views = standalone.embed_run(folder_feed.load_snapshot(run.folder)) if is_single_folder else None
-        return compose.of_run(run, summary, plots, views)
-
-    return plots, compose_report
-
-
-def print_run_summary(console: Console, run: "Run", summary: dict[str, Any]) -> None:
-    from p2pfl.analysis import overview
-
-    table = for_display(overview.format_summary(summary))
-    print_frame(console, overview.title(run), table)
-    print_legend(console, table.iloc[:, 0])
 
 
 def _to_json_types(value: Any) -> Any:

@@ -40,6 +40,7 @@ from p2pfl.recipe.settings import OUTPUT, SIMULATOR
 from p2pfl.storage.run_layout import RECIPE_FILE
 from p2pfl.telemetry.run_folder.outcome import Outcome
 from p2pfl.telemetry.run_folder.summary import TOGETHER, SimulationSummary, comparison_table
+from p2pfl.types import RoundScores
 
 if TYPE_CHECKING:
     from p2pfl.recipe.recipe import Recipe
@@ -178,9 +179,9 @@ def command(
     if json:
         print_json(run.summary)
     else:
-        losses = [loss for row in run.record.rounds if (loss := row["test_loss"]) is not None]
+        scores = [RoundScores._make(row[name] for name in RoundScores._fields) for row in run.record.rounds]
         has_hint = not run.summary["stopped"] and run.recipe.model != "point"  # quadratic data has no other model
-        hint = suggest_auto(msgspec.structs.asdict(run.recipe), losses) if has_hint else ""
+        hint = suggest_auto(msgspec.structs.asdict(run.recipe), scores) if has_hint else ""
         _print_results(console, cast(SimulationSummary, run.summary), run.outcome, hint)
     if not run.record.models_saved:
         resume_command = shell_join(["p2pfl", "simulate", "--resume", "--out", str(folder)])

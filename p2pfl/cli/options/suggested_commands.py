@@ -151,6 +151,17 @@ def service_arguments(context: typer.Context, network: str, name: str, folder: P
     return ["start", *resumed, *passed_arguments(context, without, absolute=True)]
 
 
+def recorded_arguments(context: typer.Context, network: str) -> dict[str, list[str]]:
+    """Return the user's arguments by parameter, from which `p2pfl analyze` builds the command for a changed run."""
+    names = [option.name or "" for option in context.command.params]
+    recorded = {}
+    for name in names:
+        words = passed_arguments(context, set(names) - {name}, absolute=True)
+        if words and name not in ("resume", "out", "network", "join", "json"):
+            recorded[name] = words
+    return recorded | {"network": ["--network", network]}
+
+
 def passed_arguments(context: typer.Context, without: Container[str], *, absolute: bool = False) -> list[str]:
     """Reconstruct the arguments that the user passed to the current command.
 

@@ -23,6 +23,7 @@ from p2pfl.cli.options.service import install_and_report, is_service
 from p2pfl.cli.options.suggested_commands import (
     join_command,
     predict_command,
+    recorded_arguments,
     resume_command,
     service_arguments,
     shared_read_options,
@@ -291,6 +292,7 @@ class _PeerStart:
         self._printer = self._create_printer()
         self._files = RunFolderSink(self._folder, self._printer.print_message, self._rotation)
         self._files.is_auto_encoded = lambda: "auto_encoding" in self._builder.read_options
+        self._files.arguments = recorded_arguments(self._context, self._network)
         peer = Peer(
             self._name,
             builder,
@@ -364,7 +366,7 @@ class _PeerStart:
         console = self._console
         if result.history:
             print_summary(console, summary, "\n".join(filter(None, (each.warning() for each in self._extensions))))
-            if not resume_hint and (hint := suggest_auto(result.settings, list(self._printer.test_losses))):
+            if not resume_hint and (hint := suggest_auto(result.settings, list(self._printer.scores))):
                 print_line(console, hint)
             data = self._builder.loaded or self._builder.read()
             kind, model = data.preparation.get("kind"), str(self._options.settings.get("model", ""))

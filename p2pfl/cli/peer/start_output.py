@@ -23,7 +23,7 @@ from p2pfl.events import (
 )
 from p2pfl.network.limits import SenderRateLimiter
 from p2pfl.printable import format_names, pluralize, shell_quote
-from p2pfl.types import Setting
+from p2pfl.types import RoundScores, Setting
 
 if TYPE_CHECKING:
     from p2pfl.learning.training.learner_builder import LearnerBuilder
@@ -65,7 +65,7 @@ class PeerPrinter:
         self._member_lines = SenderRateLimiter(_MEMBER_LINES_PER_S, burst=MAX_NAMED_MEMBERS)
         self._unprinted: Counter[str] = Counter()  # by message template
         self._has_started = False
-        self.test_losses: deque[float] = deque(maxlen=1000)  # of the latest rounds
+        self.scores: deque[RoundScores] = deque(maxlen=10_000)  # of the latest rounds
 
     def print_message(self, text: str) -> None:
         """Print a message above the progress table."""
@@ -99,8 +99,8 @@ class PeerPrinter:
             case Started(settings=settings, members=members, round=round):
                 self._has_started = True
                 self._print_run_settings(settings, members, round)
-            case RoundFinished(test_loss=loss) if loss is not None:
-                self.test_losses.append(loss)
+            case RoundFinished():
+                self.scores.append(RoundScores(event.round, event.test_accuracy, event.test_loss, event.train_loss))
             case Told(text=text):
                 self.print_message(text)
             case StateChanged(state="finished"):

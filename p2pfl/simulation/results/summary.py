@@ -19,6 +19,7 @@ from p2pfl.simulation.setup.problem import Problem
 from p2pfl.simulation.setup.round_topologies import is_adaptive
 from p2pfl.telemetry.run_folder.summary import MeanAndWorst, SimulationSummary
 from p2pfl.telemetry.version import installed_version
+from p2pfl.types import AUTO
 from p2pfl.vectors.layout import ModelLayout
 
 
@@ -72,6 +73,7 @@ def build_summary(
         "pooled": previous.get("pooled"),
         "fedavg": previous.get("fedavg"),
         "trivial": max(counts) / sum(counts) if (counts := class_counts(problem.data.test)) else None,
+        "trivial_loss": _trivial_loss(problem),
         "loss": loss,
         "metrics": dict(record.figures),
         "mean_model": None
@@ -125,6 +127,19 @@ def fine_tuned_metrics(evaluations: Sequence[Evaluation]) -> MeanAndWorst | None
     accuracies = np.array([evaluation.accuracy for evaluation in evaluations], dtype=np.float64)
     losses = np.array([evaluation.loss for evaluation in evaluations], dtype=np.float64)
     return _mean_and_worst(accuracies, worst=np.min) or _mean_and_worst(losses, worst=np.max)
+
+
+def _trivial_loss(problem: Problem) -> float | None:
+    """Return the test loss of the best constant prediction, if the loss is the cross-entropy or the squared error."""
+    test = problem.test
+    has_default_loss = problem.loss is None and problem.recipe.loss == AUTO and problem.objective is None
+    if test is None or not has_default_loss or not getattr(test, "is_standard", True):
+        return None
+    if counts := class_counts(test):
+        fractions = np.array([count for count in counts if count]) / sum(counts)
+        return float(-fractions @ np.log(fractions))
+    is_regression = problem.data.task == "regression" and len(test) > 1
+    return float(test.targets.double().var(dim=0, correction=0).mean()) if is_regression else None
 
 
 def _early_end_reason(ending: FinalState, rounds: int, stopped: bool) -> str | None:

@@ -18,6 +18,7 @@ from p2pfl.recipe.text_files import parse_toml
 from p2pfl.storage.files import atomic_files
 from p2pfl.storage.files.rotation import rotated_files
 from p2pfl.storage.run_layout import (
+    ARGUMENTS_FILE,
     CHECKPOINTS_DIR,
     EVENTS_FILE,
     LIVE_FILES,
@@ -99,6 +100,13 @@ class RunFolder:
             return self.read_summary()
         except (OSError, DataError):
             return {}
+
+    def read_arguments(self) -> dict[str, list[str]] | None:
+        """Return the command-line arguments of the peer by parameter, or None if they were not recorded."""
+        try:
+            return msgspec.json.decode((self.path / ARGUMENTS_FILE).read_bytes(), type=dict[str, list[str]])
+        except (OSError, ValueError, msgspec.DecodeError, RecursionError):
+            return None
 
     def read_table(self, name: str) -> "pd.DataFrame":
         """Read one of the run's CSV files as a DataFrame, ignoring an incomplete last line from a killed process."""

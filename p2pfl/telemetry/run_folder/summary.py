@@ -98,6 +98,7 @@ class SimulationSummary(RunSummary):
 
     fedavg: MeanAndWorst | None
     trivial: float | None  # test accuracy of always predicting the majority class
+    trivial_loss: float | None  # test loss of the best constant prediction
     loss: MeanAndWorst | None
     metrics: Mapping[str, float]
     mean_model: Mapping[str, float | None] | None

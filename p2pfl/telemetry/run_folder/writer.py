@@ -3,8 +3,9 @@
 `RunWriter` formats the lines of any run, and `RunFolderSink` derives them from the events of live peers.
 """
 
+import json
 from collections import Counter
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
 from typing import Any
@@ -27,7 +28,15 @@ from p2pfl.events import (
 from p2pfl.recipe.from_settings import build_network_recipe
 from p2pfl.recipe.recipe import NetworkRecipe, to_toml
 from p2pfl.storage.files.rotation import Rotation
-from p2pfl.storage.run_layout import EDGES_FILE, EVENTS_FILE, LIVE_FILES, METRICS_FILE, RECIPE_FILE, SIMULATION_FILES
+from p2pfl.storage.run_layout import (
+    ARGUMENTS_FILE,
+    EDGES_FILE,
+    EVENTS_FILE,
+    LIVE_FILES,
+    METRICS_FILE,
+    RECIPE_FILE,
+    SIMULATION_FILES,
+)
 from p2pfl.telemetry.append_only_files import AppendOnlyFiles
 from p2pfl.telemetry.csv_text import FLOAT_FORMAT, format_csv_cell, format_csv_row
 from p2pfl.telemetry.log_sampling import LogSampler
@@ -154,6 +163,7 @@ class RunFolderSink:
         self.control_bytes_sent = 0
         self.settings: dict[str, Any] = {}
         self.is_auto_encoded: Callable[[], bool] = bool  # a local setting, which the recipe needs to repeat the run
+        self.arguments: Mapping[str, Sequence[str]] | None = None  # of the command, from which another can be built
 
     def open(self) -> None:
         """Create the run folder and open its files.
@@ -238,6 +248,8 @@ class RunFolderSink:
                 self._flush_round = recipe.rounds - 1 if recipe.overlap else None
                 local = b"auto_encoding = true\n" if self.is_auto_encoded() else b""
                 self._writer.replace(RECIPE_FILE, format_recipe_file(recipe) + local)
+                if self.arguments is not None:
+                    self._writer.replace(ARGUMENTS_FILE, json.dumps(self.arguments).encode())
             case RoundFinished():
                 self._write_metrics_row(event)
             case ShareReceived(peer=peer, other=other):

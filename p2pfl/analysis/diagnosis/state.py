@@ -1,0 +1,163 @@
+"""Finds the state of a run from its tables and its outcome, and describes the evidence."""
+
+from dataclasses import dataclass
+from typing import TYPE_CHECKING
+
+import msgspec
+
+from p2pfl.analysis.loading.interface import Measured, is_simulated
+from p2pfl.optimization.trend import Curve, Floats, LearningCurves, State, beats_constant, find_state, finite_curve
+from p2pfl.printable import format_percent, pluralize
+from p2pfl.recipe.recipe import Recipe
+from p2pfl.telemetry.run_folder.outcome_from_summary import is_own_loop
+
+if TYPE_CHECKING:
+    import pandas as pd
+
+_COLUMNS = {"accuracy": "test_accuracy"}  # the names in metrics.csv, where they differ from those in `curves`
+
+
+@dataclass(frozen=True)
+class Finding:
+    """The state of a run with its evidence.
+
+    Attributes:
+        text: The sentences that give both.
+        converged_round: The round from which the scores no longer changed, if the run has converged.
+        shown_by: The curve that shows the state, or None if the state follows from how the run ended.
+    """
+
+    state: State
+    text: str
+    converged_round: int | None = None
+    shown_by: Curve | None = None
+
+
+def is_loop(recipe: Recipe) -> bool:
+    """Return whether the user's own loop trained the run, so that the recipe does not describe its training."""
+    return is_own_loop(msgspec.structs.asdict(recipe))
+
+
+def learning_curves(run: Measured, table: "pd.DataFrame") -> LearningCurves:
+    """Return the curves from which the state of a run follows, given its table from `measures.curves`."""
+
+    def curve(name: str, column: str) -> Curve | None:
+        if column not in table:
+            return None
+        values = table[column] if table["peers"].nunique() == 1 else _chained_mean(run, table, column)
+        return finite_curve(name, table["rounds"], values, is_accuracy=column.endswith("accuracy"))
+
+    training_loss = curve("training loss", "train_loss")
+    if run.recipe.data.partition(":")[0] == "quadratic" and table["suboptimality"].notna().any():
+        excess = finite_curve("excess loss", table["rounds"], table["suboptimality"])
+        return LearningCurves(None, excess, training_loss, beats_trivial=True)  # the test loss is mostly a constant
+    accuracy = curve("test accuracy", "accuracy") or curve("accuracy on own test data", "own_accuracy")
+    loss = (
+        curve("test loss", "test_loss")
+        or curve("loss on own test data", "own_test_loss")
+        or curve("validation loss", "validation_loss")
+    )
+    return LearningCurves(accuracy, loss, training_loss, _beats_trivial(run))
+
+
+def _chained_mean(run: Measured, table: "pd.DataFrame", column: str) -> "pd.Series[float]":
+    """Return the mean of a score over changing peers, without the jumps that their different test sets cause."""
+    name = _COLUMNS.get(column, column)
+    if name not in run.metrics or run.metrics[name].isna().all():
+        return table[column]
+    by_peer = run.metrics.pivot_table(index="round", columns="peer", values=name)
+    changes = by_peer.interpolate(method="index", limit_area="inside").diff().mean(axis=1)
+    chained = changes.fillna(by_peer.mean(axis=1).diff()).fillna(0).cumsum()
+    anchored: pd.Series[float] = chained - chained.iloc[-1] + by_peer.iloc[-1].mean()
+    return anchored.reindex(table.index)
+
+
+def _beats_trivial(run: Measured) -> bool | None:
+    summary, outcome = run.summary, run.outcome
+    if is_simulated(run):
+        return beats_constant(
+            outcome.mean("accuracy"), outcome.mean("loss"), summary.get("trivial"), summary.get("trivial_loss")
+        )
+    comparison = ((summary.get("verdict") or {}).get("versus_trivial") or {}).get("outcome")
+    return {"better": True, "worse": False, "no clear difference": False}.get(comparison or "")
+
+
+def find_run_state(run: Measured, curves: LearningCurves) -> Finding:
+    """Return the state of a run's saved model. It is that of the curves, unless the end of the run decides."""
+    outcome = run.outcome
+    if outcome.end == "diverged":
+        return Finding("diverged", f"Diverged: {_first_sentence(outcome.reason)}.")
+    state, curve = find_state(curves)
+    saved_round = outcome.rounds if outcome.model is None else outcome.model.round
+    has_kept_best = run.recipe.stops_early and saved_round < outcome.rounds
+    has_peaked = outcome.end == "converged" or (has_kept_best and state in ("overfitting", "diverged"))
+    if curves.beats_trivial is False and (has_peaked or state == "not learning"):
+        rounds = pluralize(outcome.rounds, "round")
+        return Finding("not learning", f"Not learning. After {rounds}, the model does not beat a constant prediction.")
+    if has_peaked:
+        later = pluralize(outcome.rounds - saved_round, "round")
+        text = f"Converged at round {saved_round}. The validation loss did not improve in the next {later}."
+        return Finding("converged", text, saved_round)
+    if curve is None:
+        return Finding(state, _describe_lack_of_scores(run, curves))
+    if state == "converged":
+        round = curve.settled_round
+        names = " and ".join(each.name for each in curves.usable)
+        text = f"Converged at round {round} of {outcome.rounds}. The {names} hardly changed after that."
+        return Finding(state, text, round, curve)
+    text = f"{state.capitalize()} after {pluralize(outcome.rounds, 'round')}. {_describe_curve(state, curve)}"
+    return Finding(state, text, None, curve)
+
+
+def _describe_lack_of_scores(run: Measured, curves: LearningCurves) -> str:
+    text = f"Too short to tell after {pluralize(run.outcome.rounds, 'round')}."
+    if curves.accuracy or curves.loss or curves.training_loss:
+        return text
+    if is_loop(run.recipe):
+        return "Cannot tell, because the loop logged no loss or test_accuracy. Call peer.log(test_accuracy=…)."
+    return f"{text} The run has no scores."
+
+
+def _describe_curve(state: State, curve: Curve) -> str:
+    match state:
+        case "still improving":
+            earlier = curve.gains[: len(curve.values) - curve.recent_count]
+            return describe_change(curve, _latest_below(earlier, curve.gains[-1]))
+        case "overfitting":
+            return f"{describe_change(curve, int(curve.gains.argmax()))} The training loss fell."
+        case "diverged":
+            return describe_change(curve, int(curve.gains.argmax()))
+        case "not learning":
+            return f"The {curve.name} stays at about {format_value(curve, curve.level)}."
+        case _:
+            return describe_fluctuation(curve)
+
+
+def _latest_below(gains: Floats, limit: float) -> int:
+    """Return the last index with a gain below a limit, so that noise does not reverse the reported change."""
+    return max((index for index, gain in enumerate(gains) if gain < limit), default=int(gains.argmin()))
+
+
+def describe_change(curve: Curve, start: int) -> str:
+    """Return a sentence that compares the value at index `start` with the last one."""
+    before, after = curve.values[start], curve.values[-1]
+    verb = "rose" if after > before else "fell"
+    return (
+        f"The {curve.name} {verb} from {format_value(curve, before)} in round {curve.rounds[start]:.0f} "
+        f"to {format_value(curve, after)}."
+    )
+
+
+def describe_fluctuation(curve: Curve) -> str:
+    """Return a sentence with the range of a curve's recent values."""
+    recent = curve.values[-1 - curve.recent_count :]
+    low, high = format_value(curve, recent.min()), format_value(curve, recent.max())
+    return f"The {curve.name} moves between {low} and {high}."
+
+
+def format_value(curve: Curve, value: float) -> str:
+    return format_percent(value) if curve.is_accuracy else f"{value:.4g}"
+
+
+def _first_sentence(text: str) -> str:
+    return text.partition(". ")[0].removesuffix(".")

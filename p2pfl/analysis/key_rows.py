@@ -1,0 +1,99 @@
+"""Selects the few metrics that mean something for a run and that its diagnosis does not show, for the terminal."""
+
+from collections.abc import Iterator
+from typing import Any, TypeAlias
+
+from p2pfl.printable import format_names
+from p2pfl.telemetry.run_folder.outcome import Outcome, format_score
+
+_Rows: TypeAlias = Iterator[tuple[str, str]]
+
+_MIN_RELATIVE_DISTANCE = 1e-6  # a smaller one is rounding error
+_MAX_SPECTRAL_GAP = 0.999  # a larger one means that every round averages all models
+_MIN_SKEW = 0.1  # of labels or sizes
+_MIN_TRAFFIC_RATIO = 1.5  # of the busiest peer to the mean
+_MAX_SCORES = 6
+_COST_UNITS = {"rounds": "rounds", "steps": "steps per peer", "wall_s": "s", "simulated_s": "simulated s"}
+
+
+def select_key_rows(outcome: Outcome, facts: dict[str, Any]) -> list[tuple[str, str]]:
+    """Return the names and formatted values of the metrics, given the result of `summarize_run`."""
+    return [
+        *_further_scores(outcome),
+        *_cost_of_target(facts),
+        *_convergence(facts),
+        *_missed_rounds(outcome),
+        *_traffic(facts),
+        *_heterogeneity(facts),
+    ]
+
+
+def _further_scores(outcome: Outcome) -> _Rows:
+    shown = (outcome.metric, "accuracy", "loss", "validation_accuracy", "validation_loss")
+    for name in [name for name in outcome.scores if name not in shown][:_MAX_SCORES]:
+        alone = outcome.baselines.get("alone", {}).get(name)
+        comparison = "" if alone is None else f" (alone {format_score(name, alone.mean)})"
+        yield name, format_score(name, outcome.mean(name)) + comparison
+
+
+def _cost_of_target(facts: dict[str, Any]) -> _Rows:
+    costs = facts["to_target"]
+    if costs is None:
+        return
+    if costs["rounds"] is None:
+        yield "target accuracy", "not reached"
+        return
+    parts = [f"{costs[name]:.4g} {unit}" for name, unit in _COST_UNITS.items() if costs[name] is not None]
+    if costs["bytes"]:
+        parts.append(f"{costs['bytes'] / 1e6:.3g} MB per peer")
+    yield "target accuracy", f"reached after {', '.join(parts)}"
+
+
+def _convergence(facts: dict[str, Any]) -> _Rows:
+    if facts["suboptimality"] is not None:
+        yield "excess training loss", f"{facts['suboptimality']:.3g} above the minimum, for the averaged model"
+    if rate := facts["rate"]:
+        yield "convergence rate", rate["measured"] + (f" (theory: {rate['theorem']:.4g})" if rate["theorem"] else "")
+    predicted = facts["predicted"] or {}
+    gap, relative = predicted.get("spectral_gap"), facts["relative_distance"]
+    mixes_partly = facts["peers"] > 2 and gap is not None and gap < _MAX_SPECTRAL_GAP
+    models_differ = mixes_partly if relative is None else relative > _MIN_RELATIVE_DISTANCE
+    if models_differ and (distance := facts["consensus_distance_settled"]):
+        expected = predicted.get("consensus_distance")
+        comparison = f" ({expected:.3g} if the models drifted independently)" if expected else ""
+        yield "consensus distance", f"{distance:.3g}{comparison}"
+    if mixes_partly:
+        yield "spectral gap", f"{gap:.3g} (1 if one round makes all models agree)"
+
+
+def _missed_rounds(outcome: Outcome) -> _Rows:
+    members = [
+        f"{member.name} in {member.rounds}"
+        for member in outcome.participants
+        if member.rounds is not None and member.rounds < outcome.rounds - 1
+    ]
+    if members:
+        yield "took part", f"{format_names(members, 3)} of the {outcome.rounds} rounds"
+
+
+def _traffic(facts: dict[str, Any]) -> _Rows:
+    volume, senders = facts["volume"], facts["measured_peers"]
+    if not volume["total"]:
+        return
+    text = f"{volume['per_round'] / 1e6:.3g} MB per round"
+    if senders < facts["peers"]:
+        text += " from this peer" if senders == 1 else f" from {senders} of the peers"
+    busiest = volume["busiest"]
+    if busiest["bytes"] > _MIN_TRAFFIC_RATIO * volume["total"] / senders:
+        text += f", {100 * busiest['bytes'] / volume['total']:.0f} % of it from peer {busiest['peer']}"
+    yield "models sent", text
+
+
+def _heterogeneity(facts: dict[str, Any]) -> _Rows:
+    skew = facts["heterogeneity"]
+    if not skew or facts["measured_peers"] < 2:
+        return
+    if (skew["total_variation"] or 0) >= _MIN_SKEW:
+        yield "label skew", f"{skew['total_variation']:.2f} (0 if all peers have the same mix of classes)"
+    if (skew["gini"] or 0) >= _MIN_SKEW:
+        yield "size imbalance", f"{skew['gini']:.2f} (0 if all peers have equally many samples)"

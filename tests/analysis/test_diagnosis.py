@@ -1,0 +1,170 @@
+"""Tests the diagnosis of a run, and runs the commands that it suggests."""
+
+import json
+import shutil
+
+import pytest
+import torch
+from torch import nn
+
+import p2pfl
+from p2pfl import diagnose
+from p2pfl.analysis.loading.find import find_runs
+from p2pfl.errors import TrainingError
+from tests.support.commands import run_command
+from tests.support.live_folders import write_live_run
+from tests.support.messages import mentions
+from tests.support.shell import split_command
+
+DIGITS = {"data": "digits", "model": "logistic", "peers": 4, "topology": "complete", "rounds": 5, "steps": 3}
+
+
+def simulate(folder, **settings):
+    return p2pfl.simulate(DIGITS | {"diagnostics": False, "workers": 1} | settings, out=folder, say=lambda text: None)
+
+
+@pytest.fixture
+def paste(monkeypatch, capsys, tmp_path):
+    """A function that runs a printed command, and returns its summary."""
+    monkeypatch.chdir(tmp_path)
+
+    def run(command):
+        status, out, err = run_command(monkeypatch, capsys, *split_command(command)[1:], "--json")
+        assert status == 0, err
+        return json.loads(out)
+
+    return run
+
+
+@pytest.mark.slow
+@pytest.mark.sampled(2)
+@pytest.mark.parametrize(
+    ("settings", "cause", "changed"),
+    [
+        ({"topology": "ring", "peers": 8, "alpha": 0.1, "lr": 1.0, "steps": 10}, "disagreement", "topology"),
+        ({"lr": 1e-4}, "learning rate", "lr"),
+        ({"model": "mlp:hidden=32-16", "lr": 30.0}, "learning rate", "lr"),
+        ({}, "rounds", "rounds"),
+    ],
+)
+def test_suggested_command_raises_the_accuracy(settings, cause, changed, tmp_path, paste):
+    run = simulate(tmp_path / "my run", **settings)
+    diagnosis = diagnose(p2pfl.load_run(run.folder))
+    assert (diagnosis.limit.cause, list(diagnosis.limit.settings)) == (cause, [changed])
+    assert diagnosis.lines[-1].strip() == diagnosis.limit.command
+    assert len(diagnosis.lines) <= 6
+    assert diagnose(run) == diagnosis
+    assert paste(diagnosis.limit.command)["accuracy"]["mean"] > run.summary["accuracy"]["mean"] + 0.03
+
+
+@pytest.mark.exhaustive
+def test_suggested_command_shortens_a_run_on_slow_links(tmp_path, paste):
+    run = simulate(tmp_path / "slow", bandwidth="0.002")
+    limit = diagnose(p2pfl.load_run(run.folder)).limit
+    assert (limit.cause, limit.promise) == ("network time", "time")
+    assert paste(limit.command)["simulated_s"] < run.summary["simulated_s"] / 2
+
+
+@pytest.mark.exhaustive
+@pytest.mark.parametrize("settings", [{"latency": "1"}, {"step_s": "lognormal:median=.1,sigma=2"}])
+def test_compression_is_not_suggested_for_latency_or_slow_machines(settings, tmp_path):
+    limit = diagnose(p2pfl.load_run(simulate(tmp_path / "run", **settings).folder)).limit
+    assert limit is None or "compressor" not in limit.settings
+
+
+@pytest.mark.slow
+def test_run_that_diverges_in_its_first_round_is_analyzed(tmp_path, paste):
+    with pytest.raises(TrainingError):
+        simulate(tmp_path / "run", data="quadratic", model="point", lr=1e6, steps=30)
+    diagnosis = paste("p2pfl analyze run")["diagnosis"]
+    assert (diagnosis["state"], diagnosis["score"]) == ("diverged", None)
+    assert paste(diagnosis["limit"]["command"])["error"] is None
+
+
+@pytest.mark.exhaustive
+def test_stopped_run_is_resumed(tmp_path, paste):
+    rounds = []
+    p2pfl.simulate(DIGITS, rounds=9, out=tmp_path / "run", progress=rounds.append, stopped=lambda: len(rounds) >= 4)
+    diagnosis = diagnose(p2pfl.load_run(tmp_path / "run"))
+    assert mentions(diagnosis.lines[0], "stopped", "of its 9 rounds")
+    assert paste(diagnosis.limit.command)["rounds"] == 9
+
+
+@pytest.mark.exhaustive
+@pytest.mark.parametrize(
+    "objects",
+    [
+        {"model": nn.Sequential(nn.Flatten(), nn.Linear(64, 10))},
+        {"loss": lambda outputs, targets: nn.functional.cross_entropy(outputs, targets)},
+        {"optimizer": lambda parameters, lr: torch.optim.SGD(parameters, lr)},
+    ],
+)
+def test_run_with_python_objects_gets_settings_instead_of_a_command(objects, tmp_path):
+    settings = {name: value for name, value in DIGITS.items() if name not in objects}
+    diagnosis = diagnose(p2pfl.simulate(settings, out=tmp_path, **objects))
+    assert (diagnosis.limit.command, diagnosis.limit.settings) == (None, {"rounds": 15})
+    assert "rounds = 15" in diagnosis.lines[-1]
+
+
+@pytest.mark.exhaustive
+def test_no_command_is_suggested_where_the_data_file_is_missing(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    (tmp_path / "rows.csv").write_text("x,y\n" + "".join(f"{i / 7},{i / 3}\n" for i in range(200)), encoding="utf-8")
+    run = simulate(tmp_path / "run", data="rows.csv", target="y", lr=0.06, steps=1)
+    assert diagnose(run).limit.command
+    shutil.move("rows.csv", "moved.csv")
+    assert diagnose(run).limit.command is None
+
+
+@pytest.mark.exhaustive
+@pytest.mark.parametrize("settings", [{"noise": 1.0, "lr": 0.1, "batch_size": 32}, {"attack": "sign-flip"}])
+def test_private_or_attacked_run_is_not_told_to_train_differently(settings, tmp_path):
+    assert diagnose(simulate(tmp_path, **settings)).limit is None
+
+
+@pytest.mark.exhaustive
+def test_result_is_the_best_round_beside_the_baselines(tmp_path):
+    settings = DIGITS | {"model": "mlp:hidden=16", "optimizer": "adam", "lr": 0.2, "rounds": 100, "stop_after": 1}
+    run = p2pfl.simulate(settings, out=tmp_path, references=["alone"])
+    diagnosis, best = diagnose(run), run.summary["best"]["round"]
+    assert (diagnosis.state, diagnosis.converged_round) == ("converged", best)
+    test = p2pfl.load_data("digits").test
+    inputs, targets = test.batch(torch.arange(len(test)))[:2]
+    assert diagnosis.score == pytest.approx((run.model(0)(inputs).argmax(1) == targets).float().mean().item())
+    assert mentions(str(diagnosis), f"round {best}", f"alone {100 * run.summary['alone']['mean']:.1f} %")
+
+
+def test_joiner_with_a_harder_test_set_does_not_hide_progress(tmp_path):
+    folders = write_live_run(tmp_path, present={"bob": [5], "carol": [5]})
+    for folder in folders[1:]:  # alice gains ten points per round, and the joiners start at a tenth
+        table = p2pfl.load_run(folder).metrics.assign(test_accuracy=0.1, test_loss=50.0)
+        table.to_csv(folder / "metrics.csv", index=False)
+    assert diagnose(*find_runs(folders)).state == "still improving"
+
+
+@pytest.mark.parametrize(
+    ("shortfall", "flags"),
+    [("slow", ["--wait-for-all"]), ("late", ["--wait-for-all"]), ("absent", ["--min-peers", "3"])],
+)
+def test_site_that_hardly_took_part_is_the_first_limit(shortfall, flags, tmp_path):
+    counts = {"rounds": 2, "steps": 4, "planned_steps": 30, "averages": 1, "expected_averages": 12}
+    participation = {"alice": {}, "bob": counts | {"shortfall": shortfall}, "carol": {}}
+    folder = write_live_run(tmp_path, summary={"participation": participation})[0]
+    (folder / "arguments.json").write_text('{"data": ["--data", "my rows.csv"]}', encoding="utf-8")
+    limit = diagnose(p2pfl.load_run(folder)).limit
+    assert limit.cause == "participation"
+    assert limit.evidence.startswith("bob ")
+    assert split_command(limit.command) == ["p2pfl", "start", "--data", "my rows.csv", *flags]
+
+
+@pytest.mark.exhaustive
+def test_live_peers_continue_with_their_suggested_commands(live):
+    flags = ("--data", "digits", "--model", "logistic", "--rounds", "4", "--steps", "3", "--no-page")
+    for peer in [live.start(name, *flags, "--part", part) for name, part in (("alice", "1/2"), ("bob", "2/2"))]:
+        assert peer.wait_for_exit() == 0
+    before = {name: diagnose(p2pfl.load_run(live.folder / name)) for name in ("alice", "bob")}
+    for peer in [live.command(name, *split_command(each.limit.command)[1:]) for name, each in before.items()]:
+        assert peer.wait_for_exit() == 0
+    after = p2pfl.load_run(live.folder / "alice").outcome
+    assert after.rounds == 12
+    assert after.mean("accuracy") > before["alice"].score
