@@ -206,6 +206,8 @@ def baseline_overrides(name: str) -> dict[str, Setting]:
     neighbor_settings = NEIGHBOR_SETTINGS if name != "fedavg" else ("mixing",)
     reset = (*AVERAGING_SETTINGS, *ATTACK_SETTINGS, *neighbor_settings, "participation")
     settings = {key: getattr(defaults, key) for key in reset}
+    if name == "alone":  # a common model would be the average of the peers' models
+        settings["common_model"] = False
     return {**settings, "algorithm": name, **({"topology": "complete"} if name == "fedavg" else {})}
 
 

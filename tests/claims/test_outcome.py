@@ -137,6 +137,7 @@ def test_simulation_that_is_stopped_between_evaluations_and_resumed(tmp_path, en
     check_simulation(resumed, "completed", "common")
     alone = regression_scores((tmp_path / "alone").glob("*.safetensors"))
     assert {name: resumed.outcome.baselines["alone"][name].mean for name in alone} == pytest.approx(alone, rel=1e-4)
+    assert resumed.outcome.baselines["alone"]["loss"].worst > alone["loss"] * 1.01  # the models were not averaged
     assert [participant.steps for participant in resumed.outcome.participants] == [60] * 4
 
 

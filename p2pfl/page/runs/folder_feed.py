@@ -28,6 +28,7 @@ from p2pfl.printable import printable, shell_quote
 from p2pfl.runtime.poller import Poller
 from p2pfl.storage.run_layout import BASELINES_DIR, EDGES_FILE, EVENTS_FILE, METRICS_FILE, PARTITION_FILE
 from p2pfl.telemetry.run_folder.folder import SIMULATION, RunFolder
+from p2pfl.telemetry.run_folder.outcome_from_summary import read_outcome
 from p2pfl.telemetry.run_folder.tables import parse_csv_lines, read_last_rows
 
 MAX_DISPLAYED_PEERS = 2_000  # maximum number of displayed peers; larger runs are subsampled
@@ -283,6 +284,10 @@ class _RunReader:
         baseline_dirs = summary.get("references")
         default_dir = f"{BASELINES_DIR}/alone"
         path = str(baseline_dirs.get("alone", default_dir)) if isinstance(baseline_dirs, dict) else default_dir
+        baseline = read_outcome(RunFolder(self._folder / path).summary_or_empty(), {})
+        model = baseline.model
+        if model is not None and model.kind == "own" and (model.accuracies or not baseline.has_last_round_model):
+            return model.accuracies  # the peers have kept their best rounds
         rows = read_last_rows(self._folder / path / METRICS_FILE, _MAX_ROW_BYTES * len(self._seats))
         column = "test_accuracy" if summary.get("accuracy") else "test_loss"
         scores = ((row.get("peer", ""), to_finite_float(row.get(column))) for row in rows)
