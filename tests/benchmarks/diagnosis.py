@@ -99,7 +99,7 @@ def beats_constant_prediction(run: Run) -> bool:
         return True
     counts = pd.read_csv(run.folder / "partition.csv").groupby("label")["count"].sum()
     if not len(run.accuracies):
-        return run.saved("loss") < 1 - LOSS_STEP  # the targets are standardized
+        return run.saved("loss") < (1 - LOSS_STEP) * run.summary["trivial_loss"]
     fractions = counts[counts > 0] / counts.sum()
     entropy = -(fractions * np.log(fractions)).sum()
     return run.saved("accuracy") > run.summary["trivial"] + 0.03 or run.saved("loss") < (1 - LOSS_STEP) * entropy
