@@ -25,6 +25,7 @@ LOSS_TOLERANCE = 0.05  # and so is a smaller relative change of a loss
 _MIN_LOSS_LEVEL = 0.02  # of the first loss; otherwise, a loss that approaches 0 would never converge
 _MAX_LOSS_GROWTH = 4.0  # relative to the lowest loss
 _CHANCE_MARGIN = 0.03  # of accuracy
+_DOMINANT_CLASS = 0.7  # with a larger majority class, a good model may be hardly more accurate than a constant
 _MIN_POINTS = 3  # to see a trend
 _MIN_FLAT_POINTS = 5  # to see that there is none
 _RECENT_FRACTION = 0.4  # of the values
@@ -34,6 +35,7 @@ _ACCURACY_RISE = 1.0
 _LOSS_RISE = 0.5
 _RISE_DESPITE_OVERFITTING = 3.0
 _STRAIGHT_RISE = 0.05
+_LINEAR_RISE = 0.1  # continued at the same speed, such a rise adds up to half a tolerance
 _OVERFITTING_DECLINE = 0.6
 _STEADY_DECLINE = 1.0
 _STEADY_ERROR = 0.7
@@ -172,13 +174,14 @@ class LearningCurves:
 def beats_constant(
     accuracy: float | None, loss: float | None, trivial_accuracy: float | None, trivial_loss: float | None
 ) -> bool | None:
-    """Return whether either score is clearly better than that of a constant prediction, or None if none is known."""
-    comparisons = []
-    if accuracy is not None and trivial_accuracy is not None:
-        comparisons.append(accuracy > trivial_accuracy + _CHANCE_MARGIN)
+    """Return whether either score is clearly better than that of a constant prediction, or None if they do not tell."""
+    if accuracy is not None and trivial_accuracy is not None and accuracy > trivial_accuracy + _CHANCE_MARGIN:
+        return True
     if loss is not None and trivial_loss is not None:
-        comparisons.append(loss < (1 - LOSS_TOLERANCE) * trivial_loss)
-    return any(comparisons) if comparisons else None
+        return loss < (1 - LOSS_TOLERANCE) * trivial_loss
+    if accuracy is not None and trivial_accuracy is not None and trivial_accuracy < _DOMINANT_CLASS:
+        return False
+    return None
 
 
 def find_state(curves: LearningCurves) -> tuple[State, Curve | None]:
@@ -196,7 +199,8 @@ def find_state(curves: LearningCurves) -> tuple[State, Curve | None]:
             return "still improving", curve
     if overfitted:
         return "overfitting", overfitted
-    if usable[-1].is_straight:
+    may_speed_up = curves.beats_trivial is False  # training often starts on a plateau
+    if usable[-1].is_straight and (may_speed_up or usable[-1].rise >= _LINEAR_RISE):
         return "still improving", usable[-1]
     if len(usable[0].values) < _MIN_FLAT_POINTS:
         return "too short to tell", None

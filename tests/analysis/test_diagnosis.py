@@ -9,8 +9,10 @@ from torch import nn
 
 import p2pfl
 from p2pfl import diagnose
+from p2pfl.analysis.diagnosis.headline import shareable_lines
 from p2pfl.analysis.loading.find import find_runs
 from p2pfl.errors import TrainingError
+from tests.support.clients import write_site_files
 from tests.support.commands import run_command
 from tests.support.live_folders import write_live_run
 from tests.support.messages import mentions
@@ -139,7 +141,40 @@ def test_joiner_with_a_harder_test_set_does_not_hide_progress(tmp_path):
     for folder in folders[1:]:  # alice gains ten points per round, and the joiners start at a tenth
         table = p2pfl.load_run(folder).metrics.assign(test_accuracy=0.1, test_loss=50.0)
         table.to_csv(folder / "metrics.csv", index=False)
-    assert diagnose(*find_runs(folders)).state == "still improving"
+    diagnosis = diagnose(*find_runs(folders))
+    assert diagnosis.state == "still improving"
+    assert mentions(diagnosis.lines[0], "alice", "40.0 %", "60.0 %")
+
+
+@pytest.mark.parametrize("order", [1, -1])
+def test_model_that_beats_a_constant_at_one_site_has_learned(order, tmp_path):
+    folders = write_live_run(tmp_path)
+    for folder, comparison in zip(folders, ("no clear difference", "worse", "better"), strict=True):
+        run = p2pfl.load_run(folder)
+        run.summary["verdict"]["versus_trivial"] = {"outcome": comparison}
+        (folder / "summary.json").write_text(json.dumps(run.summary), encoding="utf-8")
+        run.metrics.assign(test_accuracy=0.7, test_loss=0.5).to_csv(folder / "metrics.csv", index=False)
+    assert diagnose(*find_runs(folders[::order])).state == "converged"
+    assert diagnose(p2pfl.load_run(folders[0])).state == "not learning"
+
+
+@pytest.mark.exhaustive
+def test_class_weights_on_a_rare_class_are_not_called_not_learning(tmp_path):
+    inputs = torch.randn(4000, 3, generator=torch.Generator().manual_seed(0))
+    targets = (inputs[:, 0] + inputs[:, 2] > 2.5).long()  # the model does not see the last column
+    train, test = (inputs[:3000, :2], targets[:3000]), (inputs[3000:, :2], targets[3000:])
+    run = p2pfl.simulate(train=train, test=test, model="logistic", class_weight="balanced", peers=3, rounds=20)
+    rate = targets[3000:].double().mean()
+    assert run.summary["trivial_loss"] == pytest.approx(torch.distributions.Bernoulli(rate).entropy().item())
+    assert run.summary["loss"]["mean"] > run.summary["trivial_loss"]
+    assert "constant prediction" not in str(diagnose(run))
+
+
+@pytest.mark.exhaustive
+def test_clients_from_files_are_repeated_by_the_command(tmp_path, paste):
+    sites = write_site_files(tmp_path / "sites")
+    run = p2pfl.simulate(clients=str(sites), target="outcome", rounds=3, steps=1, out=tmp_path / "run")
+    assert paste(diagnose(run).limit.command)["peers"] == run.summary["peers"]
 
 
 @pytest.mark.parametrize(
@@ -155,6 +190,9 @@ def test_site_that_hardly_took_part_is_the_first_limit(shortfall, flags, tmp_pat
     assert limit.cause == "participation"
     assert limit.evidence.startswith("bob ")
     assert split_command(limit.command) == ["p2pfl", "start", "--data", "my rows.csv", *flags]
+    shared = "\n".join(shareable_lines(p2pfl.load_run(folder)))
+    assert limit.evidence in shared
+    assert "rows.csv" not in shared
 
 
 @pytest.mark.exhaustive

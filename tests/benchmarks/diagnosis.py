@@ -12,7 +12,6 @@ import json
 import math
 import shlex
 import tempfile
-from collections import Counter
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -112,8 +111,8 @@ def simulate(settings: dict, folder: Path) -> Run:
     return Run(folder)
 
 
-def keeps_promise(run: Run, limit, folder: Path) -> bool | None:
-    """Run the suggested command, and return whether it did what was promised, or None if it failed to run."""
+def promised_gain(run: Run, limit, folder: Path) -> float | None:
+    """Run the suggested command, and return its gain in points or in 5 % of a loss or time. None means no run."""
     if not (folder / "summary.json").exists():
         with contextlib.redirect_stderr(io.StringIO()):
             CliRunner().invoke(app, [*shlex.split(limit.command)[1:], "--out", str(folder)])
@@ -121,13 +120,14 @@ def keeps_promise(run: Run, limit, folder: Path) -> bool | None:
         return None
     changed = Run(folder)
     if changed.has_failed or "stay finite" in limit.expectation:
-        return not changed.has_failed
+        return -math.inf if changed.has_failed else math.inf
     if limit.promise == "time":
-        return changed.summary["simulated_s"] < 0.8 * run.summary["simulated_s"]
+        return (1 - changed.summary["simulated_s"] / run.summary["simulated_s"]) / LOSS_STEP
     names = ("test accuracy", "test loss", "training loss", "excess loss")
     name = next(name for name in names if name in limit.expectation)
-    change = changed.saved(name) - run.saved(name)
-    return bool(change > 0 if name == "test accuracy" else change < 0)
+    if name == "test accuracy":
+        return (changed.saved(name) - run.saved(name)) / ACCURACY_STEP
+    return (1 - changed.saved(name) / run.saved(name)) / LOSS_STEP
 
 
 def check(seed: int, folder: Path) -> dict:
@@ -138,14 +138,14 @@ def check(seed: int, folder: Path) -> dict:
         longer_settings["stop_after"] = longer_settings["rounds"]
     longer = run if run.has_failed else simulate(longer_settings, folder / f"{seed}-long")
     diagnosis = p2pfl.diagnose(p2pfl.load_run(run.folder))
-    row = {"seed": seed, "state": diagnosis.state, "limit": None, "kept": None}
+    row = {"seed": seed, "state": diagnosis.state, "limit": None, "gain": None}
     row["right"] = diagnosis.state in true_states(run, longer, least_gain=0.5)
     row["strictly right"] = diagnosis.state in true_states(run, longer, least_gain=1.0)
     row["would improve"] = "still improving" in true_states(run, longer, least_gain=0.5)
     if (limit := diagnosis.limit) is not None:
         change = "-".join(f"{name}={value}" for name, value in limit.settings.items())
         row["limit"] = f"{limit.cause} ({', '.join(limit.settings)})"
-        row["kept"] = keeps_promise(run, limit, folder / f"{seed}-{change.replace(':', '-')}")
+        row["gain"] = promised_gain(run, limit, folder / f"{seed}-{change.replace(':', '-')}")
     return row
 
 
@@ -154,10 +154,9 @@ def report(rows: pd.DataFrame) -> None:
     print(f"\n{rows['right'].sum()} of {len(rows)} states are right, and {rows['strictly right'].sum()} strictly.")
     print(f"Always answering 'still improving' would be right {rows['would improve'].sum()} times.\n")
     tested = rows.dropna(subset="limit")
-    for limit, kept in tested.groupby("limit")["kept"]:
-        print(f"{limit}: {Counter(kept)[True]} of {len(kept)}")
-    kept = Counter(tested["kept"])
-    print(f"\n{kept[True]} of {len(tested)} commands kept their promise, and {kept[None]} failed to run.")
+    gains = tested["gain"].astype(float)
+    counts = pd.DataFrame({"commands": 1, "improved": gains > 0, "clearly": gains >= 0.5, "failed": gains.isna()})
+    print(counts.groupby(tested["limit"]).sum(), counts.sum().to_dict(), sep="\n")
 
 
 def main() -> None:

@@ -26,7 +26,8 @@ def state_of(loss, training_loss=FALLING, accuracy=None, beats_trivial=True):
         (0.3 + np.exp(-ROUNDS / 3), "converged"),
         (np.exp(-ROUNDS / 2), "converged"),  # the loss approaches 0
         (0.3 + ROUNDS**-0.5, "still improving"),
-        (2.3 - 0.001 * ROUNDS, "still improving"),  # slowly, but far from any minimum
+        (2.3 - 0.002 * ROUNDS, "still improving"),  # slowly, but far from any minimum
+        (0.3 - 0.00007 * ROUNDS, "converged"),  # 80 more rounds would gain 2 %
         ((0.3 + ROUNDS**-0.5)[:3], "still improving"),
         (0.3 + np.exp(-ROUNDS / 3) + 0.005 * ROUNDS, "overfitting"),
         (np.array([0.5, 0.4]), "too short to tell"),
@@ -77,4 +78,6 @@ def test_noise_on_a_plateau_is_rarely_called_progress_or_overfitting():
 def test_model_that_predicts_a_rare_class_beats_a_constant_by_its_loss_alone():
     assert beats_constant(0.95, 0.12, 0.95, 0.2) is True
     assert beats_constant(0.95, 0.2, 0.95, 0.2) is False
+    assert beats_constant(0.95, 0.12, 0.95, None) is None
+    assert beats_constant(0.11, 2.3, 0.1, None) is False
     assert beats_constant(None, 0.2, None, None) is None

@@ -42,6 +42,12 @@ def test_scores_of_other_weights_are_left_out(summary, settings, names):
     assert read_outcome(summary, settings).scores.keys() == names
 
 
+@pytest.mark.parametrize(("has_common_model", "baselines"), [(False, {"alone", "pooled"}), (True, {"pooled"})])
+def test_averaged_local_models_of_an_earlier_release_are_no_baseline(has_common_model, baselines):
+    summary = SIMULATION | {"alone": ACCURACY, "pooled": ACCURACY}
+    assert read_outcome(summary, {"common_model": has_common_model, "stop_after": 0}).baselines.keys() == baselines
+
+
 def test_scores_of_an_earlier_evaluation_are_left_out(tmp_path):
     (tmp_path / "rounds.csv").write_text("round,test_loss\n5,0.5\n6,\n", encoding="utf-8")
     outcome = load_outcome(tmp_path, SIMULATION | {"stopped": True}, {})

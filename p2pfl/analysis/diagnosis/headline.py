@@ -1,5 +1,6 @@
 """Combines the state, the result and the limit of a run into the lines with which its analysis begins."""
 
+from collections.abc import Iterable
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING
 
@@ -8,7 +9,7 @@ from p2pfl.analysis.diagnosis.limits import Limit, find_limit
 from p2pfl.analysis.diagnosis.rerun import rerun_command
 from p2pfl.analysis.diagnosis.result import describe_early_end, describe_references, describe_result
 from p2pfl.analysis.diagnosis.state import find_run_state, is_loop, learning_curves
-from p2pfl.analysis.loading.interface import Measured
+from p2pfl.analysis.loading.interface import Measured, is_simulated
 from p2pfl.optimization.trend import LearningCurves, State
 from p2pfl.printable import escape_html, printable
 from p2pfl.storage.run_lock import is_run_folder_locked
@@ -68,7 +69,7 @@ def diagnose(run: Measured, curve: "pd.DataFrame | None" = None) -> Diagnosis:
         ("State:", f"{finding.text} {describe_early_end(outcome, is_running=is_running)}"),
         ("Result:", describe_result(outcome, is_loop=is_loop(run.recipe))),
         ("", describe_references(outcome, run.summary.get("trivial"))),
-        *(() if limit is None else _describe_limit(limit)),
+        *(() if limit is None else _describe_limit(run, limit)),
     ]
     return Diagnosis(
         finding.state,
@@ -76,14 +77,30 @@ def diagnose(run: Measured, curve: "pd.DataFrame | None" = None) -> Diagnosis:
         outcome.metric,
         None if outcome.metric is None else outcome.mean(outcome.metric),
         limit,
-        tuple(f"{label:<{_LABEL_WIDTH}}{printable(text).strip()}" for label, text in lines if text),
+        _format(lines),
     )
 
 
-def _describe_limit(limit: Limit) -> list[tuple[str, str]]:
+def shareable_lines(run: Measured) -> tuple[str, ...]:
+    """Return the lines of a run's diagnosis without a live peer's command, which names its files and addresses."""
+    diagnosis = diagnose(run)
+    if is_simulated(run) or diagnosis.limit is None or diagnosis.limit.command is None:
+        return diagnosis.lines
+    limit_lines = _format(_describe_limit(run, replace(diagnosis.limit, command=None)))
+    return diagnosis.lines[: -len(_describe_limit(run, diagnosis.limit))] + limit_lines
+
+
+def _describe_limit(run: Measured, limit: Limit) -> list[tuple[str, str]]:
     expectation, action = limit.expectation, limit.command or ""
+    if limit.settings and run.recipe.privacy is not None and not is_simulated(run):
+        expectation += " A new run spends more of the privacy budget."
     if limit.command and limit.command.startswith("p2pfl start"):
         expectation += " Do the same at every site:"
     elif limit.settings and not limit.command:
         action = "Repeat the run with " + " and ".join(f"{name} = {value!r}" for name, value in limit.settings.items())
     return [("Limit:", limit.evidence), ("Test:", expectation), ("", action)]
+
+
+def _format(lines: Iterable[tuple[str, str]]) -> tuple[str, ...]:
+    """Return the labeled lines that have a text."""
+    return tuple(f"{label:<{_LABEL_WIDTH}}{printable(text).strip()}" for label, text in lines if text)

@@ -20,11 +20,11 @@ from p2pfl.events import Listening, ShareReceived
 from p2pfl.optimization.named import make_optimizer, optimizer_default_lr
 from p2pfl.optimization.trend import HORIZON, Curve, LearningCurves
 from p2pfl.printable import format_names
+from p2pfl.protocol.rounds.tally import describe_shortfall
 from p2pfl.recipe.from_settings import build_recorded_recipe
 from p2pfl.recipe.recipe import Recipe
 from p2pfl.recipe.settings import SETTINGS
 from p2pfl.specs import is_function_reference, plugins
-from p2pfl.telemetry.run_folder.outcome import Participant
 from p2pfl.types import Setting
 
 Cause: TypeAlias = Literal["rounds", "disagreement", "learning rate", "overfitting", "participation", "network time"]
@@ -171,26 +171,20 @@ def _shortfall(evidence: _Evidence) -> Iterator[Limit]:
     short = [participant for participant in participants if participant.shortfall]
     if not short:
         return
-    text = f"{format_names([_describe_shortfall(participant) for participant in short], 2)}."
+    clauses = [describe_shortfall(member.name, msgspec.structs.asdict(member)) for member in short]
+    text = f"{format_names(clauses, 2)}."
     whose = "its part" if len(short) == 1 else "their parts"
     if all(participant.shortfall == "absent" for participant in short):
         expectation = f"If the run waits for all sites, and all keep running, {whose} should grow."
         yield Limit("participation", text, expectation, {"min_peers": len(participants)}, "participation")
     elif evidence.recipe.wait_for_all:
         yield Limit("participation", text, "Check the connection there with p2pfl doctor.", {}, "participation")
+    elif is_loop(evidence.recipe):
+        expectation = f"With a higher min_deadline_s and max_wait_s at every site, {whose} should grow."
+        yield Limit("participation", text, expectation, {}, "participation")
     else:
         expectation = f"If every round waits for slow machines and links, {whose} should grow."
         yield Limit("participation", text, expectation, {"wait_for_all": True}, "participation")
-
-
-def _describe_shortfall(member: Participant) -> str:
-    match member.shortfall:
-        case "late":
-            return f"{member.name} was in time for only {member.averages} of {member.expected_averages} averages"
-        case "slow":
-            return f"{member.name} had time for only {member.steps:,} of its {member.planned_steps:,} steps"
-        case _:
-            return f"{member.name} trained in only {member.rounds} of the rounds"
 
 
 def _disagreement(evidence: _Evidence) -> Iterator[Limit]:
@@ -198,7 +192,7 @@ def _disagreement(evidence: _Evidence) -> Iterator[Limit]:
     outcome, recipe, curve = evidence.run.outcome, evidence.recipe, evidence.score_curve
     average = outcome.other_model("average")
     name = "accuracy" if curve and curve.is_accuracy else "loss"
-    if curve is None or curve.name not in ("test accuracy", "test loss") or average is None:
+    if curve is None or not curve.name.startswith("test ") or average is None:
         return
     if name not in average.scores or name not in outcome.scores or outcome.model is None or outcome.model.kind != "own":
         return

@@ -50,6 +50,8 @@ def _is_repeatable(run: Measured) -> bool:
     """Return whether the recipe of a simulation names all of its inputs, and its files exist."""
     recipe = run.recipe
     values = {name: str(getattr(recipe, name)) for name in PATH_SETTINGS}
+    if recipe.clients and recipe.data == "own":
+        del values["data"]  # the clients' files are the data
     if any(value == "own" or is_in_memory_name(value) or value.startswith("__main__:") for value in values.values()):
         return False
     for name, digest in run.summary.get("identity", {}).items():

@@ -1,19 +1,24 @@
 """Finds the state of a run from its tables and its outcome, and describes the evidence."""
 
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING
 
 import msgspec
 
 from p2pfl.analysis.loading.interface import Measured, is_simulated
 from p2pfl.optimization.trend import Curve, Floats, LearningCurves, State, beats_constant, find_state, finite_curve
-from p2pfl.printable import format_percent, pluralize
+from p2pfl.printable import format_names, format_percent, pluralize
 from p2pfl.recipe.recipe import Recipe
+from p2pfl.telemetry.run_folder.outcome import Outcome
 from p2pfl.telemetry.run_folder.outcome_from_summary import is_own_loop
 
 if TYPE_CHECKING:
     import pandas as pd
 
+_REGULAR_FRACTION = 0.8  # of the most scores that any peer has
+_MAX_NAMED_PEERS = 12
+_VISIBLE_GAIN = 0.5  # in tolerances
+_STAGES = {"common": " before the final average", "fine-tuned": " before fine-tuning"}
 _COLUMNS = {"accuracy": "test_accuracy"}  # the names in metrics.csv, where they differ from those in `curves`
 
 
@@ -44,8 +49,13 @@ def learning_curves(run: Measured, table: "pd.DataFrame") -> LearningCurves:
     def curve(name: str, column: str) -> Curve | None:
         if column not in table:
             return None
-        values = table[column] if table["peers"].nunique() == 1 else _chained_mean(run, table, column)
-        return finite_curve(name, table["rounds"], values, is_accuracy=column.endswith("accuracy"))
+        values = table[column]
+        if table["peers"].nunique() > 1 and (regulars := _scores_of_regulars(run, column)) is not None:
+            values = regulars.mean(axis=1).reindex(table.index)
+            if len(regulars.columns) < run.metrics["peer"].nunique() <= _MAX_NAMED_PEERS:
+                name += f" of {format_names(list(regulars.columns), 2, conjunction='and')}"
+        found = finite_curve(name, table["rounds"], values, is_accuracy=column.endswith("accuracy"))
+        return None if found is None else replace(found, name=name + _stage_suffix(run.outcome, column, found))
 
     training_loss = curve("training loss", "train_loss")
     if run.recipe.data.partition(":")[0] == "quadratic" and table["suboptimality"].notna().any():
@@ -60,26 +70,39 @@ def learning_curves(run: Measured, table: "pd.DataFrame") -> LearningCurves:
     return LearningCurves(accuracy, loss, training_loss, _beats_trivial(run))
 
 
-def _chained_mean(run: Measured, table: "pd.DataFrame", column: str) -> "pd.Series[float]":
-    """Return the mean of a score over changing peers, without the jumps that their different test sets cause."""
+def _scores_of_regulars(run: Measured, column: str) -> "pd.DataFrame | None":
+    """Return a score by round and peer, for the peers with most values. Others would add jumps with their test sets."""
     name = _COLUMNS.get(column, column)
     if name not in run.metrics or run.metrics[name].isna().all():
-        return table[column]
+        return None
     by_peer = run.metrics.pivot_table(index="round", columns="peer", values=name)
-    changes = by_peer.interpolate(method="index", limit_area="inside").diff().mean(axis=1)
-    chained = changes.fillna(by_peer.mean(axis=1).diff()).fillna(0).cumsum()
-    anchored: pd.Series[float] = chained - chained.iloc[-1] + by_peer.iloc[-1].mean()
-    return anchored.reindex(table.index)
+    counts = by_peer.count()
+    regulars = by_peer.loc[:, counts >= _REGULAR_FRACTION * counts.max()].dropna()
+    return regulars if 2 * len(regulars) >= counts.max() else None  # loops may log in different rounds
+
+
+def _stage_suffix(outcome: Outcome, column: str, curve: Curve) -> str:
+    """Return the words that explain why a curve does not end at the score of the saved model, or ""."""
+    saved = outcome.mean(column.removeprefix("test_"))
+    if outcome.model is None or outcome.model.round != outcome.rounds or saved is None:
+        return ""
+    differs = abs((saved - curve.values[-1]) * curve.gain_per_unit) >= _VISIBLE_GAIN
+    return _STAGES.get(outcome.model.kind, "") if differs else ""
 
 
 def _beats_trivial(run: Measured) -> bool | None:
     summary, outcome = run.summary, run.outcome
     if is_simulated(run):
-        return beats_constant(
+        beats = beats_constant(
             outcome.mean("accuracy"), outcome.mean("loss"), summary.get("trivial"), summary.get("trivial_loss")
         )
-    comparison = ((summary.get("verdict") or {}).get("versus_trivial") or {}).get("outcome")
-    return {"better": True, "worse": False, "no clear difference": False}.get(comparison or "")
+        aims_elsewhere = bool(run.recipe.class_weight)  # class weights trade both scores for those on rare classes
+        return None if aims_elsewhere and not beats else beats
+    verdicts = [part.summary.get("verdict") or {} for part in getattr(run, "parts", (run,))]
+    comparisons = {(verdict.get("versus_trivial") or {}).get("outcome") for verdict in verdicts}
+    if "better" in comparisons:
+        return True
+    return False if comparisons <= {"worse", "no clear difference"} else None
 
 
 def find_run_state(run: Measured, curves: LearningCurves) -> Finding:
@@ -93,7 +116,8 @@ def find_run_state(run: Measured, curves: LearningCurves) -> Finding:
     has_peaked = outcome.end == "converged" or (has_kept_best and state in ("overfitting", "diverged"))
     if curves.beats_trivial is False and (has_peaked or state == "not learning"):
         rounds = pluralize(outcome.rounds, "round")
-        return Finding("not learning", f"Not learning. After {rounds}, the model does not beat a constant prediction.")
+        text = f"Not learning. After {rounds}, the model is not clearly better than a constant prediction."
+        return Finding("not learning", text)
     if has_peaked:
         later = pluralize(outcome.rounds - saved_round, "round")
         text = f"Converged at round {saved_round}. The validation loss did not improve in the next {later}."
@@ -102,9 +126,12 @@ def find_run_state(run: Measured, curves: LearningCurves) -> Finding:
         return Finding(state, _describe_lack_of_scores(run, curves))
     if state == "converged":
         round = curve.settled_round
-        names = " and ".join(each.name for each in curves.usable)
-        text = f"Converged at round {round} of {outcome.rounds}. The {names} hardly changed after that."
+        text = f"Converged at round {round} of {outcome.rounds}. The {curve.name} hardly changed after that."
         return Finding(state, text, round, curve)
+    if state == "not learning":  # the model may also have been good from the start
+        level = format_value(curve, curve.level)
+        text = f"Not learning anything new. The {curve.name} has been about {level} since round {curve.rounds[0]:.0f}."
+        return Finding(state, text, None, curve)
     text = f"{state.capitalize()} after {pluralize(outcome.rounds, 'round')}. {_describe_curve(state, curve)}"
     return Finding(state, text, None, curve)
 
@@ -127,8 +154,6 @@ def _describe_curve(state: State, curve: Curve) -> str:
             return f"{describe_change(curve, int(curve.gains.argmax()))} The training loss fell."
         case "diverged":
             return describe_change(curve, int(curve.gains.argmax()))
-        case "not learning":
-            return f"The {curve.name} stays at about {format_value(curve, curve.level)}."
         case _:
             return describe_fluctuation(curve)
 

@@ -4,7 +4,7 @@ from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING, Any
 
 from p2pfl.analysis import overview, tables
-from p2pfl.analysis.diagnosis import diagnose
+from p2pfl.analysis.diagnosis.headline import shareable_lines
 from p2pfl.analysis.display_labels import for_display
 from p2pfl.analysis.group import describe_sample_sizes
 from p2pfl.analysis.loading.interface import is_simulated, peers_of
@@ -82,7 +82,7 @@ def of_run(
     ]
     lead = f"{pluralize(facts['rounds'], 'round')} of {run.recipe.algorithm}, {_describe_task(run)}."
     sections = [part for part in parts if _has_content(part)]
-    return render_page(overview.title(run), lead, sections, _FOOTER, interactive, diagnose(run).lines)
+    return render_page(overview.title(run), lead, sections, _FOOTER, interactive, shareable_lines(run))
 
 
 def _score_tables(outcome: Outcome) -> "list[pd.DataFrame]":

@@ -9,7 +9,7 @@ import msgspec
 from p2pfl.printable import format_names
 from p2pfl.protocol.messages.fields import MAX_MESH_MEMBERS, Id
 from p2pfl.protocol.rounds.context import RoundContext
-from p2pfl.protocol.rounds.tally import AverageCounts, RoundTally, TrainingCounts
+from p2pfl.protocol.rounds.tally import AverageCounts, RoundTally, TrainingCounts, describe_shortfall
 from p2pfl.types import PeerId
 
 MAX_REPORTED_NEIGHBORS = 4 * MAX_MESH_MEMBERS  # allows for members that have come and gone
@@ -111,20 +111,10 @@ def _find_shortfall(entry: Participation, by_receiver: Sequence[AverageCounts], 
 
 def describe_shortfalls(entries: Mapping[str, Participation], context: RoundContext) -> str:
     """Return one warning about members that have fallen short, given their entries by name."""
-    facts = format_names([_describe_member(name, entry) for name, entry in entries.items()], _MAX_NAMES)
+    facts = format_names([describe_shortfall(name, entry) for name, entry in entries.items()], _MAX_NAMES)
     remedies = dict.fromkeys(_remedy(entry, context) for entry in entries.values())
     whose = "its" if len(entries) == 1 else "their"
     return f"{facts}, so the model may fit {whose} data poorly. {' '.join(remedies)}"
-
-
-def _describe_member(name: str, entry: Participation) -> str:
-    match entry["shortfall"]:
-        case "late":
-            return f"{name} was in time for only {entry['averages']} of {entry['expected_averages']} averages"
-        case "slow":
-            return f"{name} had time for only {entry['steps']:,} of its {entry['planned_steps']:,} steps"
-        case _:
-            return f"{name} trained in only {entry['rounds']} of the rounds"
 
 
 def _remedy(entry: Participation, context: RoundContext) -> str:

@@ -1,6 +1,7 @@
 """Counts a peer's training steps, and how often its averages contained each neighbor's model."""
 
-from collections.abc import Collection
+from collections.abc import Collection, Mapping
+from typing import Any
 
 import msgspec
 
@@ -54,3 +55,14 @@ class RoundTally(msgspec.Struct):
                 self.record_average(peer, is_included=peer in included, is_late=peer in finished.late_peers)
         for peer, offer in finished.offers.items():
             self.offered.setdefault(peer, TrainingCounts()).add_round(offer.steps)
+
+
+def describe_shortfall(name: str, entry: Mapping[str, Any]) -> str:
+    """Return the clause that says how a member has fallen short, given its counts and `shortfall`."""
+    match entry["shortfall"]:
+        case "late":
+            return f"{name} was in time for only {entry['averages']} of {entry['expected_averages']} averages"
+        case "slow":
+            return f"{name} had time for only {entry['steps']:,} of its {entry['planned_steps']:,} steps"
+        case _:
+            return f"{name} trained in only {entry['rounds']} of the rounds"

@@ -67,7 +67,8 @@ def _without_foreign_scores(summary: Entries, settings: Entries) -> Entries:
     if "engine" in summary and (best or settings.get("common_model")):
         metrics = {name: best.get(name) for name in VALIDATION_COLUMNS}
         average = {name: (summary.get("mean_model") or {}).get(name) for name in ("accuracy", "loss")}
-        return {**summary, "metrics": metrics, "mean_model": average}
+        alone = None if settings.get("common_model") else summary.get("alone")  # the local models were averaged
+        return {**summary, "metrics": metrics, "mean_model": average, "alone": alone}
     return summary
 
 
