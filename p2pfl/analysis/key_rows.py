@@ -29,11 +29,12 @@ def select_key_rows(outcome: Outcome, facts: dict[str, Any]) -> list[tuple[str, 
 
 
 def _further_scores(outcome: Outcome) -> _Rows:
-    shown = (outcome.metric, "accuracy", "loss", "validation_accuracy", "validation_loss")
+    standard = "accuracy" if "accuracy" in outcome.scores else "loss"
+    shown = (outcome.metric, standard, "validation_accuracy", "validation_loss")
     for name in [name for name in outcome.scores if name not in shown][:_MAX_SCORES]:
         alone = outcome.baselines.get("alone", {}).get(name)
         comparison = "" if alone is None else f" (alone {format_score(name, alone.mean)})"
-        yield name, format_score(name, outcome.mean(name)) + comparison
+        yield "test loss" if name == "loss" else name, format_score(name, outcome.mean(name)) + comparison
 
 
 def _cost_of_target(facts: dict[str, Any]) -> _Rows:

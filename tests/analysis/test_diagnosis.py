@@ -45,6 +45,7 @@ def paste(monkeypatch, capsys, tmp_path):
     [
         ({"topology": "ring", "peers": 8, "alpha": 0.1, "lr": 1.0, "steps": 10}, "disagreement", "topology"),
         ({"lr": 1e-4}, "learning rate", "lr"),
+        ({"lr": 1e-7}, "learning rate", "lr"),
         ({"model": "mlp:hidden=32-16", "lr": 30.0}, "learning rate", "lr"),
         ({}, "rounds", "rounds"),
     ],
@@ -78,7 +79,8 @@ def test_compression_is_not_suggested_for_latency_or_slow_machines(settings, tmp
 def test_run_that_diverges_in_its_first_round_is_analyzed(tmp_path, paste):
     with pytest.raises(TrainingError):
         simulate(tmp_path / "run", data="quadratic", model="point", lr=1e6, steps=30)
-    diagnosis = paste("p2pfl analyze run")["diagnosis"]
+    diagnosis = paste("p2pfl analyze run --html run.html")["diagnosis"]
+    assert "Diverged" in (tmp_path / "run.html").read_text(encoding="utf-8")
     assert (diagnosis["state"], diagnosis["score"]) == ("diverged", None)
     assert paste(diagnosis["limit"]["command"])["error"] is None
 
@@ -152,9 +154,11 @@ def test_model_that_beats_a_constant_at_one_site_has_learned(order, tmp_path):
     for folder, comparison in zip(folders, ("no clear difference", "worse", "better"), strict=True):
         run = p2pfl.load_run(folder)
         run.summary["verdict"]["versus_trivial"] = {"outcome": comparison}
+        run.summary["verdict"]["versus_alone"] = {"outcome": comparison}
         (folder / "summary.json").write_text(json.dumps(run.summary), encoding="utf-8")
         run.metrics.assign(test_accuracy=0.7, test_loss=0.5).to_csv(folder / "metrics.csv", index=False)
     assert diagnose(*find_runs(folders[::order])).state == "converged"
+    assert mentions(str(diagnose(*find_runs(folders[::order]))), "clearly better at 1", "clearly worse at 1")
     assert diagnose(p2pfl.load_run(folders[0])).state == "not learning"
 
 

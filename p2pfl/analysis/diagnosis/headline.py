@@ -7,8 +7,8 @@ from typing import TYPE_CHECKING
 from p2pfl.analysis import measures
 from p2pfl.analysis.diagnosis.limits import Limit, find_limit
 from p2pfl.analysis.diagnosis.rerun import rerun_command
-from p2pfl.analysis.diagnosis.result import describe_early_end, describe_references, describe_result
-from p2pfl.analysis.diagnosis.state import find_run_state, is_loop, learning_curves
+from p2pfl.analysis.diagnosis.result import describe_early_end, describe_references, describe_result, describe_verdicts
+from p2pfl.analysis.diagnosis.state import find_run_state, is_loop, learning_curves, verdict_outcomes
 from p2pfl.analysis.loading.interface import Measured, is_simulated
 from p2pfl.optimization.trend import LearningCurves, State
 from p2pfl.printable import escape_html, printable
@@ -65,10 +65,12 @@ def diagnose(run: Measured, curve: "pd.DataFrame | None" = None) -> Diagnosis:
         limit = None
     if limit is not None and (limit.settings or limit.cause == "rounds"):
         limit = replace(limit, command=rerun_command(run, limit.settings))
+    references = describe_references(outcome, run.summary.get("trivial"))
+    verdicts = describe_verdicts(verdict_outcomes(run, "versus_alone"))
     lines = [
         ("State:", f"{finding.text} {describe_early_end(outcome, is_running=is_running)}"),
         ("Result:", describe_result(outcome, is_loop=is_loop(run.recipe))),
-        ("", describe_references(outcome, run.summary.get("trivial"))),
+        ("", " ".join(filter(None, (references, verdicts)))),
         *(() if limit is None else _describe_limit(run, limit)),
     ]
     return Diagnosis(
@@ -95,7 +97,7 @@ def _describe_limit(run: Measured, limit: Limit) -> list[tuple[str, str]]:
     if limit.settings and run.recipe.privacy is not None and not is_simulated(run):
         expectation += " A new run spends more of the privacy budget."
     if limit.command and limit.command.startswith("p2pfl start"):
-        expectation += " Do the same at every site:"
+        expectation += " Change every site's command as in this one:"
     elif limit.settings and not limit.command:
         action = "Repeat the run with " + " and ".join(f"{name} = {value!r}" for name, value in limit.settings.items())
     return [("Limit:", limit.evidence), ("Test:", expectation), ("", action)]

@@ -13,7 +13,7 @@ import msgspec
 import numpy as np
 
 from p2pfl.analysis import measures
-from p2pfl.analysis.diagnosis.state import Finding, describe_change, describe_fluctuation, format_value, is_loop
+from p2pfl.analysis.diagnosis.state import Finding, describe_fluctuation, format_value, is_loop
 from p2pfl.analysis.loading.interface import Measured, is_simulated, peers_of
 from p2pfl.errors import UsageError
 from p2pfl.events import Listening, ShareReceived
@@ -40,6 +40,8 @@ _MIN_TRANSFER_FRACTION = 0.5  # of a run's time
 _MIN_TRANSFER_S = 5.0  # in a whole live run
 _MAX_LIVE_LATENCY_S = 0.1
 _MAX_COMPLETE_PEERS = 256  # a larger complete graph is too expensive for a test
+_SLOW_LOSS_FRACTION = 0.75  # of the first loss, which a slow run has not yet reached
+_STEADY_FRACTION = 0.9  # of the rounds, in which small steps lower the loss
 _PATIENCE = 10
 
 
@@ -137,6 +139,8 @@ def _unstable_steps(evidence: _Evidence) -> Iterator[Limit]:
             yield _change_lr(evidence, "The learning rate is too high: training made the loss grow.", lower)
     elif evidence.curves.beats_trivial is False and usual is not None and recipe.lr >= 5 * usual:
         text = f"The learning rate is too high: it is {recipe.lr / usual:.0f} times the usual one for this optimizer."
+        if (loss := evidence.curves.training_loss) and loss.values.max() > 10 * loss.level > 0:
+            text = f"The learning rate is too high: the training loss shot up to {loss.values.max():.3g}."
         yield _change_lr(evidence, text, lower)
 
 
@@ -146,9 +150,12 @@ def _tiny_steps(evidence: _Evidence) -> Iterator[Limit]:
         return
     if loss is None or len(loss.values) < 3 or usual is None or lr > usual / 2:
         return
-    falls_steadily = np.mean(np.diff(loss.values) < 0) >= 0.9
-    if falls_steadily and loss.values[-1] > 0.75 * loss.values[0] and (loss.is_straight or lr <= usual / 10):
-        text = f"The learning rate is too low. {describe_change(loss, 0)} It fell steadily, but slowly."
+    is_slow = loss.values[-1] > _SLOW_LOSS_FRACTION * loss.values[0]
+    falls_steadily = np.mean(np.diff(loss.values) <= 0) >= _STEADY_FRACTION
+    if is_slow and falls_steadily and (loss.is_straight or lr <= usual / 10):
+        first, last = format_value(loss, loss.values[0]), format_value(loss, loss.values[-1])
+        progress = f"stays at {last}" if first == last else f"fell steadily, but only from {first} to {last}"
+        text = f"The learning rate is too low: the {loss.name} {progress}."
         yield _change_lr(evidence, text, max(3 * lr, usual))
 
 
@@ -312,7 +319,7 @@ def _too_few_rounds(evidence: _Evidence) -> Iterator[Limit]:
         return
     curve = finding.shown_by
     if is_loop(evidence.recipe):
-        yield Limit("rounds", "Too few epochs.", evidence.expect(f"With {HORIZON} times as many epochs", curve))
+        yield Limit("rounds", "Too few rounds.", evidence.expect(f"If your loop runs {HORIZON} times as long", curve))
     elif outcome.end in ("stopped", "unfinished") and outcome.rounds < (outcome.planned_rounds or float("inf")):
         yield Limit("rounds", "Too few rounds.", evidence.expect("If the run is resumed", curve))
     elif outcome.end == "completed":

@@ -1,11 +1,20 @@
 """Describes the saved model of a run: its scores, and those of the baselines."""
 
+from collections import Counter
+from collections.abc import Sequence
+
 from p2pfl.printable import pluralize
 from p2pfl.telemetry.run_folder.outcome import Outcome, SavedModel, format_score
 
 _BASELINE_NAMES = {"alone": "alone", "fedavg": "FedAvg", "pooled": "pooled data"}
 _OTHER_MODEL_NAMES = {"average": "average of all models", "personalized": "personalized"}
 _SCORE_NAMES = {"loss": "test loss", "own_accuracy": "accuracy on own data", "own_loss": "loss on own data"}
+_VERDICTS: dict[str | None, str] = {
+    "better": "clearly better",
+    "worse": "clearly worse",
+    "no clear difference": "no clear difference",
+    "too few rows": "too few test rows to tell",
+}
 _CLOSE_TO_MAJORITY = 0.1  # a smaller lead over the majority class is worth knowing
 
 
@@ -70,6 +79,17 @@ def describe_references(outcome: Outcome, majority: float | None) -> str:
             listed = ", ".join(f"{name} {value}" for name, value in values.items())
             return f"For comparison, {_SCORE_NAMES.get(metric, metric)}: {listed}."
     return ""
+
+
+def describe_verdicts(outcomes: Sequence[str | None]) -> str:
+    """Return a sentence on whether the difference from training alone is significant, given each peer's outcome."""
+    counts = Counter(_VERDICTS[outcome] for outcome in outcomes if outcome in _VERDICTS)
+    if not counts:
+        return ""
+    if counts.most_common(1)[0][1] == len(outcomes):
+        return f"Against alone: {next(iter(counts))}."
+    listed = ", ".join(f"{text} at {count}" for text, count in counts.items())
+    return f"Against alone: {listed} of {len(outcomes)} peers."
 
 
 def describe_early_end(outcome: Outcome, *, is_running: bool) -> str:

@@ -90,6 +90,12 @@ def _stage_suffix(outcome: Outcome, column: str, curve: Curve) -> str:
     return _STAGES.get(outcome.model.kind, "") if differs else ""
 
 
+def verdict_outcomes(run: Measured, comparison: str) -> list[str | None]:
+    """Return each live peer's outcome of `versus_alone` or `versus_trivial`, with None if it has none."""
+    verdicts = [part.summary.get("verdict") or {} for part in getattr(run, "parts", (run,))]
+    return [(verdict.get(comparison) or {}).get("outcome") for verdict in verdicts]
+
+
 def _beats_trivial(run: Measured) -> bool | None:
     summary, outcome = run.summary, run.outcome
     if is_simulated(run):
@@ -98,8 +104,7 @@ def _beats_trivial(run: Measured) -> bool | None:
         )
         aims_elsewhere = bool(run.recipe.class_weight)  # class weights trade both scores for those on rare classes
         return None if aims_elsewhere and not beats else beats
-    verdicts = [part.summary.get("verdict") or {} for part in getattr(run, "parts", (run,))]
-    comparisons = {(verdict.get("versus_trivial") or {}).get("outcome") for verdict in verdicts}
+    comparisons = set(verdict_outcomes(run, "versus_trivial"))
     if "better" in comparisons:
         return True
     return False if comparisons <= {"worse", "no clear difference"} else None
@@ -119,8 +124,8 @@ def find_run_state(run: Measured, curves: LearningCurves) -> Finding:
         text = f"Not learning. After {rounds}, the model is not clearly better than a constant prediction."
         return Finding("not learning", text)
     if has_peaked:
-        later = pluralize(outcome.rounds - saved_round, "round")
-        text = f"Converged at round {saved_round}. The validation loss did not improve in the next {later}."
+        later = pluralize(outcome.rounds - saved_round, "more round")
+        text = f"Converged at round {saved_round}. The peers' total validation loss did not improve in {later}."
         return Finding("converged", text, saved_round)
     if curve is None:
         return Finding(state, _describe_lack_of_scores(run, curves))
@@ -167,10 +172,8 @@ def describe_change(curve: Curve, start: int) -> str:
     """Return a sentence that compares the value at index `start` with the last one."""
     before, after = curve.values[start], curve.values[-1]
     verb = "rose" if after > before else "fell"
-    return (
-        f"The {curve.name} {verb} from {format_value(curve, before)} in round {curve.rounds[start]:.0f} "
-        f"to {format_value(curve, after)}."
-    )
+    first = f"{format_value(curve, before)} in round {curve.rounds[start]:.0f}"
+    return f"The {curve.name} {verb} from {first} to {format_value(curve, after)} in round {curve.rounds[-1]:.0f}."
 
 
 def describe_fluctuation(curve: Curve) -> str:

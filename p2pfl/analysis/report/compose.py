@@ -85,6 +85,12 @@ def of_run(
     return render_page(overview.title(run), lead, sections, _FOOTER, interactive, shareable_lines(run))
 
 
+def of_run_without_rounds(run: "Measured") -> str:
+    """Return the HTML report for a run that diverged in its first round, and so has no metrics."""
+    recipe = ReportSection("Recipe", terms=_settings_with_help(run))
+    return render_page("No round completed", f"{_describe_task(run)}.", [recipe], _FOOTER, None, shareable_lines(run))
+
+
 def _score_tables(outcome: Outcome) -> "list[pd.DataFrame]":
     """Return a table of the mean scores of the saved models and the baselines, unless there are none."""
     import pandas as pd

@@ -121,21 +121,15 @@ def command(
     if json:
         printing.print_json(_to_json_types(results))
         return
-    if not (results["figures"] or results["tables"]):
-        return
-    console.print()
-    if "overview" in results:
-        printing.print_line(console, f"Overview: {', '.join(results['overview']['files'])}")
-    count = len(results["figures"]) + len(results["tables"])
-    if html:
-        count += 1
-    files = pluralize(count, "file")
-    outcome = f"Up to date: {files} in {folder}" if record.was_up_to_date else f"Wrote {files} to {folder}"
-    printing.print_line(console, outcome)
+    if count := len(results["figures"]) + len(results["tables"]):
+        console.print()
+        if "overview" in results:
+            printing.print_line(console, f"Overview: {', '.join(results['overview']['files'])}")
+        files = pluralize(count + 1 if html else count, "file")
+        outcome = f"Up to date: {files} in {folder}" if record.was_up_to_date else f"Wrote {files} to {folder}"
+        printing.print_line(console, outcome if html else f"{outcome} (for all metrics, add --html FILE)")
     if html:
         printing.print_line(console, f"HTML report: {html}")
-    else:
-        printing.print_line(console, "For all metrics and their definitions, add --html report.html.")
 
 
 def _default_folder(runs: list[Path]) -> Path:

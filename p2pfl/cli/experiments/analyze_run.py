@@ -23,7 +23,7 @@ def analyze_run(output: AnalysisOutput, run: "Run", csv: bool, latex: bool) -> d
     """Print the diagnosis and the main metrics of a run, write its files, and return the JSON output."""
     from p2pfl.analysis import measures, overview, tables
     from p2pfl.analysis.diagnosis import diagnose
-    from p2pfl.analysis.report.compose import GLOSSARY
+    from p2pfl.analysis.report.compose import GLOSSARY, of_run_without_rounds
 
     has_diverged_at_once = run.outcome.end == "diverged" and not run.outcome.rounds
     curve = None if has_diverged_at_once else measures.curves(run)
@@ -31,7 +31,9 @@ def analyze_run(output: AnalysisOutput, run: "Run", csv: bool, latex: bool) -> d
     print_diagnosis(output.console, diagnosis)
     answer = {"diagnosis": asdict(diagnosis), "outcome": msgspec.to_builtins(run.outcome), "runs": 1}
     if curve is None:
-        return {**answer, **output.files(), "figures": [], "report": None}
+        if output.html is not None:
+            tables.write(output.html, of_run_without_rounds(run))
+        return {**answer, **output.files(), "figures": []}
     summary = overview.summarize_run(run, curve, output.target)
     print_run_summary(output.console, run, summary)
     output.draw(lambda: _plot_run(run, curve, summary))
