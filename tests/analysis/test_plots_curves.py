@@ -62,6 +62,21 @@ def test_baselines_are_horizontal_lines(curve: pd.DataFrame) -> None:
     assert set(lines["all data in one place"][:, 1]) == {98}
 
 
+@pytest.mark.parametrize(("column", "value"), [("accuracy", 8.9), ("train_loss", 0.089)])
+def test_rounding_error_is_not_magnified(curve: pd.DataFrame, column: str, value: float) -> None:
+    constant = curve.assign(**{column: 0.089 + 1e-9 * curve["rounds"]})
+    (panel,) = figures.plot_curves({"ring": constant}, column).axes
+    assert panel.get_ylim() == pytest.approx((0.995 * value, 1.005 * value), rel=1e-3)
+    labels = panel.yaxis.get_major_formatter().format_ticks(panel.get_yticks())
+    assert [float(label) for label in labels] == pytest.approx(list(panel.get_yticks()))
+
+
+def test_panel_without_curves_says_so(curve: pd.DataFrame) -> None:
+    drawn = figures.CurvePanel("drawn", {"ring": curve}, {}, {}, {"ring": style.line(0)})
+    empty = figures.CurvePanel("empty", {}, {}, {}, drawn.lines)
+    assert [len(panel.texts) for panel in figures.plot_panels([drawn, empty], "accuracy", 2).axes] == [0, 1]
+
+
 def test_bands_are_one_standard_deviation(curve: pd.DataFrame) -> None:
     spread = curve * 0 + 0.05
     figure = figures.against({"ring": curve}, stds={"ring": spread})

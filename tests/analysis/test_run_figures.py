@@ -6,6 +6,7 @@ import pytest
 from p2pfl.analysis import measures
 from p2pfl.analysis.display_labels import short_names
 from p2pfl.analysis.loading.find import find_runs
+from p2pfl.analysis.plots.style import COLORS
 from p2pfl.analysis.report import figures
 from p2pfl.analysis.study import study
 from p2pfl.analysis.time_axis import finish_times
@@ -29,6 +30,9 @@ def test_complete_graph_has_only_curves_on_which_the_saved_model_is_marked(tmp_p
     plots = plot(write_live_run(tmp_path, summary=summary))
     assert list(plots) == ["accuracy", "training-loss", "consensus", "labels"]
     assert plots["accuracy"].figure.axes[0].lines[-1].get_xydata().tolist() == [[2, pytest.approx(90)]]
+    distances = plots["consensus"].figure
+    assert distances.legends
+    assert not {line.get_color() for line in distances.axes[0].lines} & set(COLORS)
     (panel,) = plots["training-loss"].figure.axes
     assert list(lines_of(panel)["mean over peers"].get_ydata()) == [11, 10, 9, 8, 7, 6]
     assert list(panel.lines[-1].get_xdata()) == [2, 2]
@@ -42,6 +46,8 @@ def test_late_peer_starts_where_the_run_was_on_every_axis(tmp_path):
     costs = ["rounds", "steps", "bytes", "wall_s"]
     panels = figures.run_curves.plot_run_metric(run, measures.curves(run), "train_loss", costs).axes
     assert [lines_of(panel)["carol"].get_xdata()[0] for panel in panels] == pytest.approx([5, 25, 0.006, 10])
+    mean = lines_of(panels[0])["mean, in rounds with all peers"]
+    assert np.isfinite(mean.get_ydata()).tolist() == [False] * 4 + [True] * 2
 
 
 @pytest.mark.slow

@@ -20,7 +20,16 @@ from p2pfl.analysis.plots.final_results import plot_ranking as plot_ranking
 from p2pfl.analysis.plots.label_counts import plot_label_counts as plot_label_counts
 from p2pfl.analysis.plots.labels import legend_below, name_vertical, shortened, wrapped
 from p2pfl.analysis.plots.saved_model import mark_saved_model
-from p2pfl.analysis.plots.style import REFERENCES, first_of_row, line, line_styles, panel_grid, panels, with_style
+from p2pfl.analysis.plots.style import (
+    MEAN_STYLE,
+    REFERENCES,
+    first_of_row,
+    line,
+    line_styles,
+    panel_grid,
+    panels,
+    with_style,
+)
 from p2pfl.analysis.plots.x_axes import COST_AXES
 from p2pfl.analysis.plots.x_axes import available_costs as available_costs
 from p2pfl.analysis.plots.x_axes import constant_round_costs as constant_round_costs
@@ -64,10 +73,11 @@ _LOG_SCALE_METRICS = {
     "test_loss",
     "train_loss",
 }
-_PREDICTION_STYLE: Mapping[str, Any] = {"color": "black", "linestyle": "--", "marker": None, "linewidth": 1}
+_CONSENSUS_STYLE: Mapping[str, Any] = {"color": "#8456CE", "marker": "h"}  # no peer has this color or marker
+_PREDICTION_STYLE: Mapping[str, Any] = {**_CONSENSUS_STYLE, "linestyle": "--", "marker": None, "linewidth": 1}
 _DISTANCE_LINES: Mapping[str, tuple[str, Mapping[str, Any]]] = {
-    "neighbor_distance": ("neighbor distance before averaging", line(1)),
-    "consensus_distance": ("consensus distance after averaging", line(0)),
+    "neighbor_distance": ("neighbor distance before averaging", MEAN_STYLE),
+    "consensus_distance": ("consensus distance after averaging", _CONSENSUS_STYLE),
     "predicted": ("predicted consensus distance", _PREDICTION_STYLE),
 }
 _LEGEND_ABOVE: Mapping[str, Any] = {"loc": "lower center", "bbox_to_anchor": (0.5, 1), "borderaxespad": 0}
@@ -167,6 +177,9 @@ def plot_panels(contents: Sequence[CurvePanel], column: str, per_row: int, targe
     for panel, content in zip(axes, contents, strict=True):
         measured = {name: curve.dropna(subset=[column]) for name, curve in content.means.items()}
         _draw_curves(panel, measured, content.stds, column, "rounds", content.lines)
+        if not measured:
+            panel.text(0.5, 0.5, "no run has a result", ha="center", va="center", transform=panel.transAxes)
+            panel.grid(visible=False)
         entries: dict[str, Any] = {name: panel.plot([], [], **look)[0] for name, look in content.lines.items()}
         draw_baselines(panel, content.references)
         if target is not None:
@@ -298,7 +311,7 @@ def consensus(curve: "pd.DataFrame", costs: Sequence[str], predicted: npt.ArrayL
     if not series:
         raise DataError("cannot plot the consensus distance because the run measured no distance between models")
     y_label = "squared distance"
-    if len(series) == 1:  # a single line has no legend, so the axis label names it
+    if len(series) == 1:
         y_label = METRIC_AXES["neighbor_distance" if "neighbor_distance" in series else "consensus_distance"][0]
     fig, axes = panels(len(costs), share_y=True)
     marker_step = max(1, len(curve) // _MARKERS_PER_LINE)
@@ -321,7 +334,7 @@ def consensus(curve: "pd.DataFrame", costs: Sequence[str], predicted: npt.ArrayL
                 },
             )
         format_axes(panel, cost, y_label, logarithmic=True)
-    add_legend(fig, axes[0])
+    add_legend(fig, axes[0], always=True)
     return fig
 
 

@@ -10,7 +10,7 @@ from matplotlib.figure import Figure
 from p2pfl.analysis.loading.interface import Measured, is_simulated, members
 from p2pfl.analysis.plots import curves, ticks
 from p2pfl.analysis.plots.saved_model import mark_saved_model
-from p2pfl.analysis.plots.style import COLORS, line, panels, with_style
+from p2pfl.analysis.plots.style import COLORS, MEAN_STYLE, line, panels, with_style
 from p2pfl.analysis.plots.x_axes import COST_AXES, steps_per_round
 from p2pfl.analysis.time_axis import axis_columns, finish_times
 
@@ -19,7 +19,6 @@ if TYPE_CHECKING:
 
 MAX_PEER_LINES = len(COLORS)
 _ROW_COLUMNS = {"accuracy": "test_accuracy"}  # the columns of metrics.csv that `measures.curves` renames
-_MEAN_STYLE: Mapping[str, Any] = {"color": "black", "marker": "."}
 _VALIDATION_STYLE: Mapping[str, Any] = {"color": "0.5", "linestyle": "--", "marker": None}
 _MARKERS_PER_LINE = 7
 _TOP_AXIS_INCHES = 0.3
@@ -63,7 +62,9 @@ def plot_run_metric(
     series = [
         (name, table, column, {**line(index), "linewidth": 0.8}) for index, (name, table) in enumerate(peers.items())
     ]
-    series.append((_name_mean(run), curve, column, dict(_MEAN_STYLE) if peers else line(0)))
+    partial_rounds = _rounds_without_some_peer(peers, column)
+    mean_name = "mean, in rounds with all peers" if partial_rounds else _name_mean(run)
+    series.append((mean_name, curve, column, dict(MEAN_STYLE) if peers else line(0)))
     is_training = column == "train_loss"
     if is_training and curve["validation_loss"].notna().any():
         series.append(("validation loss", curve, "validation_loss", dict(_VALIDATION_STYLE)))
@@ -76,6 +77,8 @@ def plot_run_metric(
             x_column, y_column = axis_columns(table, cost, metric)
             points = curves.measured_rows(curves.with_missed_rounds(table), metric)
             x, y = points[x_column] / COST_AXES[cost][1], points[y_column] / unit
+            if table is curve:  # a mean over changing peers would jump although no model has changed
+                y = y.mask(y.index.isin(partial_rounds))
             panel.plot(x, y, label=name, markevery=max(1, len(points) // _MARKERS_PER_LINE), **style)
         curves.draw_baselines(panel, references)
         if run.outcome.model is not None:
@@ -86,6 +89,14 @@ def plot_run_metric(
         _add_steps_axis(axes[0], steps)
     curves.add_legend(fig, axes[0])
     return fig
+
+
+def _rounds_without_some_peer(peers: Mapping[str, "pd.DataFrame"], column: str) -> set[int]:
+    """Return the rounds in which only some of the peers that measure a metric have a value."""
+    rounds_by_peer = [set(table[column].dropna().index) for table in peers.values() if table[column].count()]
+    if not rounds_by_peer:
+        return set()
+    return set.union(*rounds_by_peer) - set.intersection(*rounds_by_peer)
 
 
 def _name_mean(run: Measured) -> str:

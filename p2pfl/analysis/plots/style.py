@@ -36,6 +36,7 @@ _width_override: ContextVar[float | None] = ContextVar("width", default=None)  #
 # Source: Okabe and Ito, "Color universal design", 2008. Yellow is omitted because it is hard to see on white, and black
 # because it is reserved for baselines.
 COLORS = ("#0072B2", "#D55E00", "#009E73", "#CC79A7", "#56B4E9", "#E69F00")
+MEAN_STYLE: Mapping[str, Any] = {"color": "black", "marker": "."}  # of a mean over peers that have their own colors
 _MARKERS = ("o", "s", "^", "D", "v", "P", "X", "<", ">", "p", "*", "h", "d")
 _DASH_PATTERNS = ("-", (0, (5, 1.5)), (0, (1, 1)), (0, (4, 1, 1, 1)), (0, (7, 2, 1, 2, 1, 2)))
 REFERENCES: Mapping[str, Mapping[str, Any]] = {
@@ -68,6 +69,7 @@ _RC_PARAMS: Any = {  # typed as Any because Matplotlib's type hints require lite
     "svg.hashsalt": "p2pfl",  # makes SVG output reproducible
     "svg.fonttype": "path",
     "axes.formatter.limits": (-4, 5),
+    "axes.formatter.useoffset": False,
     "figure.dpi": 100,
     "savefig.dpi": 250,
 }

@@ -25,6 +25,7 @@ _PLAIN_RANGE = (1e-3, 1e5)  # range of values that are formatted without a power
 _MAX_VALUE_TICKS = 5  # up to this many distinct values each get their own tick
 _MAX_MINOR_TICK_RATIO = 1e4  # largest high / low ratio of an axis that has minor ticks within each decade
 _MIN_TICK_SPACING = 0.1  # minimum distance between ticks, as a fraction of the range
+_MIN_RELATIVE_RANGE = 0.01  # minimum range of an axis, as a fraction of its values
 _DIGIT_WIDTH_EM = 0.6  # width of a digit, relative to the font size
 
 
@@ -35,6 +36,7 @@ def set_linear_ticks(axis: Axis, integer: bool = False) -> None:
     )
     if type(axis.get_major_formatter()) is ScalarFormatter:
         axis.set_major_formatter(_LinearTickFormatter())
+    _update_limits(axis)
 
 
 def set_value_ticks(axis: Axis, data: npt.ArrayLike) -> None:
@@ -62,6 +64,7 @@ def set_log_scale(axis: Axis, axis_break: tuple[float, float] | None = None) -> 
     axis.set_major_formatter(_LogTickFormatter(axis, axis_break))
     axis.set_minor_locator(_MinorLogTickLocator(axis) if axis_break is None else NullLocator())
     axis.set_minor_formatter(NullFormatter())
+    _update_limits(axis)
     if axis_break is not None and isinstance(axis, XAxis):
         zero, first = axis_break
         slash: dict[str, Any] = {"marker": [(-1, -2), (1, 2)], "markersize": 5, "color": "black", "linestyle": "none"}
@@ -94,6 +97,18 @@ def format_tick(value: float, plain: bool = True) -> str:
     return rf"$\mathdefault{{{times}10^{{{power}}}}}$"
 
 
+def _update_limits(axis: Axis) -> None:
+    """Let the axis's new locator choose the limits, unless they are fixed."""
+    axis.axes.autoscale_view(scalex=isinstance(axis, XAxis), scaley=not isinstance(axis, XAxis))
+
+
+def _with_minimum_range(low: float, high: float) -> tuple[float, float]:
+    """Widen the limits of nearly constant data, so that rounding error does not look like a trend."""
+    middle = low / 2 + high / 2
+    margin = _MIN_RELATIVE_RANGE * abs(middle) / 2
+    return min(low, middle - margin), max(high, middle + margin)
+
+
 def _fits_plain_notation(limits: Sequence[float]) -> bool:
     return _PLAIN_RANGE[0] <= min(limits) and max(limits) < _PLAIN_RANGE[1]
 
@@ -104,6 +119,9 @@ class _LinearTickLocator(MaxNLocator):
     def __init__(self, axis: Axis, **settings: Any) -> None:
         super().__init__(**settings)
         self._target_axis = axis
+
+    def nonsingular(self, v0: float, v1: float) -> tuple[float, float]:
+        return _with_minimum_range(*super().nonsingular(v0, v1))
 
     def tick_values(self, vmin: float, vmax: float) -> Any:
         self.set_params(nbins=max(1, min(_MAX_TICKS + 1, self._target_axis.get_tick_space())))
@@ -128,6 +146,9 @@ class _LogTickLocator(LogLocator):
         super().__init__()
         self._target_axis = axis
         self._axis_break = axis_break
+
+    def nonsingular(self, v0: float, v1: float) -> tuple[float, float]:
+        return _with_minimum_range(*super().nonsingular(v0, v1))
 
     def __call__(self) -> list[float]:
         low, high = _log_limits(self._target_axis, self._axis_break)
