@@ -54,7 +54,7 @@ def test_each_way_to_lack_a_result_has_its_state(tmp_path: Path) -> None:
     [
         (lambda run: run["seed"] == 1, "seed=1"),
         (lambda run: run["lr"] == 2 and run["topology"] == "ring", "topology=ring lr=2"),
-        (lambda run: run["lr"] == 2 or [*run.values()] == ["star", 1, 0], "lr=2, topology=star seed=0"),
+        (lambda run: run["lr"] == 2 or [*run.values()] == ["star", 1, 0], "lr=2 (4 runs), topology=star seed=0"),
     ],
 )
 def test_names_select_exactly_the_absent_runs(is_absent, names: str) -> None:
@@ -62,6 +62,12 @@ def test_names_select_exactly_the_absent_runs(is_absent, names: str) -> None:
     entries = [RosterEntry(Path(), "", run, state="missing" if is_absent(run) else "finished") for run in grid]
     (line,) = Roster(tuple(entries)).describe()
     assert line.endswith(f": {names}.")
+
+
+@pytest.mark.parametrize(("value", "text"), [(1e12, "1e+12"), ("10.0", "10"), (12345678, "12345678"), ("1.10", "1.10")])
+def test_numbers_are_written_as_in_tables(value: object, text: str) -> None:
+    (line,) = Roster((RosterEntry(Path(), "", {"x": value}),)).describe()
+    assert line.endswith(f"x={text}.")
 
 
 def test_calls_add_up_unless_one_replaces_another(tmp_path: Path) -> None:

@@ -33,7 +33,8 @@ def value_label(study: Study, setting: str, value: object) -> str:
 def legend_label(study: Study, group: RunGroup, with_size: bool = False) -> str:
     """Return a group's legend label, with the value that `best` selected and any unusual number of seeds."""
     details = [f"{study.best.setting} = {study.display(group.at)}"] if study.best and group.runs else []
-    if with_size or any(other.failed or len(other.runs) != len(group.runs) for other in study.cells[group.within]):
+    block = study.cells[group.within]
+    if with_size or any(other.failed or other.missing or len(other.runs) != len(group.runs) for other in block):
         details.append(group.sample_size)
     label = value_label(study, study.compared, group.label)
     return f"{label} ({', '.join(details)})" if details else label

@@ -388,6 +388,7 @@ def _print_results(
     roster: Roster,
 ) -> None:
     """Print the results of a sweep, grouped by the swept settings and averaged over seeds and folds."""
+    from p2pfl.analysis.measures import models_are_identical
     from p2pfl.simulation.sweeps.results_table import own_columns
 
     groups = [key for key in varied if not is_repetition_setting(key)]
@@ -405,6 +406,8 @@ def _print_results(
     table_rows = []
     for values, all_rows in cells[:_MAX_ROWS]:
         rows = all_rows[all_rows.index.isin(finished.index)]
+        if models_are_identical(rows):  # the distance is only rounding error
+            rows = rows.assign(consensus_distance=0.0)
         runs = f"{len(rows)} of {len(all_rows)}" if len(rows) < len(all_rows) else str(len(rows))
         spreads = (_format_mean_std(rows[name], "accuracy" in name) for name in metrics)
         table_rows.append((*map(_format_setting_value, values), runs, *spreads))
@@ -434,6 +437,8 @@ def _print_results(
 
 
 def _format_setting_value(value: object) -> str:
+    if isinstance(value, float):
+        return f"{value:g}"
     return "none" if value == "" else str(value)
 
 

@@ -128,8 +128,9 @@ class Roster:
         entries = [entry for entry in self.entries if entry.state == state]
         count = sum(not entry.is_baseline for entry in entries)
         names = []
-        for shared in self._shared_settings(state):
-            names.append(" ".join(f"{key}={_format_value(key, value, shorten)}" for key, value in shared.items()))
+        for shared, runs in self._shared_settings(state).items():
+            name = " ".join(f"{key}={_format_value(key, value, shorten)}" for key, value in shared)
+            names.append(f"{name} ({runs} runs)" if 1 < runs < len(entries) else name)
         names += dict.fromkeys(entry.name for entry in entries if not entry.settings)
         if state == "missing" and self.unlisted:
             count += self.unlisted
@@ -140,22 +141,25 @@ class Roster:
         size = ", ".join(pluralize(number, noun) for noun, number in counts.items() if number)
         return f"{state.capitalize()} ({size}): {format_names(names, _MAX_NAMES)}."
 
-    def _shared_settings(self, state: RunState) -> list[dict[str, str]]:
-        """Return short combinations of settings that together select exactly the grid's runs in a given state."""
+    def _shared_settings(self, state: RunState) -> Counter[tuple[tuple[str, str], ...]]:
+        """Return short combinations of settings that together select exactly the grid's runs in a given state.
+
+        Each run is counted for the first combination that selects it.
+        """
         grid = [entry for entry in self.entries if entry.settings]
         unnamed = [entry for entry in grid if entry.state == state]
+        found: Counter[tuple[tuple[str, str], ...]] = Counter()
         if not unnamed:
-            return []
+            return found
         varied = self.varied or self.axes or list(grid[0].settings)[:1]
         others = [entry for entry in grid if entry.state != state]
-        found: dict[tuple[tuple[str, str], ...], None] = {}
         for keys in _subsets(varied):
             taken = set() if len(keys) == len(varied) else {_values(entry, keys) for entry in others}
-            found |= dict.fromkeys(values for entry in unnamed if (values := _values(entry, keys)) not in taken)
+            found.update(values for entry in unnamed if (values := _values(entry, keys)) not in taken)
             unnamed = [entry for entry in unnamed if _values(entry, keys) in taken]
             if not unnamed:
                 break
-        return [dict(values) for values in found]
+        return found
 
     def _describe_errors(self) -> list[str]:
         errors = Counter(entry.error for entry in self.entries if entry.state == "failed")
@@ -274,6 +278,9 @@ def _values(entry: RosterEntry, keys: Sequence[str]) -> tuple[tuple[str, str], .
 
 
 def _format_value(key: str, value: str, shorten: Callable[[str, str], str] | None) -> str:
+    with suppress(ValueError):
+        if str(float(value)) == value:  # integers and names stay as they are
+            return f"{float(value):g}"
     text = value if shorten is None else shorten(key, value)
     if len(text) > _MAX_VALUE_CHARS:
         half = _MAX_VALUE_CHARS // 2
