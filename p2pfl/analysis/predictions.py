@@ -1,13 +1,15 @@
 """Predicts how well a run's peers average, from the mixing weights that they really used."""
 
+import math
 from typing import TYPE_CHECKING, Any
 
 from p2pfl.analysis import consensus, measures
 from p2pfl.analysis.loading.interface import Measured, schedule_of
 from p2pfl.analysis.mixing import averages_exactly, is_plain_averaging, mixing_schedule
-from p2pfl.graphs.mixing import mixing_matrix
+from p2pfl.graphs.mixing import mixing_csr, mixing_matrix
 from p2pfl.graphs.prediction import GAMMAS, Prediction
 from p2pfl.graphs.schedule import Schedule
+from p2pfl.graphs.spectra import is_doubly_stochastic
 
 if TYPE_CHECKING:
     import pandas as pd
@@ -34,7 +36,7 @@ def predict_run(run: Measured, curve: "pd.DataFrame") -> dict[str, Any] | None:
         return predicted
     prediction = Prediction(schedule)
     predicted["spectral_gap"] = prediction.spectral_gap
-    predicted["singular_gap"] = prediction.singular_gap
+    predicted["singular_gap"] = _worst_case_gap(prediction)
     for gamma in GAMMAS:
         if (estimate := prediction.effective_neighbors(gamma)) is not None:
             predicted["effective_neighbors"][str(gamma)] = estimate.value
@@ -62,6 +64,19 @@ def predict_contraction(schedule: Schedule, rounds: int) -> dict[str, float] | N
     matrices = [mixing_matrix(schedule.at(t)) for t in range(schedule.period or min(_SAMPLED_ROUNDS, rounds))]
     factors = consensus.predicted_contraction(matrices) | {"most": consensus.max_contraction(matrices)}
     return {name: _without_rounding_error(factor) for name, factor in factors.items()}
+
+
+def _worst_case_gap(prediction: Prediction) -> float | None:
+    """Return the fraction of the models' distance from their average that a round removes at worst.
+
+    Weights that are not doubly stochastic shift the average. The singular value gap counts that shift as a distance,
+    even if all peers end with the same model.
+    """
+    schedule = prediction.schedule
+    if schedule.period is None or all(is_doubly_stochastic(mixing_csr(schedule.at(t))) for t in range(schedule.period)):
+        return prediction.singular_gap
+    contraction = predict_contraction(schedule, schedule.period)
+    return None if contraction is None else 1 - math.sqrt(contraction["worst"])
 
 
 def _without_rounding_error(value: float) -> float:

@@ -67,6 +67,7 @@ def test_predictions_use_the_weights_of_unequal_sites(tmp_path):
     predicted = summarize(folders)["predicted"]
     assert predicted["spectral_gap"] == pytest.approx(1 - np.sort(abs(np.linalg.eigvals(matrix)))[-2])
     assert predicted["contraction"]["most"] == pytest.approx(np.linalg.norm(matrix - matrix.mean(axis=0), 2) ** 2)
+    assert predicted["singular_gap"] == pytest.approx(1 - np.linalg.norm(matrix - matrix.mean(axis=0), 2))
     assert summarize(folders[:1])["predicted"]["spectral_gap"] is None
 
 
