@@ -282,6 +282,7 @@ def test_sweep_file_prints_table_and_writes_results(run: Run) -> None:
     assert "4/4 runs" in out
     assert "ring" in out
     assert "±" in out
+    assert re.search(r"^complete .* 0 ± 0$", out, re.MULTILINE)  # an exact average leaves only rounding error
     assert "Results: runs/grid/results.csv" in out
     assert len(pd.read_csv("runs/grid/results.csv")) == 4
     assert "4/4 runs (4 finished earlier)" in run("sweep", "grid.toml", *SMALL, "--at-once", "1")[1]
