@@ -92,7 +92,7 @@ def test_consensus_distance_excludes_peer_that_left_early(tmp_path: Path) -> Non
     (run,) = find_runs(folders)
     assert run.summary["consensus_distance"] == pytest.approx(0.25)
     accuracy = next(plot for plot in figures.of_run(run, curves(run)) if plot.name == "accuracy")
-    assert "peers per round ranges from 2 to 3." in accuracy.caption
+    assert "carol took part in rounds 1–3" in accuracy.caption
 
 
 @pytest.mark.slow

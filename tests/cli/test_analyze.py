@@ -64,6 +64,7 @@ def test_two_peers_get_no_rows_about_the_topology_but_the_report_has_them(tmp_pa
     run = write_run_files(synthetic_run("complete", peers=2), tmp_path / "pair")
     text = analyze(run, "--html", tmp_path / "report.html")
     assert not re.search("spectral|noise floor|consensus", text)
+    assert not {"consensus", "spectrum", "network"} & {file.stem for file in (run / "plots").iterdir()}
     report = (tmp_path / "report.html").read_text(encoding="utf-8")
     assert report.index("State:") < report.index("spectral gap")
 

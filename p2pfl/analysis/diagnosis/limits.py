@@ -233,7 +233,7 @@ def _local_drift(evidence: _Evidence) -> Iterator[Limit]:
     run, recipe, curves = evidence.run, evidence.recipe, evidence.curves
     if curves.loss is None or curves.training_loss is None or curves.accuracy is None or is_loop(recipe):
         return
-    if evidence.finding.state == "overfitting" or not recipe.averages_models or not recipe.rounds:
+    if evidence.finding.state != "still improving" or not recipe.averages_models or not recipe.rounds:
         return
     steps = round(float(run.metrics["steps"].mean()))
     if steps < _MIN_DRIFT_STEPS or curves.loss.level < _MIN_LOSS_RATIO * curves.training_loss.level:

@@ -80,7 +80,6 @@ class JoinedRun(Run):
     def _final_consensus_distance(self) -> float | None:
         """Return the consensus distance of the peers that finished the last round, or None if a model is missing."""
         from p2pfl.analysis.loading.interface import members
-        from p2pfl.live.processes.pool import consensus_distance_from_files
 
         last_rounds = self.metrics.groupby("peer")["round"].max()
         finished = [part for part in self.parts if part.metrics["round"].max() == last_rounds.max()]
@@ -90,6 +89,11 @@ class JoinedRun(Run):
         )
         if not is_complete or self.recipe.tune:
             return None
+        hashes = {(part.summary.get("common_model") or {}).get("hash") for part in finished}
+        if len(hashes) == 1 and all(part.outcome.model and part.outcome.model.kind == "common" for part in finished):
+            return 0.0  # reading the files would import PyTorch, which takes longer than the rest of the analysis
+        from p2pfl.live.processes.pool import consensus_distance_from_files
+
         return consensus_distance_from_files(model_files, self.recipe.share)
 
 

@@ -114,6 +114,8 @@ def _plot_training_loss(
 def _plot_distances(run: Measured, curve: "pd.DataFrame") -> list[CaptionedFigure]:
     """Plot how far the models are apart, and describe only the distances that are drawn."""
     is_exact = averages_exactly(run) and is_plain_averaging(run)
+    if is_exact and peers_of(run) == 2:  # their models are identical after every round
+        return []
     predicted = None if is_exact else consensus.predicted_distance_for_run(run, curve)
     lines = curves.distance_lines(curve, predicted)
     if not lines:
