@@ -7,13 +7,13 @@ from p2pfl.learning.learner import Evaluation
 from p2pfl.live.result import Result
 
 _HELD_OUT = ("test", "val", "eval")  # beginnings of the names of scores on held-out data
-_TIMINGS = ("_runtime", "_per_second", "_time")
+_TIMINGS = ("runtime", "second", "time")  # last words of names, as in eval_steps_per_second
 _STANDARD = frozenset({"loss", "test_loss", "test_accuracy"})  # not reported as additional scores
 
 
 def held_out_names(values: Mapping[str, float]) -> list[str]:
     """Return the names of the scores on held-out data. Other values may describe a training batch or the speed."""
-    return [name for name in values if name.startswith(_HELD_OUT) and not name.endswith(_TIMINGS)]
+    return [name for name in values if name.startswith(_HELD_OUT) and name.rpartition("_")[2] not in _TIMINGS]
 
 
 def with_logged_values(result: Result, values: Mapping[str, float], final: Collection[str] = ()) -> Result:

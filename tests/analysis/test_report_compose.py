@@ -385,7 +385,7 @@ def test_study_report_is_complete_and_self_contained(runs: list[object]) -> None
     assert all(source.startswith(("data:image/svg+xml;base64,", "#part-")) for source in page.sources)
     assert "://" not in re.sub(r'src="data:[^"]*"', "", text)
     assert "<script" not in text
-    assert len(page.alts) == 4 + 4 * 3 + 1  # the label counts are plotted only once
+    assert len(page.alts) == 5 + 3 * 3 + 1  # the complete graph has no figures, and the label counts have one
     assert all(page.alts)
     assert {"ring", "star", "complete", "torus", "ρ, Ξ²"} <= set(page.cells)
     assert "4 topologies compared, 9 peers" in text
