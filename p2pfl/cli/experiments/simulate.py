@@ -179,7 +179,10 @@ def command(
     if json:
         print_json(run.summary)
     else:
-        scores = [RoundScores(*(row[name] for name in RoundScores._fields)) for row in run.record.rounds]
+        scores = [
+            RoundScores(int(row["round"] or 0), row["test_accuracy"], row["test_loss"], row["train_loss"])
+            for row in run.record.rounds
+        ]
         has_hint = not run.summary["stopped"] and run.recipe.model != "point"  # quadratic data has no other model
         hint = suggest_auto(msgspec.structs.asdict(run.recipe), scores) if has_hint else ""
         _print_results(console, cast(SimulationSummary, run.summary), run.outcome, hint)
