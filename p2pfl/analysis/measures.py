@@ -293,7 +293,9 @@ def _first_crossing(curve: "pd.DataFrame", cost: str, metric: str, target: float
 
 def volume(run: Measured) -> Volume:
     """Return the measured traffic of a run, along with the traffic expected from its topology and model size."""
-    rows, edges, sent = run.metrics, run.edges, bytes_sent(run)
+    rows = run.metrics
+    edges = run.edges
+    sent = bytes_sent(run)
     by_round = sent.groupby(rows["round"]).sum()
     by_peer = sent.groupby(rows["peer"]).sum()
     if is_simulated(run):

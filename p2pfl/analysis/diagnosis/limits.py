@@ -145,7 +145,9 @@ def _unstable_steps(evidence: _Evidence) -> Iterator[Limit]:
 
 
 def _tiny_steps(evidence: _Evidence) -> Iterator[Limit]:
-    loss, usual, lr = evidence.curves.loss, _usual_lr(evidence.recipe), evidence.recipe.lr
+    loss = evidence.curves.loss
+    usual = _usual_lr(evidence.recipe)
+    lr = evidence.recipe.lr
     if evidence.finding.state not in ("not learning", "still improving", "too short to tell"):
         return
     if loss is None or len(loss.values) < 3 or usual is None or lr > usual / 2:
@@ -196,7 +198,9 @@ def _shortfall(evidence: _Evidence) -> Iterator[Limit]:
 
 def _disagreement(evidence: _Evidence) -> Iterator[Limit]:
     """Yield limits if the average of all models is clearly better than the models themselves."""
-    outcome, recipe, curve = evidence.run.outcome, evidence.recipe, evidence.score_curve
+    outcome = evidence.run.outcome
+    recipe = evidence.recipe
+    curve = evidence.score_curve
     average = outcome.other_model("average")
     name = "accuracy" if curve and curve.is_accuracy else "loss"
     if curve is None or not curve.name.startswith("test ") or average is None:
@@ -230,7 +234,9 @@ def _connect_all(evidence: _Evidence, text: str) -> Iterator[Limit]:
 
 def _local_drift(evidence: _Evidence) -> Iterator[Limit]:
     """Yield a limit if peers with different classes fit their own in each round, and averaging undoes much of it."""
-    run, recipe, curves = evidence.run, evidence.recipe, evidence.curves
+    run = evidence.run
+    recipe = evidence.recipe
+    curves = evidence.curves
     if curves.loss is None or curves.training_loss is None or curves.accuracy is None or is_loop(recipe):
         return
     if evidence.finding.state != "still improving" or not recipe.averages_models or not recipe.rounds:

@@ -34,8 +34,18 @@ def mark_saved_model(
         line.set_label(label)
         return
     label += f": {format_score(name, score.mean)}"
-    star = {"marker": "*", "markersize": 9, "color": "black", "markerfacecolor": "white", "markeredgewidth": 0.8}
-    panel.plot([position], [score.mean / unit], label=label, linestyle="none", zorder=5, **star)  # type: ignore[arg-type]
+    panel.plot(
+        [position],
+        [score.mean / unit],
+        label=label,
+        linestyle="none",
+        marker="*",
+        markersize=9,
+        color="black",
+        markerfacecolor="white",
+        markeredgewidth=0.8,
+        zorder=5,
+    )
 
 
 def _describe(model: SavedModel) -> str:

@@ -237,7 +237,9 @@ def render(figure: Figure, file_format: str) -> bytes:
 @contextmanager
 def _fixed_layout(figure: Figure) -> Iterator[None]:
     """Lay out a figure for a PNG file in advance. Otherwise, `savefig` draws the figure twice."""
-    engine, dpi, canvas = figure.get_layout_engine(), figure.dpi, figure.canvas
+    engine = figure.get_layout_engine()
+    dpi = figure.dpi
+    canvas = figure.canvas
     try:
         figure.set_dpi(_RC_PARAMS["savefig.dpi"])
         FigureCanvasAgg(figure)  # the layout and the file then share one renderer, with its measured texts
