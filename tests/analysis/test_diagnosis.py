@@ -156,7 +156,8 @@ def test_model_that_beats_a_constant_at_one_site_has_learned(order, tmp_path):
         run.summary["verdict"]["versus_trivial"] = {"outcome": comparison}
         run.summary["verdict"]["versus_alone"] = {"outcome": comparison}
         (folder / "summary.json").write_text(json.dumps(run.summary), encoding="utf-8")
-        run.metrics.assign(test_accuracy=0.7, test_loss=0.5).to_csv(folder / "metrics.csv", index=False)
+        flat = run.metrics.assign(test_accuracy=0.7, test_loss=0.5, train_loss=0.5)  # only the verdicts decide
+        flat.to_csv(folder / "metrics.csv", index=False)
     assert diagnose(*find_runs(folders[::order])).state == "converged"
     assert mentions(str(diagnose(*find_runs(folders[::order]))), "clearly better at 1", "clearly worse at 1")
     assert diagnose(p2pfl.load_run(folders[0])).state == "not learning"
