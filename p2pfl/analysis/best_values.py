@@ -8,8 +8,8 @@ from typing import Any
 import numpy as np
 
 from p2pfl.analysis.group import RunGroup
-from p2pfl.analysis.numeric_settings import parse_numeric_setting
 from p2pfl.analysis.ranking import RANKING_METRICS, choose_ranking_metric
+from p2pfl.analysis.settings.numeric_settings import parse_numeric_setting
 
 
 @dataclass(frozen=True)

@@ -7,7 +7,7 @@ import numpy as np
 import numpy.typing as npt
 
 from p2pfl.analysis.loading.interface import Measured
-from p2pfl.analysis.mixing import has_constant_members, is_plain_averaging, mixing_schedule
+from p2pfl.analysis.loading.mixing import has_constant_members, is_plain_averaging, mixing_schedule
 from p2pfl.graphs.mixing import mixing_matrix
 from p2pfl.graphs.schedule import Schedule
 from p2pfl.lazy_torch import on_cpu

@@ -4,12 +4,12 @@ import math
 from collections.abc import Collection, Hashable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import cached_property
-from typing import TYPE_CHECKING, Any, Literal, TypeAlias
+from typing import TYPE_CHECKING, Any, TypeAlias
 
 import numpy as np
 
 from p2pfl.analysis import measures
-from p2pfl.analysis.loading.interface import Measured, schedule_of
+from p2pfl.analysis.loading.interface import Measured, schedule_of, seeds_of
 from p2pfl.graphs.prediction import Prediction
 from p2pfl.printable import pluralize
 from p2pfl.recipe.folds import parse_fold
@@ -19,7 +19,6 @@ if TYPE_CHECKING:
     import pandas as pd
 
 GroupKey: TypeAlias = tuple[tuple[Any, ...], str]  # (block, label within the block)
-SEED_PURPOSES: tuple[Literal["data", "init", "topology"], ...] = ("data", "init", "topology")
 _ZERO_TOLERANCE = 1e-12  # a smaller noise floor is rounding error and counts as 0
 
 
@@ -92,7 +91,7 @@ class RunGroup:
     @property
     def seed_count(self) -> int:
         """The number of distinct seeds among the runs. With cross-validation, a seed has one run per fold."""
-        return len({(run.recipe.seed, *map(run.recipe.seed_for, SEED_PURPOSES)) for run in self.runs.values()})
+        return len({seeds_of(run) for run in self.runs.values()})
 
     @property
     def sample_size(self) -> str:

@@ -7,9 +7,9 @@ import numpy as np
 import numpy.typing as npt
 
 from p2pfl.analysis.loading.interface import Measured, is_simulated, members, sample_counts
-from p2pfl.analysis.mixing import averages_exactly
-from p2pfl.analysis.time_axis import axis_columns, finish_times, latest_metrics
-from p2pfl.analysis.traffic import bytes_sent, expected_bytes_per_round
+from p2pfl.analysis.loading.mixing import averages_exactly
+from p2pfl.analysis.loading.time_axis import axis_columns, finish_times, latest_metrics
+from p2pfl.analysis.loading.traffic import bytes_sent, expected_bytes_per_round
 from p2pfl.data.heterogeneity import Heterogeneity, measure_heterogeneity
 from p2pfl.errors import DataError, UsageError
 from p2pfl.storage.run_layout import VALIDATION_COLUMNS

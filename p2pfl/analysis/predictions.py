@@ -5,7 +5,7 @@ from typing import TYPE_CHECKING, Any
 
 from p2pfl.analysis import consensus, measures
 from p2pfl.analysis.loading.interface import Measured, schedule_of
-from p2pfl.analysis.mixing import averages_exactly, is_plain_averaging, mixing_schedule
+from p2pfl.analysis.loading.mixing import averages_exactly, is_plain_averaging, mixing_schedule
 from p2pfl.graphs.mixing import mixing_csr, mixing_matrix
 from p2pfl.graphs.prediction import GAMMAS, Prediction
 from p2pfl.graphs.schedule import Schedule

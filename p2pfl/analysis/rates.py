@@ -9,8 +9,8 @@ import numpy.typing as npt
 
 from p2pfl.analysis.consensus import predicted_distance_for_run
 from p2pfl.analysis.loading.interface import Measured, peers_of
+from p2pfl.analysis.loading.mixing import is_plain_averaging, mixing_schedule
 from p2pfl.analysis.measures import steady_state_mean
-from p2pfl.analysis.mixing import is_plain_averaging, mixing_schedule
 from p2pfl.analysis.predictions import predict_contraction
 from p2pfl.data.sources.quadratic_objective import Objective
 from p2pfl.specs import parse, plugins

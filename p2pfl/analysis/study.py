@@ -1,14 +1,12 @@
 """Groups runs that differ only in their seeds, and compares the groups with each other and with theory."""
 
-import re
 from collections import Counter
-from collections.abc import Collection, Hashable, Iterable, Mapping, Sequence
+from collections.abc import Hashable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import cached_property
 from itertools import combinations
 from typing import TYPE_CHECKING, Any
 
-import msgspec
 import numpy as np
 
 from p2pfl.analysis import measures
@@ -18,50 +16,36 @@ from p2pfl.analysis.best_values import (
     select_best_group,
     selection_metric,
 )
-from p2pfl.analysis.display_labels import short_names
-from p2pfl.analysis.group import SEED_PURPOSES, GroupKey, nan_mean
+from p2pfl.analysis.group import GroupKey, nan_mean
 from p2pfl.analysis.group import RunGroup as RunGroup
-from p2pfl.analysis.input_labels import label_inputs, sweep_labels
 from p2pfl.analysis.loading.find import RunSearchResult
 from p2pfl.analysis.loading.find import find_runs as find_runs
-from p2pfl.analysis.loading.interface import Measured, peers_of, topology_label
-from p2pfl.analysis.methods import METHOD, find_bundle, method_label
-from p2pfl.analysis.numeric_settings import parse_numeric_setting
+from p2pfl.analysis.loading.interface import Measured, repetition_of
 from p2pfl.analysis.ranking import all_runs_are_quadratic, choose_ranking_metric, group_score
+from p2pfl.analysis.settings.input_labels import sweep_labels
+from p2pfl.analysis.settings.methods import METHOD, find_bundle, method_label
+from p2pfl.analysis.settings.numeric_settings import parse_numeric_setting
+from p2pfl.analysis.settings.swept_baselines import blocks_of, shared_panels
+from p2pfl.analysis.settings.varying import (
+    assign_roles,
+    comparable_settings,
+    display_names,
+    label_settings,
+    requested_settings,
+    varying_settings,
+)
 from p2pfl.analysis.statistics import Paired, RankCorrelation, holm, paired, spearman
-from p2pfl.analysis.swept_baselines import blocks_of, label_baselines, shared_panels
-from p2pfl.averaging.algorithms.named import make_algorithm
-from p2pfl.errors import DataError, UsageError
+from p2pfl.errors import DataError
 from p2pfl.old_names import renamed_getattr
 from p2pfl.printable import format_names, pluralize, printable
 from p2pfl.recipe.from_settings import ATTACK_SETTINGS
-from p2pfl.recipe.recipe import AVERAGING_SETTINGS, Recipe
+from p2pfl.recipe.recipe import AVERAGING_SETTINGS
 from p2pfl.simulation.network.limits import LIMIT_SETTINGS
-from p2pfl.specs import did_you_mean_suffix, plugins
-from p2pfl.telemetry.run_folder.roster import Roster, is_repetition_setting
-from p2pfl.telemetry.run_folder.sweep_record import read_record
+from p2pfl.telemetry.run_folder.roster import Roster
 
-SEEDS = ("seed", "data_seed", "init_seed", "topology_seed")
-# Settings that affect how a run is executed but not its results. Timeouts are not listed, because they determine which
-# models arrive in time.
-_IGNORED_SETTINGS = {
-    "engine",
-    "device",
-    "workers",
-    "batched",
-    "diagnostics",
-    "evaluate_every",
-    "min_peers",
-    "metrics",
-    "keep",
-    "fold",
-    *SEEDS,
-}
 _NETWORK_MODEL_SETTINGS = ("step_s", "latency", "bandwidth", *LIMIT_SETTINGS, "loss_rate", "churn", "participation")
 _IRRELEVANT_TO_BASELINES = {"topology", "mixing", *_NETWORK_MODEL_SETTINGS, *AVERAGING_SETTINGS, *ATTACK_SETTINGS}
 _MIN_RANKED_TOPOLOGIES = 3  # topologies needed for a meaningful rank correlation
-_COMPARISON_PRIORITY = ("topology", "algorithm", "mixing")  # the first of these that varies is compared
-_COLOR_PRIORITY = ("algorithm", "robust", "compressor", "topology", "mixing")  # the same for color="auto"
 
 
 @dataclass(frozen=True)
@@ -233,7 +217,7 @@ class Study:
         group_settings = self.settings_of(group)
         relevant = {name: str(value) for name, value in group_settings.items() if name not in _IRRELEVANT_TO_BASELINES}
         for run in self.reference_runs:
-            run_settings, final = _comparable_settings(run) | sweep_labels(run), measures.final_accuracy(run)
+            run_settings, final = comparable_settings(run) | sweep_labels(run), measures.final_accuracy(run)
             if len(final) and all(str(run_settings[name]) == value for name, value in relevant.items()):
                 accuracies.setdefault(run.recipe.algorithm, []).append(float(final.mean()))
         return {name: accuracies[name] for name in measures.REFERENCES if name in accuracies}
@@ -366,7 +350,7 @@ def study(
     if on_own_data and not any(run.summary.get("own_test") for run in runs):
         raise DataError("the runs' clients have no test data of their own. Remove on_own_data.")
     found = found or RunSearchResult([], [])
-    requests = _requested_settings([*runs, *failed, *found.missing], found.roster)
+    requests = requested_settings([*runs, *failed, *found.missing], found.roster)
 
     def is_reference(run: Measured) -> bool:
         return not run.recipe.averages_models and not requests[id(run)]
@@ -381,9 +365,9 @@ def study(
         reference_runs = ()  # all runs are baselines, so compare them with each other
     members = [*runs, *failed, *found.missing]
     best, color, panel = (name.replace("-", "_") for name in (best, color, panel))
-    settings = _label_settings(members, requests, {best, panel, *([color] if color == "algorithm" else [])})
-    compared, within = _assign_roles(_varying(settings), best, "auto" if color == METHOD else color, panel)
-    names = _display_names(members, settings)
+    settings = label_settings(members, requests, {best, panel, *([color] if color == "algorithm" else [])})
+    compared, within = assign_roles(varying_settings(settings), best, "auto" if color == METHOD else color, panel)
+    names = display_names(members, settings)
     others = [entry for run, entry in zip(members, settings, strict=True) if run.recipe.averages_models]
     shared = shared_panels(others, compared, within, panel) if len(others) < len(members) else {}
     methods = {}
@@ -400,7 +384,7 @@ def study(
     placed_baselines = set()
     for position, (run, entry) in enumerate(zip(members, settings, strict=True)):
         if requests[id(run)] and not run.recipe.averages_models:  # a grid may repeat a baseline for each topology
-            if (copy := (run.recipe.algorithm, _seeds_of(run), *entry.values())) in placed_baselines:
+            if (copy := (run.recipe.algorithm, repetition_of(run), *entry.values())) in placed_baselines:
                 continue
             placed_baselines.add(copy)
         value = entry[best] if best else None
@@ -455,142 +439,13 @@ def study(
     )
 
 
-def _varying(settings: Sequence[Mapping[str, Any]]) -> list[str]:
-    return [key for key in settings[0] if len({repr(entry[key]) for entry in settings}) > 1]
-
-
-def _requested_settings(runs: Sequence[Measured], roster: Roster) -> dict[int, Mapping[str, Any]]:
-    """Return the settings that a sweep's grid has requested for each run, by the run's `id`. Other runs have none."""
-    listed = {entry.folder: entry.settings for entry in roster.entries}
-    requests: dict[int, Mapping[str, Any]] = {}
-    for run in runs:
-        folder = getattr(run, "folder", None)
-        if folder is None or folder in listed:
-            requests[id(run)] = {} if folder is None else listed[folder]
-        else:
-            record = read_record(folder)
-            requests[id(run)] = record.settings if record else {}
-    return requests
-
-
-def _label_settings(
-    runs: Sequence[Measured], requests: Mapping[int, Mapping[str, Any]], roles: Collection[str]
-) -> list[dict[str, Any]]:
-    """Return the settings by which each run is grouped. `roles` is the argument of `label_baselines`."""
-    settings = [_comparable_settings(run) for run in runs]
-    seeds = [_seeds_of(run) for run in runs]
-    baselines, others = [], []
-    for run, entry in zip(runs, settings, strict=True):
-        if requests[id(run)] and not run.recipe.averages_models:
-            entry["algorithm"] = run.recipe.algorithm
-            baselines.append(entry)
-        else:
-            others.append(entry)
-    _ignore_algorithm_topologies(others)
-    label_inputs(runs, seeds, settings)
-    label_baselines(baselines, others, roles)
-    _separate_requests(settings, seeds, [requests[id(run)] for run in runs])
-    return settings
-
-
-def _separate_requests(
-    settings: Sequence[dict[str, Any]], seeds: Sequence[Hashable], requests: Sequence[Mapping[str, Any]]
-) -> None:
-    """Restore the swept values that only the requests tell apart, such as two engines or two seeds of a dataset."""
-    first_requests: dict[Hashable, Mapping[str, Any]] = {}
-    keys: dict[str, None] = {}
-    for entry, seed, request in zip(settings, seeds, requests, strict=True):
-        first = first_requests.setdefault((seed, *entry.values()), request)
-        differing = [key for key in request if key in first and str(first[key]) != str(request[key])]
-        if request.get("algorithm") in measures.REFERENCES:  # a baseline is the same on every topology
-            differing = [key for key in differing if key != "topology"]
-        keys |= dict.fromkeys(key for key in differing if not is_repetition_setting(key))
-    for entry, request in zip(settings, requests, strict=True):
-        entry.update((key, request.get(key, entry.get(key, ""))) for key in keys)
-
-
-def _assign_roles(varying: Sequence[str], best: str, color: str, panel: str) -> tuple[str, tuple[str, ...]]:
-    """Check the arguments of `study` against the settings that vary, and return `compared` and `within`."""
-    free = list(varying)
-    for role, name in (("best", best), ("color", "" if color == "auto" else color), ("panel", panel)):
-        if name in free:
-            free.remove(name)
-        elif name:
-            raise UsageError(f"cannot use {name!r} for --{role} because {_explain_unavailable(name, varying, free)}")
-    if color in ("", "auto"):
-        if panel and not free:
-            raise UsageError(f"--panel {panel} leaves no setting to compare. Use --color {panel} instead.")
-        priority = _COLOR_PRIORITY if color else _COMPARISON_PRIORITY
-        color = next((key for key in (*priority, *free) if key in free), "topology")
-    return color, (*(key for key in free if key != color), *([panel] if panel else []))
-
-
-def _explain_unavailable(name: str, varying: Sequence[str], free: Sequence[str]) -> str:
-    advice = f"Choose {' or '.join(free)} instead." if free else "Omit the option, or sweep another setting."
-    if name in varying:
-        return f"another option already uses it. {advice}"
-    if name in _IGNORED_SETTINGS:
-        return f"runs that differ only in {name} are averaged. {advice}"
-    if name in Recipe.__struct_fields__:
-        return f"it does not vary between the runs. {advice}"
-    return f"there is no such setting{did_you_mean_suffix(name, varying) or '.'} {advice}"
-
-
-def _display_names(runs: Sequence[Measured], settings: Sequence[Mapping[str, Any]]) -> dict[str, str]:
-    """Shorten the settings' functions and files. A custom algorithm has its own name, if that is unambiguous."""
-    names: dict[str, str] = {}
-    for key in ("algorithm", "topology", *_varying(settings)):
-        names |= short_names(entry[key] for entry in settings if isinstance(entry[key], str))
-    recorded = {run.recipe.algorithm: str(name) for run in runs if (name := run.summary.get("algorithm_name"))}
-    algorithms = {entry["algorithm"] for entry in settings}
-    if len({(names | recorded)[spec] for spec in algorithms}) == len(algorithms):
-        names |= recorded
-    return {value: name for value, name in names.items() if name != value}
-
-
 def _add_run(runs_by_seeds: dict[Hashable, Measured], run: Measured) -> None:
     """Add a run to a group under its seeds, or raise `DataError` if the group already has those seeds."""
-    seeds = _seeds_of(run)
+    seeds = repetition_of(run)
     if seeds in runs_by_seeds:
         names = " and ".join(_run_name(duplicate) for duplicate in (runs_by_seeds[seeds], run))
         raise DataError(f"{names} have the same settings and the same seed. Analyze only one of them.")
     runs_by_seeds[seeds] = run
-
-
-def _seeds_of(run: Measured) -> Hashable:
-    return run.recipe.seed, *map(run.recipe.seed_for, SEED_PURPOSES), run.recipe.fold
-
-
-def _comparable_settings(run: Measured) -> dict[str, Any]:
-    recipe: Recipe = run.recipe
-    settings = {key: value for key, value in msgspec.structs.asdict(recipe).items() if key not in _IGNORED_SETTINGS}
-    settings["peers"] = peers_of(run)
-    settings["topology"] = topology_label(run)
-    # The spec of synthetic data includes its seed and its number of groups, which equals the number of peers. Neither
-    # makes it a different dataset.
-    settings["data"] = re.sub(r"(?<=[:,])(seed|groups)=\d+,?", "", recipe.data).rstrip(",:")
-    if not recipe.averages_models:
-        settings["algorithm"] = "gossip"  # a baseline is identified by its label in the topology column
-    return settings
-
-
-def _ignore_algorithm_topologies(settings: Sequence[dict[str, Any]]) -> None:
-    """Ignore the topology of algorithms that define their own, provided that all other runs use one topology."""
-    names = [run_settings["algorithm"] for run_settings in settings]  # custom algorithms must not be imported here
-    defines_topology = [
-        name in measures.REFERENCES
-        or (plugins.split_function_spec(name) is None and bool(make_algorithm(name).topology))
-        for name in names
-    ]
-    other_topologies = {
-        run_settings["topology"]
-        for run_settings, is_defined in zip(settings, defines_topology, strict=True)
-        if not is_defined
-    }
-    if len(other_topologies) == 1:
-        (topology,) = other_topologies
-        for run_settings in settings:
-            run_settings["topology"] = topology
 
 
 def _block_sort_key(values: tuple[Any, ...]) -> tuple[tuple[int, float, str], ...]:

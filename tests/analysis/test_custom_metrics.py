@@ -4,9 +4,9 @@ import pytest
 
 import p2pfl
 from p2pfl.analysis import measures, overview
-from p2pfl.analysis.display_labels import for_display
 from p2pfl.analysis.measures import own_curves
 from p2pfl.analysis.plots.custom_metrics import plot_custom_metrics
+from p2pfl.analysis.settings.display_labels import for_display
 
 SMALL = {"peers": 3, "rounds": 2, "steps": 1, "data": "digits", "model": "logistic", "validation": 0.1}
 

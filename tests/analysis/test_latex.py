@@ -4,9 +4,9 @@ import pandas as pd
 import pytest
 
 from p2pfl.analysis import tables
-from p2pfl.analysis.display_labels import for_display
 from p2pfl.analysis.formats.latex import escape, to_latex
 from p2pfl.analysis.formats.numbers import format_cell
+from p2pfl.analysis.settings.display_labels import for_display
 from tests.support.messages import mentions
 
 

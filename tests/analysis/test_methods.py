@@ -7,7 +7,7 @@ from torch import nn
 
 import p2pfl
 from p2pfl import plots
-from p2pfl.analysis.methods import find_bundle
+from p2pfl.analysis.settings.methods import find_bundle
 from p2pfl.cli.experiments import analyze
 from p2pfl.errors import UsageError
 from p2pfl.page.runs.sweep_view import SweepView

@@ -5,9 +5,9 @@ import math
 import numpy as np
 import pytest
 
-from p2pfl.analysis.numeric_settings import NumericSetting, parse_numeric_setting
 from p2pfl.analysis.plots import setting_sweeps
 from p2pfl.analysis.plots.style import looks
+from p2pfl.analysis.settings.numeric_settings import NumericSetting, parse_numeric_setting
 from p2pfl.analysis.statistics import MeanStd
 from p2pfl.analysis.study import study
 from tests.support.synthetic_runs import synthetic_run

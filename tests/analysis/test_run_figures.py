@@ -4,12 +4,12 @@ import numpy as np
 import pytest
 
 from p2pfl.analysis import measures
-from p2pfl.analysis.display_labels import short_names
 from p2pfl.analysis.loading.find import find_runs
+from p2pfl.analysis.loading.time_axis import finish_times
 from p2pfl.analysis.plots.style import COLORS
 from p2pfl.analysis.report import figures
+from p2pfl.analysis.settings.display_labels import short_names
 from p2pfl.analysis.study import study
-from p2pfl.analysis.time_axis import finish_times
 from tests.support.live_folders import write_live_run
 from tests.support.messages import mentions
 from tests.support.synthetic_runs import stub_run, synthetic_run

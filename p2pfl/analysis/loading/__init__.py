@@ -1,1 +1,1 @@
-"""Finds run folders and loads them for analysis."""
+"""Finds run folders, loads them, and reconstructs how their peers averaged and communicated."""

@@ -1,6 +1,6 @@
 """Defines the interface through which the analysis reads a run's tables, peers and topology."""
 
-from collections.abc import Mapping
+from collections.abc import Hashable, Mapping
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Protocol
 
@@ -142,3 +142,14 @@ def topology_label(run: Measured) -> str:
             return spec[-_MAX_LABEL_LENGTH:]
         return f"graph with {edges.count('/') + 1} edges"
     return spec
+
+
+def seeds_of(run: Measured) -> tuple[int, ...]:
+    """Return a run's seed, and the seeds of its data, initial weights and topology."""
+    recipe = run.recipe
+    return recipe.seed, recipe.seed_for("data"), recipe.seed_for("init"), recipe.seed_for("topology")
+
+
+def repetition_of(run: Measured) -> Hashable:
+    """Return what tells a run from the other repetitions of its settings: its seeds and its fold."""
+    return *seeds_of(run), run.recipe.fold

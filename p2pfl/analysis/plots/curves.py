@@ -13,6 +13,7 @@ from matplotlib.axes import Axes
 from matplotlib.figure import Figure
 
 from p2pfl.analysis import measures
+from p2pfl.analysis.loading.time_axis import axis_columns, exists_at_one_time
 from p2pfl.analysis.measures import ROUNDING
 from p2pfl.analysis.plots import ticks
 from p2pfl.analysis.plots.final_results import plot_against_noise_floor as plot_against_noise_floor
@@ -33,7 +34,6 @@ from p2pfl.analysis.plots.style import (
 from p2pfl.analysis.plots.x_axes import COST_AXES
 from p2pfl.analysis.plots.x_axes import available_costs as available_costs
 from p2pfl.analysis.plots.x_axes import constant_round_costs as constant_round_costs
-from p2pfl.analysis.time_axis import axis_columns, exists_at_one_time
 from p2pfl.errors import DataError
 from p2pfl.old_names import renamed_getattr
 from p2pfl.telemetry.run_folder.outcome import SavedModel

@@ -8,11 +8,11 @@ from matplotlib.axes import Axes
 from matplotlib.figure import Figure
 
 from p2pfl.analysis.loading.interface import Measured, is_simulated, members
+from p2pfl.analysis.loading.time_axis import axis_columns, finish_times
 from p2pfl.analysis.plots import curves, ticks
 from p2pfl.analysis.plots.saved_model import mark_saved_model
 from p2pfl.analysis.plots.style import COLORS, MEAN_STYLE, line, panels, with_style
 from p2pfl.analysis.plots.x_axes import COST_AXES, steps_per_round
-from p2pfl.analysis.time_axis import axis_columns, finish_times
 
 if TYPE_CHECKING:
     import pandas as pd

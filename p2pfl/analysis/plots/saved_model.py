@@ -4,8 +4,8 @@ from typing import TYPE_CHECKING
 
 from matplotlib.axes import Axes
 
+from p2pfl.analysis.loading.time_axis import axis_columns
 from p2pfl.analysis.plots.x_axes import COST_AXES
-from p2pfl.analysis.time_axis import axis_columns
 from p2pfl.telemetry.run_folder.outcome import SavedModel, format_score
 
 if TYPE_CHECKING:

@@ -12,11 +12,11 @@ from matplotlib.ticker import FixedLocator, FuncFormatter, NullLocator
 from p2pfl.analysis import measures
 from p2pfl.analysis.group import describe_sample_sizes
 from p2pfl.analysis.measures import ROUNDING
-from p2pfl.analysis.numeric_settings import NumericSetting, parse_numeric_setting
 from p2pfl.analysis.plots import labels, ticks
 from p2pfl.analysis.plots.curves import ON_LOGARITHMIC_AXES
 from p2pfl.analysis.plots.groups import value_label
 from p2pfl.analysis.plots.style import CaptionedFigure, line_styles, panels, with_style
+from p2pfl.analysis.settings.numeric_settings import NumericSetting, parse_numeric_setting
 from p2pfl.analysis.statistics import MeanStd, mean_std
 
 if TYPE_CHECKING:

@@ -5,7 +5,7 @@ from typing import TYPE_CHECKING
 
 import numpy as np
 
-from p2pfl.analysis.time_axis import axis_columns
+from p2pfl.analysis.loading.time_axis import axis_columns
 from p2pfl.printable import format_names
 
 if TYPE_CHECKING:

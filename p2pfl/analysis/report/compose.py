@@ -5,12 +5,12 @@ from typing import TYPE_CHECKING, Any
 
 from p2pfl.analysis import overview, tables
 from p2pfl.analysis.diagnosis.headline import shareable_lines
-from p2pfl.analysis.display_labels import for_display
 from p2pfl.analysis.group import describe_sample_sizes
 from p2pfl.analysis.loading.interface import is_simulated, peers_of
 from p2pfl.analysis.plots.style import CaptionedFigure
 from p2pfl.analysis.report import figures
 from p2pfl.analysis.report.html import InteractiveViews, ReportSection, render_page
+from p2pfl.analysis.settings.display_labels import for_display
 from p2pfl.analysis.study import Study
 from p2pfl.printable import pluralize
 from p2pfl.recipe.recipe import BASELINE_ALGORITHMS, NetworkRecipe

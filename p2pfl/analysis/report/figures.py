@@ -8,9 +8,8 @@ import numpy as np
 import numpy.typing as npt
 
 from p2pfl.analysis import consensus, measures
-from p2pfl.analysis.display_labels import short_name
 from p2pfl.analysis.loading.interface import Measured, is_simulated, members, peers_of, schedule_of, topology_label
-from p2pfl.analysis.mixing import (
+from p2pfl.analysis.loading.mixing import (
     averages_exactly,
     has_constant_members,
     is_complete_graph,
@@ -21,6 +20,7 @@ from p2pfl.analysis.plots import curves, custom_metrics, run_curves, setting_swe
 from p2pfl.analysis.plots.groups import group_line_styles, plot_block
 from p2pfl.analysis.plots.label_counts import plot_label_counts
 from p2pfl.analysis.plots.style import CaptionedFigure
+from p2pfl.analysis.settings.display_labels import short_name
 from p2pfl.analysis.study import Study
 from p2pfl.errors import DataError
 from p2pfl.graphs.mixing import mixing_matrix

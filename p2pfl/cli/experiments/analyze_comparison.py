@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any
 from rich.console import Console
 from rich.text import Text
 
-from p2pfl.analysis.display_labels import for_display
+from p2pfl.analysis.settings.display_labels import for_display
 from p2pfl.cli.experiments.analyze_output import AnalysisOutput, Drawing, print_frame
 from p2pfl.cli.experiments.topology import print_legend
 from p2pfl.cli.output.printing import print_line

@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING, Any
 import msgspec
 from rich.console import Console
 
-from p2pfl.analysis.display_labels import for_display
+from p2pfl.analysis.settings.display_labels import for_display
 from p2pfl.cli.experiments.analyze_output import AnalysisOutput, Drawing
 from p2pfl.cli.output import printing
 from p2pfl.printable import format_columns, printable

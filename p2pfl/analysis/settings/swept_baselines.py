@@ -4,7 +4,7 @@ from collections.abc import Collection, Iterator, Mapping, Sequence
 from itertools import product
 from typing import Any
 
-from p2pfl.analysis.methods import find_bundle
+from p2pfl.analysis.settings.methods import find_bundle
 
 _NAMED_BY_BASELINE = ("algorithm", "topology")  # a baseline replaces both, so it competes with the values of either
 

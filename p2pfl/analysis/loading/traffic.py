@@ -3,7 +3,7 @@
 from typing import TYPE_CHECKING
 
 from p2pfl.analysis.loading.interface import Measured, is_simulated, members, schedule_of
-from p2pfl.analysis.mixing import has_constant_members, method_of
+from p2pfl.analysis.loading.mixing import has_constant_members, method_of
 from p2pfl.graphs import slicing
 
 if TYPE_CHECKING:
