@@ -1,5 +1,6 @@
 """Computes the metrics of a run: learning curves, variation across peers, traffic and time to a target."""
 
+from collections.abc import Iterable
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
@@ -12,6 +13,7 @@ from p2pfl.analysis.loading.time_axis import axis_columns, finish_times, latest_
 from p2pfl.analysis.loading.traffic import bytes_sent, expected_bytes_per_round
 from p2pfl.data.heterogeneity import Heterogeneity, measure_heterogeneity
 from p2pfl.errors import DataError, UsageError
+from p2pfl.recipe.baseline_notes import describe_unequal_costs
 from p2pfl.storage.run_layout import VALIDATION_COLUMNS
 from p2pfl.telemetry.run_folder.folder import RunFolder
 from p2pfl.telemetry.run_folder.tables import METRICS_COLUMNS, OWN_TEST_COLUMNS, ROUNDS_COLUMNS
@@ -360,6 +362,11 @@ def baseline_accuracies(run: Measured) -> dict[str, float]:
     """Return the mean accuracy, as a fraction, of each baseline of the run (`alone`, `pooled`, `fedavg`)."""
     baselines = run.outcome.baselines
     return {name: baselines[name]["accuracy"].mean for name in REFERENCES if "accuracy" in baselines.get(name, ())}
+
+
+def describe_baseline_costs(runs: Iterable[Measured]) -> str:
+    """Return a note if the baselines of simulated runs see other samples or count other traffic, or else ""."""
+    return describe_unequal_costs((run.recipe, run.outcome.baselines) for run in runs if is_simulated(run))
 
 
 def label_heterogeneity(run: Measured) -> Heterogeneity | None:

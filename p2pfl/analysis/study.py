@@ -216,7 +216,7 @@ class Study:
                 accuracies.setdefault(name, []).append(value)
         group_settings = self.settings_of(group)
         relevant = {name: str(value) for name, value in group_settings.items() if name not in _IRRELEVANT_TO_BASELINES}
-        for run in self.reference_runs:
+        for run in _with_matching_rounds(self.reference_runs, group):
             run_settings, final = comparable_settings(run) | sweep_labels(run), measures.final_accuracy(run)
             if len(final) and all(str(run_settings[name]) == value for name, value in relevant.items()):
                 accuracies.setdefault(run.recipe.algorithm, []).append(float(final.mean()))
@@ -230,7 +230,10 @@ class Study:
         """
         groups = self.blocks.get(within, [])
         compared = next(iter(self.methods.values()), [self.compared])
-        if not _IRRELEVANT_TO_BASELINES.issuperset(compared) and len(groups) > 1:
+        is_relevant = not _IRRELEVANT_TO_BASELINES.issuperset(compared)
+        if "participation" in compared and any(group.first.recipe.fair_baselines for group in groups):
+            is_relevant = True
+        if is_relevant and len(groups) > 1:
             return {}
         accuracies: dict[str, list[float]] = {}
         for group in groups:
@@ -437,6 +440,15 @@ def study(
         {key: counts.total() for key, counts in missing.items() if key not in candidates},
         found.roster,
     )
+
+
+def _with_matching_rounds(baselines: Sequence[Measured], group: RunGroup) -> list[Measured]:
+    """Return the baseline runs without `prox` that have the group's participation, or else use all peers."""
+    plain = [run for run in baselines if not run.recipe.prox]
+    participation = group.first.recipe.participation if group.runs else 1
+    matching = [run for run in plain if run.recipe.participation == participation]
+    matched = {run.recipe.algorithm for run in matching}
+    return matching + [run for run in plain if run.recipe.participation == 1 and run.recipe.algorithm not in matched]
 
 
 def _add_run(runs_by_seeds: dict[Hashable, Measured], run: Measured) -> None:

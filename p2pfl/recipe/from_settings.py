@@ -200,12 +200,18 @@ def recipe_to_settings(recipe: Recipe) -> dict[str, Setting]:
     return {key: value for key, value in settings.items() if key != "topology" or value != NetworkRecipe().topology}
 
 
-def baseline_overrides(name: str) -> dict[str, Setting]:
-    """Return the setting overrides that turn a recipe into the baseline "alone", "fedavg" or "pooled"."""
+def baseline_overrides(name: str, is_fair: bool = False) -> dict[str, Setting]:
+    """Return the setting overrides that turn a recipe into the baseline "alone", "fedavg" or "pooled".
+
+    Args:
+        is_fair: The recipe's `fair_baselines`.
+    """
     defaults = Recipe()
     neighbor_settings = NEIGHBOR_SETTINGS if name != "fedavg" else ("mixing",)
-    reset = (*AVERAGING_SETTINGS, *ATTACK_SETTINGS, *neighbor_settings, "participation")
+    reset = (*AVERAGING_SETTINGS, *ATTACK_SETTINGS, *neighbor_settings)
     settings = {key: getattr(defaults, key) for key in reset}
+    if not is_fair:
+        settings["participation"] = defaults.participation
     if name == "alone":  # a common model would be the average of the peers' models
         settings["common_model"] = False
     return {**settings, "algorithm": name, **({"topology": "complete"} if name == "fedavg" else {})}

@@ -294,6 +294,15 @@ class Recipe(NetworkRecipe, RunSettings, frozen=True, kw_only=True, forbid_unkno
     """
 
     @property
+    def has_server(self) -> bool:
+        """Whether the run is FedAvg with a simulated server, instead of peers that send their models to each other."""
+        return self.algorithm == "fedavg" and (self.participation < 1 or self.fair_baselines)
+
+    def participant_count(self, peers: int) -> int:
+        """Return how many of `peers` peers take part in each round."""
+        return max(1, int(self.participation * peers + 0.5))
+
+    @property
     def network(self) -> NetworkRecipe:
         """The subset of the settings that the peers of a live network must agree on."""
         fields = msgspec.structs.asdict(self)

@@ -7,13 +7,11 @@ from typing import Any
 
 import msgspec
 
-from p2pfl.data import partition
-from p2pfl.graphs.schedule import Schedule
-from p2pfl.graphs.topology import Topology
 from p2pfl.recipe.from_settings import baseline_overrides
 from p2pfl.recipe.recipe import Recipe
 from p2pfl.simulation.engines import NETWORK_MODEL_SETTINGS
 from p2pfl.simulation.results.simulated_run import SimulatedRun
+from p2pfl.simulation.setup.pooled import pool_peers
 from p2pfl.simulation.setup.problem import Problem
 from p2pfl.storage.run_layout import BASELINES_DIR
 from p2pfl.telemetry.run_folder.folder import RunFolder
@@ -30,17 +28,9 @@ def build_baseline_problem(problem: Problem, name: str) -> Problem:
     """
     defaults = Recipe()
     ideal_network = {key: getattr(defaults, key) for key in NETWORK_MODEL_SETTINGS}
-    recipe = msgspec.structs.replace(problem.recipe, **{**ideal_network, **baseline_overrides(name), "engine": "auto"})
-    if name != "pooled":
-        return replace(problem, recipe=recipe)
-    parts = (partition.union_of_partitions(problem.parts),)
-    return replace(
-        problem,
-        recipe=recipe,
-        parts=parts,
-        schedule=Schedule.from_topology(Topology("pooled", 1, ())),
-        names=("pooled",),
-    )
+    overrides = {**ideal_network, **baseline_overrides(name, problem.recipe.fair_baselines), "engine": "auto"}
+    baseline = replace(problem, recipe=msgspec.structs.replace(problem.recipe, **overrides))
+    return pool_peers(baseline) if name == "pooled" else baseline
 
 
 def attach_baselines(run: SimulatedRun, baselines: Mapping[str, SimulatedRun]) -> SimulatedRun:

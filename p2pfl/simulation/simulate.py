@@ -8,6 +8,7 @@ from pathlib import Path
 from typing import Any
 
 import msgspec
+import numpy as np
 import torch
 from torch import nn
 
@@ -308,6 +309,8 @@ def _report_setup(requested: Recipe, problem: Problem, say: Callable[[str], None
         if problem.test is None:
             summary += "; there is no test data, so no scores are reported"
         say(summary)
+    if problem.recipe.has_server and problem.recipe.weighting == "peers" and np.ptp(problem.counts) > 1:
+        say("note: the server weights all clients equally. To weight them by their samples, add --weighting examples.")
     for title, text in summarize_table(problem.data):
         say(f"{title}: {text}" if title else text)
     if rule := describe_decision(problem.data.labels, problem.decision_weights):

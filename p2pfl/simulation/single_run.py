@@ -40,6 +40,7 @@ from p2pfl.simulation.results.simulated_run import SimulatedRun, each_is_written
 from p2pfl.simulation.results.summary import build_summary, fine_tuned_metrics
 from p2pfl.simulation.results.warning_output import WarningOutput
 from p2pfl.simulation.setup.engine_interface import Engine, FinalState, InitialState
+from p2pfl.simulation.setup.pooled import with_pooled_steps
 from p2pfl.simulation.setup.problem import Problem
 from p2pfl.simulation.setup.round_topologies import is_adaptive
 from p2pfl.simulation.state import checkpoints
@@ -181,7 +182,7 @@ def _run_once(problem: Problem, options: SimulationOptions, records: list[Simula
     reason = ""
     try:
         with explain_device_errors():  # so that the summary records the error
-            ending = run_supervised(engine, problem, record, begin, layout)
+            ending = run_supervised(engine, with_pooled_steps(problem), record, begin, layout)
             score_final_models(record, ending, layout)
         if not problem.schedule.period and parse_name(recipe.topology) not in NAMES:
             _warn_if_disconnected(problem, record, ending.round)  # drawing graphs earlier could change a user's state

@@ -194,6 +194,8 @@ def test_sharded_algorithms_match_matrix_engine_exactly(settings: dict[str, obje
         {"topology": "random-regular:k=3,seed=1", "peers": 8, "robust": "clip"},
         {"algorithm": "fedavg"},
         {"algorithm": "fedavg", "weighting": "examples"},
+        {"algorithm": "fedavg", "weighting": "examples", "participation": 0.4, "prox": 0.5},
+        {"algorithm": "fedavg", "participation": 0.4, "share": "*weight"},
     ],
 )
 def test_dense_mixing_and_blockwise_rules_differ_only_by_rounding(

@@ -70,7 +70,7 @@ def diagnose(run: Measured, curve: "pd.DataFrame | None" = None) -> Diagnosis:
     lines = [
         ("State:", f"{finding.text} {describe_early_end(outcome, is_running=is_running)}"),
         ("Result:", describe_result(outcome, is_loop=is_loop(run.recipe))),
-        ("", " ".join(filter(None, (references, verdicts)))),
+        ("", " ".join(filter(None, (references, verdicts, measures.describe_baseline_costs([run]))))),
         *(() if limit is None else _describe_limit(run, limit)),
     ]
     return Diagnosis(

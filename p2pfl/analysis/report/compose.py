@@ -3,7 +3,7 @@
 from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING, Any
 
-from p2pfl.analysis import overview, tables
+from p2pfl.analysis import measures, overview, tables
 from p2pfl.analysis.diagnosis.headline import shareable_lines
 from p2pfl.analysis.group import describe_sample_sizes
 from p2pfl.analysis.loading.interface import is_simulated, peers_of
@@ -141,6 +141,8 @@ def study_notes(study: Study) -> list[str]:
     """Return notes on a study's results: how best values were selected, and the meaning of ±."""
     groups = study.groups
     notes = [f"{note}." for note in study.best.notes] if study.best is not None else []
+    if costs := measures.describe_baseline_costs(group.first for group in groups):
+        notes.append(costs)
     if any(run.recipe.tune for group in groups for run in group.runs.values()):
         notes.append("Final scores of the peers are measured after fine-tuning, and curves before it.")
     if all(len(group.runs) == 1 for group in groups):

@@ -24,6 +24,8 @@ def gossip() -> Algorithm:
 def fedavg() -> Algorithm:
     """Train locally, then average with all peers, like server-based FedAvg. Every peer sends to every other.
 
+    In a simulation with `participation` below 1, a server samples that fraction of the peers in each round.
+
     Source: McMahan et al., "Communication-efficient learning of deep networks from decentralized data", 2017.
     """
     return Algorithm("fedavg", empty_memory, send_trained_model, use_mixed_model, topology="complete")

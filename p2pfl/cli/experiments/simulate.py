@@ -35,6 +35,7 @@ from p2pfl.cli.output.tables import number_column, print_table
 from p2pfl.errors import P2pflError, UsageError
 from p2pfl.printable import format_percent, pluralize, shell_join, shell_quote
 from p2pfl.recipe.auto import is_auto, suggest_auto
+from p2pfl.recipe.baseline_notes import describe_unequal_costs
 from p2pfl.recipe.read_options import read_options
 from p2pfl.recipe.settings import OUTPUT, SIMULATOR
 from p2pfl.storage.run_layout import RECIPE_FILE
@@ -185,7 +186,8 @@ def command(
         ]
         has_hint = not run.summary["stopped"] and run.recipe.model != "point"  # quadratic data has no other model
         hint = suggest_auto(msgspec.structs.asdict(run.recipe), scores) if has_hint else ""
-        _print_results(console, cast(SimulationSummary, run.summary), run.outcome, hint)
+        costs = describe_unequal_costs([(run.recipe, run.outcome.baselines)])
+        _print_results(console, cast(SimulationSummary, run.summary), run.outcome, hint, costs)
     if not run.record.models_saved:
         resume_command = shell_join(["p2pfl", "simulate", "--resume", "--out", str(folder)])
         raise P2pflError(
@@ -312,7 +314,9 @@ def format_duration(seconds: float) -> str:
     return f"{minutes} min" if minutes < 60 else f"{minutes // 60} h {minutes % 60:02d} min"
 
 
-def _print_results(console: Console, summary: SimulationSummary, outcome: Outcome, hint: str = "") -> None:
+def _print_results(
+    console: Console, summary: SimulationSummary, outcome: Outcome, hint: str = "", costs: str = ""
+) -> None:
     """Print the statistics and final results of a simulation, followed by suggested next commands."""
     console.print()
     for line in _statistics_lines(summary, outcome):
@@ -335,6 +339,8 @@ def _print_results(console: Console, summary: SimulationSummary, outcome: Outcom
         table.add_row(*row, style="bold" if row[0] == TOGETHER else "")
     if any(row[0] == TOGETHER for row in rows):
         console.print(table)
+        if costs:
+            print_prose(console, costs)
         console.print()
     if 0 < len(own := summary.get("own_test", {}).get("by_peer", {})) <= _MAX_CLIENTS_SHOWN:
         _print_own_scores(console, own)

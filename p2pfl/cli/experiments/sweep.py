@@ -20,14 +20,16 @@ from p2pfl.cli.options.page import AllowHost, OptionalPage, check_page_options, 
 from p2pfl.cli.options.recipe_flags import Settings, with_settings
 from p2pfl.cli.options.run_folders import safe_file_name
 from p2pfl.cli.output import printing
-from p2pfl.cli.output.printing import print_json, print_line, progress_bars
+from p2pfl.cli.output.printing import print_json, print_line, print_prose, progress_bars
 from p2pfl.cli.output.tables import TableColumn, number_column, print_column_summary, print_table, text_column
-from p2pfl.errors import DataError, UsageError
+from p2pfl.errors import DataError, P2pflError, UsageError
 from p2pfl.printable import pluralize, shell_quote
+from p2pfl.recipe.baseline_notes import describe_unequal_costs
 from p2pfl.recipe.folds import expand_folds
 from p2pfl.recipe.read_options import READ_SETTINGS, read_options
 from p2pfl.recipe.settings import OUTPUT, SETTINGS
 from p2pfl.storage.run_layout import SWEEP_RESULTS_FILE
+from p2pfl.telemetry.run_folder.folder import RunFolder
 from p2pfl.telemetry.run_folder.roster import Roster, is_repetition_setting, read_roster
 from p2pfl.telemetry.run_folder.sweep_plan import SweepCommand, read_plan, record_command
 
@@ -416,6 +418,8 @@ def _print_results(
         print_table(console, columns, table_rows, keys=len(groups))
         if len(cells) > _MAX_ROWS:
             console.print(f"… and {len(cells) - _MAX_ROWS} more")
+        if costs := _describe_costs(finished, groups):
+            print_prose(console, costs)
         console.print()
     if worst:
         _print_worst_cases(console, worst)
@@ -434,6 +438,20 @@ def _print_results(
         console.print(Text("Next:", style="bold"))
         for command in ("analyze", "page"):
             print_line(console, f"  p2pfl {command} {shell_quote(folder)}")
+
+
+def _describe_costs(finished: "pd.DataFrame", groups: list[str]) -> str:
+    """Return the note on baselines of unequal cost, from one finished run of each group."""
+    from p2pfl.recipe.from_settings import convert_types
+    from p2pfl.recipe.recipe import BASELINE_ALGORITHMS, Recipe
+
+    baselines = [name for name in BASELINE_ALGORITHMS if f"{name}_mean" in finished]
+    examples = finished.drop_duplicates(groups) if groups else finished[:1]
+    runs = []
+    for folder in examples["folder"]:
+        with suppress(OSError, P2pflError):  # another shard is repeating the run
+            runs.append((convert_types(RunFolder(Path(folder)).read_settings(), Recipe), baselines))
+    return describe_unequal_costs(runs)
 
 
 def _format_setting_value(value: object) -> str:

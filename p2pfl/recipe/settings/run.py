@@ -171,11 +171,20 @@ class RunSettings(NetworkSettings, frozen=True, kw_only=True, forbid_unknown_fie
         Meta(gt=0, le=1),
         SettingInfo(
             "Fraction of the simulated peers that take part in each round, drawn from the seed. The others keep "
-            "their models, and count as missing neighbors.",
+            "their models, and count as missing neighbors. With fedavg, a server samples them as its clients.",
             NETWORK,
             since="0.2.1",
         ),
     ] = 1.0
+    fair_baselines: Annotated[
+        bool,
+        SettingInfo(
+            "Compare with the baselines at equal cost: pooled trains on as many samples as all peers together, alone "
+            "and fedavg keep the participation, and fedavg reports the traffic of a server.",
+            SIMULATOR,
+            since="0.2.1",
+        ),
+    ] = False
     split: Annotated[
         str,
         SettingInfo(

@@ -76,6 +76,8 @@ class EventEngine:
 
     def objection(self, problem: Problem) -> str:
         recipe = problem.recipe
+        if recipe.has_server:
+            return "it cannot simulate the server of fedavg. Use --engine matrix, without delays, failures or privacy."
         if recipe.algorithm == "fedavg":
             return (
                 "it does not support fedavg, which is an exact-average baseline. Use --engine matrix, "

@@ -16,7 +16,6 @@ import torch
 from torch import nn
 
 from p2pfl.averaging.compression.named import NO_COMPRESSION
-from p2pfl.averaging.mixing.divergence import parameter_element_count
 from p2pfl.averaging.shares.shared_tensors import select_shared_tensors
 from p2pfl.errors import UsageError
 from p2pfl.graphs.schedule import cache_per_topology
@@ -163,7 +162,8 @@ class MatrixEngine:
                 rows = PlainRows(
                     arrays,
                     current,
-                    parameter_element_count(shared.layout),
+                    recipe,
+                    shared,
                     metrics,
                     mixing,
                     learner_state.reset_optimizer_state,

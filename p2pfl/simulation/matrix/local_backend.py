@@ -137,8 +137,8 @@ class LocalBackend:
     def norms(self) -> tuple[PeerFloats, PeerFloats]:
         return self._copy_metric("share_norm"), self._copy_metric("begun_norm")
 
-    def set_to_average(self, excluded: Sequence[int]) -> None:
-        for peer in excluded:
+    def set_to_average(self, excluded: Sequence[int], diverged: Sequence[int]) -> None:
+        for peer in diverged:
             self._learner_state.reset_optimizer_state(peer)
         self._workers.run_tasks([("level", (low, high, *excluded)) for low, high in self._column_ranges])
 
@@ -209,7 +209,7 @@ def _task_methods(run: SharedRun, tasks: WorkerTasks) -> TaskMethods:
 
     return {
         "train": lambda round, *peers: tasks.train(round, peers),
-        "level": partial(_average_columns, run.problem, run.rows),
+        "level": partial(_average_columns, run),
         "measure": measure,
         "evaluate": tasks.evaluate,
         "evaluate_mean": lambda: tasks.evaluate_model(run.mean),
@@ -218,8 +218,10 @@ def _task_methods(run: SharedRun, tasks: WorkerTasks) -> TaskMethods:
     }
 
 
-def _average_columns(problem: Problem, rows: ModelRows, begin: int, end: int, *excluded: int) -> TaskResult:
-    """Set columns `begin` to `end` of every model to the exact average, excluding the peers in `excluded`."""
+def _average_columns(run: SharedRun, begin: int, end: int, *excluded: int) -> TaskResult:
+    """Set the shared columns from `begin` to `end` to their exact average, without the peers in `excluded`."""
+    problem = run.problem
+    rows = run.rows
     weights = None
     if problem.recipe.sample_weight_fn is not None:
         weights = torch.from_numpy(problem.counts / problem.counts.sum()).to(rows.models)
@@ -227,7 +229,8 @@ def _average_columns(problem: Problem, rows: ModelRows, begin: int, end: int, *e
         weights = rows.models.new_ones(problem.peers) if weights is None else weights
         weights[list(excluded)] = 0
         weights /= weights.sum()
-    set_rows_to_average(rows.models, begin, end, weights)
+    mask = None if run.shared.is_full_model else run.shared.mask.to(rows.models.device)
+    set_rows_to_average(rows.models, begin, end, weights, mask)
     return ()
 
 

@@ -75,8 +75,8 @@ class RoundBackend(Protocol):
         """Return the norm of each peer's parameters after local training, and the norm before it."""
         ...
 
-    def set_to_average(self, excluded: Sequence[int]) -> None:
-        """Replace every peer's model with the exact average of all models, excluding the peers in `excluded`."""
+    def set_to_average(self, excluded: Sequence[int], diverged: Sequence[int]) -> None:
+        """Set the shared tensors of all models to their exact average, which leaves out the peers in `excluded`."""
         ...
 
     def measure_consensus(self) -> tuple[float, float]:
@@ -113,7 +113,7 @@ class RoundBackend(Protocol):
 
 def needs_algorithm_state(recipe: Recipe) -> bool:
     """Return whether a recipe needs more than plain model averaging, such as algorithm state or attackers."""
-    communicates = recipe.averages_models or recipe.algorithm == "fedavg"
+    communicates = recipe.averages_models or (recipe.algorithm == "fedavg" and not recipe.has_server)
     return communicates and not (recipe.is_plain_dpsgd and not recipe.attack)
 
 
@@ -158,6 +158,8 @@ class RoundLoop:
         self._timetable = problem.recipe.timetable
         self._steps = steps_per_peer(problem)
         self._model_bytes = np.full(problem.peers, layout.framed_bytes, dtype=np.int64)
+        shared = select_shared_tensors(layout, problem.recipe.share, problem.recipe.buffers)
+        self._shared_bytes = shared.layout.framed_bytes
         self._slice_bytes = _slice_sizes(problem, layout)
         self._has_neighbors = mixes_with_neighbors(problem)
         self._needs_algorithm_state = needs_algorithm_state(problem.recipe)
@@ -301,7 +303,11 @@ class RoundLoop:
                     self._divergence.record_round(round, excluded, reverted)
                 return _ExchangeResult(mixed.distances, mixed.seconds, self._traffic(number, share_bytes))
         elif self._problem.recipe.algorithm == "fedavg":
-            self._average_globally(round)
+            is_sampled = participants(self._problem.recipe, peers, round)
+            self._average_globally(round, is_sampled)
+            if self._problem.recipe.has_server:
+                traffic = _server_traffic(is_sampled, self._shared_bytes)
+                return _ExchangeResult(np.full(peers, np.nan), np.zeros(peers), traffic)
             copies = peers - 1  # every peer sends to all others, so there are too many arcs to list
         neighbors = np.full(peers, copies, dtype=np.int64)
         no_arcs = np.zeros((0, 2), dtype=np.int64)
@@ -312,13 +318,18 @@ class RoundLoop:
             traffic = _sliced_traffic(no_arcs, self._slice_bytes)
         return _ExchangeResult(np.full(peers, np.nan), np.zeros(peers), traffic)
 
-    def _average_globally(self, round: int) -> None:
-        """Replace every peer's model with the exact average of the models that have not diverged."""
-        norms, start_norms = self._backend.norms()
-        check = check_divergence(norms.tolist(), lambda: float(np.median(start_norms)), self._steps.tolist())
-        excluded = (*([0] if check.local_diverged else []), *(position + 1 for position in check.diverged_indices))
-        self._backend.set_to_average(excluded)
-        self._divergence.record_round(round, excluded, ())
+    def _average_globally(self, round: int, is_sampled: npt.NDArray[np.bool_]) -> None:
+        """Replace every peer's model with the exact average of the sampled models that have not diverged."""
+        sampled = np.flatnonzero(is_sampled)
+        norms, start_norms, steps = (values[sampled] for values in (*self._backend.norms(), self._steps))
+        check = check_divergence(norms.tolist(), lambda: float(np.median(start_norms)), steps.tolist())
+        positions = [*([0] if check.local_diverged else []), *(position + 1 for position in check.diverged_indices)]
+        diverged = sampled[positions].tolist()
+        excluded = diverged
+        if len(diverged) < len(sampled):  # otherwise, the absent peers provide the previous global model
+            excluded = [*diverged, *np.flatnonzero(~is_sampled).tolist()]
+        self._backend.set_to_average(excluded, diverged)
+        self._divergence.record_round(round, diverged, ())
 
     def _traffic(self, round: int, share_bytes: PeerCounts) -> ExchangeTraffic:
         """Return the traffic over a round's topology, given the size in bytes of each peer's model share."""
@@ -341,6 +352,17 @@ class RoundLoop:
         sizes = share_bytes[arcs[:, 0]]
         received = np.bincount(arcs[:, 1], weights=sizes, minlength=peers).astype(np.int64)
         return ExchangeTraffic(arcs, sizes, neighbors, sent * share_bytes, received)
+
+
+def _server_traffic(is_sampled: npt.NDArray[np.bool_], share_bytes: int) -> ExchangeTraffic:
+    """Return the traffic of one download and one upload per sampled client.
+
+    The server has no row in the results. A client's row therefore counts both ends of its link, so that the rows sum
+    to the traffic of the whole network, as with every other algorithm.
+    """
+    neighbors = is_sampled.astype(np.int64)
+    per_link = 2 * share_bytes * neighbors
+    return ExchangeTraffic(np.zeros((0, 2), dtype=np.int64), share_bytes, neighbors, per_link, per_link.copy())
 
 
 def _slice_sizes(problem: Problem, layout: ModelLayout) -> PeerCounts | None:

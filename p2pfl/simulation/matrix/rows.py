@@ -15,8 +15,11 @@ import numpy.typing as npt
 import torch
 
 from p2pfl.averaging.algorithms.algorithm import StepCorrection
-from p2pfl.averaging.mixing.divergence import DivergenceCheck
+from p2pfl.averaging.algorithms.fedprox import add_proximal_step, proximal_shrink_factor
+from p2pfl.averaging.mixing.divergence import DivergenceCheck, parameter_element_count
 from p2pfl.averaging.peer_mix import DivergenceGuard, MixInputs, mix_peer
+from p2pfl.averaging.shares.shared_tensors import SharedTensors
+from p2pfl.recipe.recipe import Recipe
 from p2pfl.runtime.worker_pool import TaskResult
 from p2pfl.simulation.mixing.row_mixing import CenteredRows, MixingMatrix
 from p2pfl.simulation.mixing.strategies import distance_as_array
@@ -155,7 +158,8 @@ class PlainRows(ModelRows):
         self,
         arrays: Sequence[torch.Tensor],
         current: torch.Tensor,
-        parameter_count: int,
+        recipe: Recipe,
+        shared: SharedTensors,
         metrics: MetricArrays,
         mixing: Callable[[int], MixingMatrix],
         reset_optimizer: Callable[[int], None],
@@ -166,12 +170,15 @@ class PlainRows(ModelRows):
             arrays: Two buffers [rows, size], with the initial models in the first. Peers without neighbors need only
                 one.
             current: A shared one-element tensor, initially 0, with the index of the buffer that holds the models.
-            parameter_count: Number of leading model elements that are checked for divergence.
+            shared: The tensors that are averaged. Only FedAvg's server can leave some out, or use `prox`.
         """
         super().__init__(metrics, mixing, reset_optimizer)
         self._arrays = list(arrays)
         self._current = current.numpy()
-        self.parameter_count = parameter_count
+        self._shared = shared
+        self._prox = recipe.proximal_step_weight
+        self._lr_at = recipe.lr_at
+        self.parameter_count = parameter_element_count(shared.layout)  # leading elements, checked for divergence
         self._centered: tuple[int, CenteredRows | None] = (-1, None)  # cached for the round being mixed
 
     @property
@@ -197,7 +204,12 @@ class PlainRows(ModelRows):
         if len(self._arrays) > 1:  # the other buffer keeps the untrained models until mixing
             copy_rows(models, self.previous_models, index)
         self.metrics["begun_norm"][index] = row_norms(select_rows(models, index), self.parameter_count)
-        yield row_views(models, index), None
+        correction = None
+        if self._prox:
+            global_models = self._shared.extract(select_rows(models, index))
+            shrink_factor = proximal_shrink_factor(self._lr_at(round), self._prox)
+            correction = self._shared.expand_correction(add_proximal_step(None, global_models, shrink_factor))
+        yield row_views(models, index), correction
         self.metrics["share_norm"][index] = row_norms(select_rows(models, index), self.parameter_count)
 
     def make_shares(self, round: int, run: RunPhase) -> None:

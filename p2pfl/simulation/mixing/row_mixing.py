@@ -281,16 +281,26 @@ def columns_per_block(rows: int) -> int:
     return max(16, _BLOCK_ELEMENTS // rows)
 
 
-def set_rows_to_average(rows: torch.Tensor, begin: int, end: int, weights: torch.Tensor | None = None) -> None:
+def set_rows_to_average(
+    rows: torch.Tensor, begin: int, end: int, weights: torch.Tensor | None = None, mask: torch.Tensor | None = None
+) -> None:
     """Overwrite columns `begin` to `end` of every row with the average over all rows.
 
     Args:
-        weights: Weight [nodes] of each row, summing to 1, or None for equal weights.
+        weights: Weight [nodes] of each row, summing to 1, or None for equal weights. A row of weight 0 may be NaN.
+        mask: The columns [size] to overwrite, or None for all.
     """
     width = columns_per_block(len(rows))
+    included: slice | torch.Tensor = slice(None)
+    if weights is not None and not weights.all():
+        included = weights.cpu().nonzero()[:, 0].to(rows.device)
     for low in range(begin, end, width):
         columns = rows[:, low : min(low + width, end)]
-        columns[:] = columns.mean(dim=0) if weights is None else (columns * weights.unsqueeze(1)).sum(dim=0)
+        if weights is None:
+            average = columns.mean(dim=0)
+        else:
+            average = (columns[included] * weights[included].unsqueeze(1)).sum(dim=0)
+        columns[:] = average if mask is None else torch.where(mask[low : min(low + width, end)], average, columns)
 
 
 def mean_and_spread(

@@ -173,6 +173,7 @@ class RayBackend:
         self._needs_algorithm_state = needs_algorithm_state(problem.recipe)
         shared = select_shared_tensors(layout, problem.recipe.share, problem.recipe.buffers)
         self._shared_mask = shared.parameters.mask.numpy()
+        self._shares_full_model = shared.is_full_model
         self._actor_by_peer = self._merge_metric(range(len(actors))).astype(np.int64)  # actor index of each peer
         self._routes: dict[int, list[list[_Route]]] = {}  # by schedule phase, then by receiving actor
         self._rows_crossing = 0  # shares sent between actors in the last round
@@ -199,7 +200,7 @@ class RayBackend:
         )
         return trained_norms, start_norms
 
-    def set_to_average(self, excluded: Sequence[int]) -> None:
+    def set_to_average(self, excluded: Sequence[int], diverged: Sequence[int]) -> None:
         problem, weights = self._problem, None
         if excluded or problem.recipe.sample_weight_fn is not None:
             weights = (
@@ -207,8 +208,8 @@ class RayBackend:
             )
             weights[list(excluded)] = 0
         self._compute_average(weights)
-        self._ray.get(self._call_all("set_models", self._mean))
-        self._is_averaged = True
+        self._ray.get(self._call_all("set_models", self._mean, diverged))
+        self._is_averaged = self._shares_full_model
 
     def measure_consensus(self) -> tuple[float, float]:
         if not self._is_averaged:

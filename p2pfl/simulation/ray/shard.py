@@ -16,7 +16,6 @@ import numpy.typing as npt
 import torch
 from torch import nn
 
-from p2pfl.averaging.mixing.divergence import parameter_element_count
 from p2pfl.averaging.shares.shared_tensors import select_shared_tensors
 from p2pfl.data.examples import Data, Examples
 from p2pfl.data.partition import Indices
@@ -128,6 +127,7 @@ class Shard:
         self._peers = list(spec.peers)
         self._blocks = spec.blocks
         self._period = members.period
+        self._shared_spans = shared.spans
         self._shared_mask = slice(None) if shared.parameters.is_full_model else shared.parameters.mask
         self._row_by_peer = {peer: row for row, peer in enumerate(members.peers)}
         local_rows = [self._row_by_peer[peer] for peer in spec.peers]
@@ -165,9 +165,8 @@ class Shard:
         else:
             arrays = [models, torch.empty_like(models)] if recipe.averages_models else [models]
             current = torch.zeros(1, dtype=torch.int64)
-            parameters = parameter_element_count(shared.layout)
             self._rows = PlainRows(
-                arrays, current, parameters, metrics, lambda round: mixing(self._phase(round)), reset_optimizer
+                arrays, current, recipe, shared, metrics, lambda round: mixing(self._phase(round)), reset_optimizer
             )
         self._tasks = WorkerTasks(problem, spec.path, self._rows, self._learner_state, self._row_by_peer)
 
@@ -227,9 +226,12 @@ class Shard:
         local_reverted = [peer for peer in reverted if peer in self._peers]
         return self.peer_metrics("neighbor_distance", "mix_s", "share_bytes"), (excluded, local_reverted)
 
-    def set_models(self, mean: Array) -> None:
-        """Replace the model of every peer in the shard with the averaged model `mean`."""
-        self._rows.models.numpy()[self._local_rows] = mean
+    def set_models(self, mean: Array, diverged: Sequence[int]) -> None:
+        """Copy the shared tensors of the averaged model `mean` to every peer, and reset the diverged optimizers."""
+        for span in self._shared_spans:
+            self._rows.models.numpy()[self._local_rows, span] = mean[span]
+        for peer in diverged:
+            self._learner_state.reset_optimizer_state(peer)
 
     def total(self, weights: PeerFloats | None, before_mixing: bool) -> PeerFloats:
         """Return the sum [size] of the shard's models, scaled by `weights` (one per peer of the network) if given."""

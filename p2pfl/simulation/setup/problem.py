@@ -75,6 +75,7 @@ class Problem:
         model_device: The device of the user's module, and of the models that the user and custom metrics receive.
             `build` always returns a module on the CPU.
         fast_path_mismatch: How a fast path differed from the reference step, if the run has restarted for that reason.
+        pooled_steps: The steps per round of a pooled model with `fair_baselines`, or else 0.
     """
 
     recipe: Recipe
@@ -102,6 +103,7 @@ class Problem:
     model_device: str = "cpu"
     fast_path_mismatch: str = ""
     legacy_codes: bool = False
+    pooled_steps: int = 0
     _tried_devices: dict[str, DeviceChoice] = field(default_factory=dict, repr=False, compare=False)
 
     def try_device(self) -> DeviceChoice:

@@ -25,7 +25,6 @@ from p2pfl.data.sources import quadratic
 from p2pfl.data.sources.quadratic_objective import Objective
 from p2pfl.errors import DataError, ModelError, RecipeError, TopologyError, UnusedInput, UsageError
 from p2pfl.graphs.schedule import Schedule
-from p2pfl.graphs.topology import Topology
 from p2pfl.graphs.weighting import apply_mixing_method
 from p2pfl.learning.devices import (
     choose_device_for_dtype,
@@ -69,6 +68,7 @@ from p2pfl.simulation.setup.data_split import (
     without_validation,
 )
 from p2pfl.simulation.setup.dataset import resolve_data
+from p2pfl.simulation.setup.pooled import pool_peers
 from p2pfl.simulation.setup.problem import OWN, Problem
 from p2pfl.simulation.setup.round_topologies import check_rounds_can_differ
 from p2pfl.simulation.setup.topology import topology_spec, unweighted_schedule
@@ -148,8 +148,8 @@ def resolve(
     incompatibility = topology_incompatibility(recipe.method, schedule) if recipe.averages_models else ""
     if incompatibility:
         raise RecipeError(incompatibility)
-    if recipe.algorithm == "pooled":
-        parts, schedule = (partition.union_of_partitions(parts),), Schedule.from_topology(Topology("pooled", 1, ()))
+    is_pooled = recipe.algorithm == "pooled"
+    trained_parts = (partition.union_of_partitions(parts),) if is_pooled else parts
     recipe = _with_resolved_model(recipe, data, model)
     is_custom = model is not None or loss is not None or is_function_reference(recipe.model)
     build, model_device = _make_model_builder(recipe, data, model)
@@ -169,7 +169,7 @@ def resolve(
             warnings.warn(note, UnusedInput, stacklevel=4)
         step = BatchLoss(module.to(device), loss, recipe.mixed_precision)
         data, dry_run = _adapt_data_to_model(recipe, data, step)
-        _check_single_samples(recipe, data, step, dict(zip(names, parts, strict=False)))
+        _check_single_samples(recipe, data, step, dict(zip(names, trained_parts, strict=False)))
         if isinstance(model, nn.Module) and not dry_run.loss_parameters.isdisjoint(map(id, model.parameters())):
             raise ModelError(
                 "the loss function uses the parameters of the module that was passed, but simulated peers train copies "
@@ -181,8 +181,8 @@ def resolve(
             recipe, layout = msgspec.structs.replace(recipe, share="*"), layout.whole or layout
     select_shared_tensors(layout, recipe.share, recipe.buffers)
     data, own_tests = _separate_own_tests(replace(divided, data=data))
-    objective = _exact_objective(recipe, data, parts) if loss is None else None
-    return Problem(
+    objective = _exact_objective(recipe, data, trained_parts) if loss is None else None
+    problem = Problem(
         recipe,
         data,
         parts,
@@ -190,7 +190,7 @@ def resolve(
         schedule,
         build,
         loss or quadratic.loss_for_dataset(recipe.data),
-        names if recipe.algorithm != "pooled" else ("pooled",),
+        names,
         None if objective is None else objective.lowest,
         of_object,
         objective if model is None else None,
@@ -203,6 +203,7 @@ def resolve(
         files=divided.files,
         model_device=str(model_device),
     )
+    return pool_peers(problem) if is_pooled else problem
 
 
 def split_dataset(recipe: Recipe, data: Data, topology: Schedule | str | None) -> tuple[Recipe, ClientData]:

@@ -30,6 +30,7 @@ from p2pfl.vectors.layout import load_vector_into_module
 # Chooses the graph of a round from the trained models [peers, size] and the training losses of that round.
 Adapt: TypeAlias = Callable[[int, torch.Tensor, PeerFloats], None]
 _NEEDS_ALL_PEERS = ("overlap", "secure", "robust", "exact_average", "churn", "attack")
+_UNSUPPORTED_BY_SERVER = ("secure", "robust", "compressor", "churn")
 
 
 def is_adaptive(recipe: Recipe) -> bool:
@@ -41,7 +42,7 @@ def participants(recipe: Recipe, peers: int, round: int) -> npt.NDArray[np.bool_
     """Return a mask of the peers that take part in a round. It depends on neither the topology nor the algorithm."""
     if recipe.participation == 1:
         round = 0  # all rounds share one cached mask
-    return _draw_participants(recipe.participation, recipe.seed, peers, round)
+    return _draw_participants(recipe.participant_count(peers), recipe.seed, peers, round)
 
 
 def check_rounds_can_differ(recipe: Recipe) -> None:
@@ -52,15 +53,33 @@ def check_rounds_can_differ(recipe: Recipe) -> None:
             f"topology {recipe.topology} adapts once per round, between training and averaging. Remove overlap, and "
             "use an algorithm that averages once per round, such as gossip."
         )
+    if recipe.has_server:
+        _check_server(recipe)
+        return
     if recipe.participation == 1:
         return
+    if recipe.algorithm == "pooled" and not recipe.fair_baselines:
+        message = (
+            "algorithm pooled trains a single model. To give it as many samples as the participants see, set "
+            "fair_baselines. Otherwise, remove participation."
+        )
+        raise setting_error("participation", message, recipe.participation)
     has_state = bool(algorithm.begin(torch.zeros(1))) or algorithm.own_as_sent or algorithm.mixes > 1
     conflicts = [name for name in _NEEDS_ALL_PEERS if getattr(recipe, name) != getattr(Recipe(), name)]
-    if has_state or algorithm.exchange != "average" or not recipe.averages_models:
+    if has_state or algorithm.exchange != "average":
         conflicts.append(f"algorithm {recipe.algorithm}")
     if conflicts:
-        message = f"{conflicts[0]} needs every peer in every round. Use plain gossip, or remove participation."
+        message = f"{conflicts[0]} needs every peer in every round. Use gossip or fedavg, or remove participation."
         raise setting_error("participation", message, recipe.participation)
+
+
+def _check_server(recipe: Recipe) -> None:
+    """Raise `RecipeError` if a setting asks for more than the weighted mean that FedAvg's server computes."""
+    cause = "participation" if recipe.participation < 1 else "fair_baselines"
+    for name in _UNSUPPORTED_BY_SERVER:
+        if getattr(recipe, name) != getattr(Recipe(), name):
+            message = f"fedavg then runs with a server, which does not support {name}. Remove {name} or {cause}."
+            raise setting_error(cause, message)
 
 
 def with_round_topologies(problem: Problem, warn: Callable[[str], None] | None = None) -> tuple[Problem, Adapt | None]:
@@ -76,15 +95,15 @@ def with_round_topologies(problem: Problem, warn: Callable[[str], None] | None =
         chosen: dict[int, Topology] = {}
         schedule = Schedule(schedule.name, problem.peers, None, chosen.pop)
         adapt = _create_adapt(problem, chosen, warn)
-    if recipe.participation < 1:
+    if recipe.participation < 1 and not recipe.has_server:
         schedule = Schedule(schedule.name, problem.peers, None, partial(_among_participants, recipe, schedule))
     return replace(problem, schedule=schedule), adapt
 
 
 @lru_cache(16)
-def _draw_participants(fraction: float, seed: int, peers: int, round: int) -> npt.NDArray[np.bool_]:
+def _draw_participants(count: int, seed: int, peers: int, round: int) -> npt.NDArray[np.bool_]:
     ranks = np.random.default_rng(derive_seed(seed, "participants", round)).permutation(peers)
-    return ranks < max(1, int(fraction * peers + 0.5))
+    return ranks < count
 
 
 def _among_participants(recipe: Recipe, schedule: Schedule, round: int) -> Topology:

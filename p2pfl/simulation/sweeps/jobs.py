@@ -129,8 +129,9 @@ def baseline_recipe(recipe: Recipe, algorithm: str) -> Recipe:
     """Return the recipe of a baseline, which is the same for recipes that differ only in how peers communicate."""
     defaults = msgspec.structs.asdict(Recipe())
     overrides = {key: defaults[key] for key in (*_TOPOLOGY_SETTINGS, *NETWORK_MODEL_SETTINGS, "engine")}
-    # The complete graph supports any number of peers.
-    return msgspec.structs.replace(recipe, **{**overrides, **baseline_overrides(algorithm), "topology": "complete"})
+    overrides |= baseline_overrides(algorithm, recipe.fair_baselines)
+    overrides["topology"] = "complete"  # which supports any number of peers
+    return msgspec.structs.replace(recipe, **overrides)
 
 
 def custom_functions(job: SweepJob) -> dict[str, Callable[..., Any]]:
