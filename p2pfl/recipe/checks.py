@@ -94,6 +94,10 @@ def _check_differential_privacy(settings: NetworkSettings) -> None:
             "whole batches. Use GroupNorm instead, and remove the buffers setting.",
             settings.buffers,
         )
+    if settings.max_grad_norm and settings.dp_unit == "sample":
+        raise setting_error(
+            "max_grad_norm", "DP-SGD clips each sample's gradient instead of a batch's. Set clip instead."
+        )
     for setting in ("stop_after", "rollback"):
         if getattr(settings, setting):
             raise setting_error(

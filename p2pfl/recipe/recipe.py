@@ -52,6 +52,8 @@ class LocalTraining(TypedDict):
     named_loss: NotRequired[NamedLoss]  # omitted if the loss is `auto`
     rollback: NotRequired[bool]  # omitted if False
     drop_last: NotRequired[bool]  # omitted if False
+    reset_optimizer: NotRequired[bool]  # omitted if False
+    max_grad_norm: NotRequired[float]  # omitted if 0
     class_weight: NotRequired[str]  # omitted if the classes are not weighted
 
 
@@ -124,6 +126,10 @@ class NetworkRecipe(NetworkSettings, frozen=True, kw_only=True, forbid_unknown_f
             arguments["rollback"] = True
         if self.drop_last:
             arguments["drop_last"] = True
+        if self.reset_optimizer:
+            arguments["reset_optimizer"] = True
+        if self.max_grad_norm:
+            arguments["max_grad_norm"] = self.max_grad_norm
         if self.class_weight:
             arguments["class_weight"] = self.class_weight
         is_default_optimizer = all(

@@ -177,6 +177,6 @@ def test_one_peer_matches_plain_loop(name: str, runner: str, tmp_path: Path) -> 
 
 @pytest.mark.exhaustive
 @pytest.mark.parametrize("engine", ["matrix", "ray"])
-@pytest.mark.parametrize("name", ["mlp", "regression", "dense_adamw", "dense_momentum"])
+@pytest.mark.parametrize("name", ["mlp", "regression", "dense_adamw", "dense_momentum", "adam_reset"])
 def test_sixteen_stacked_peers_match_averaged_plain_loops(name: str, engine: str, tmp_path: Path) -> None:
     check_engine(engine, name, 16, tmp_path, path="stacked")

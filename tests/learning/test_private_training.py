@@ -42,6 +42,7 @@ class StoresSamples(cases.Net):
 REFUSED = {
     "stream": (CASES["stream"], "IterableDataset"),
     "closure": (CASES["lbfgs"], "closure"),
+    "sam": (CASES["sam"], "closure"),
     "plateau": (CASES["plateau"], "ReduceLROnPlateau"),
     "cox": (CASES["time_and_event"], "combines the samples"),
     "dice": (replace(CASES["masks"], loss=dice_loss), "combines the samples"),

@@ -71,6 +71,8 @@ def test_fingerprint_depends_on_every_setting() -> None:
         "stop_after": 3,
         "common_model": True,
         "drop_last": True,
+        "reset_optimizer": True,
+        "max_grad_norm": 1.0,
         "rollback": True,
         "classes": "no,yes",
         "min_peers": 3,
@@ -145,6 +147,8 @@ def test_toml_lists_all_settings_with_defaults() -> None:
         "steps = 0\n"
         "lr = 0.1\n"
         'optimizer = "sgd"\n'
+        "reset_optimizer = false\n"
+        "max_grad_norm = 0.0\n"
         'lr_schedule = "constant"\n'
         'loss = "auto"\n'
         'class_weight = ""\n'

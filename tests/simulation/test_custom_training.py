@@ -156,6 +156,7 @@ def test_trial_step_rejects_wrong_fast_path(
 
 RESUMED = ["sometimes_used_adam", "augmented_numpy", "step_counter", "replaced_step_counter", "max_norm_assigned"]
 RESUMED += ["cache_buffer", "frozen_bfloat16", "lazy_layers", "step_schedule", "time_and_event", "complex_buffer"]
+RESUMED += ["lbfgs", "lbfgs_prox", "sam", "sam_reset_clipped", "adam_reset", "adagrad_reset"]
 
 
 @pytest.mark.exhaustive
@@ -170,7 +171,7 @@ def test_resumed_simulation_matches_uninterrupted_run(name: str, engine: str, tm
 
 
 @pytest.mark.exhaustive
-@pytest.mark.parametrize("name", [*RESUMED, "lbfgs", "plateau", "float16"])
+@pytest.mark.parametrize("name", [*RESUMED, "plateau", "float16"])
 def test_resumed_peer_matches_uninterrupted_run(name: str, tmp_path: Path) -> None:
     def run(**more: Any) -> dict[str, torch.Tensor]:
         case, network = CASES[name], p2pfl.LocalNetwork()
@@ -182,8 +183,11 @@ def test_resumed_peer_matches_uninterrupted_run(name: str, tmp_path: Path) -> No
 
 
 @pytest.mark.exhaustive
-@pytest.mark.parametrize(("name", "cause"), [("lbfgs", "LBFGS"), ("plateau", "ReduceLROnPlateau")])
-def test_simulation_warns_if_checkpoints_lack_optimizer_state(name: str, cause: str, tmp_path: Path) -> None:
+@pytest.mark.parametrize(("name", "cause"), [("lbfgs", "history_size"), ("plateau", "ReduceLROnPlateau")])
+def test_simulation_warns_if_checkpoints_lack_optimizer_state(
+    name: str, cause: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("p2pfl.simulation.state.learner_state._MAX_SERIALIZED_BYTES", 1000)
     messages: list[str] = []
     simulate(name, out=tmp_path, say=messages.append)
     assert line_mentions("\n".join(messages), "checkpoints", cause)

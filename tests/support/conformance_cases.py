@@ -17,6 +17,7 @@ from torch.nn.utils.rnn import pack_padded_sequence, pad_sequence
 from torch.utils.data import DataLoader, Dataset, Subset, TensorDataset
 
 from p2pfl.errors import suppress_warnings
+from tests.support import sam
 from tests.support.plain_loop import BATCH_SIZE, LR, ROUNDS, SEED, STEPS, Case, Stream
 
 # Each pass starts a worker, which takes seconds unless it is forked. Python 3.14 does not fork by default.
@@ -388,6 +389,14 @@ def custom(optimizer: Callable[..., optim.Optimizer], **more: Any) -> Case:
     return classifier(mlp, reason="optimizer", optimizer=optimizer, **more)
 
 
+def with_settings(case: Case, **settings: Any) -> Case:
+    return replace(case, settings={**case.settings, **settings})
+
+
+def resetting(case: Case) -> Case:
+    return with_settings(case, reset_optimizer=True)
+
+
 def mixed(precision: str) -> Case:
     data, settings = table(lambda x: (x.float(), class_of(x))), {"mixed_precision": precision}
     return classifier(mlp, reason="mixed precision", data=data, settings=settings, keeps_dtype=True)
@@ -409,6 +418,9 @@ OPTIMIZED_MODELS = {
     "sometimes_used": classifier(SometimesUsed),
 }
 ON_DEMAND = "on demand"
+HALVING = partial(optim.lr_scheduler.StepLR, step_size=1, gamma=0.5)
+MOMENTUM = ("sgd:momentum=0.9", optim.SGD)
+LBFGS = partial(optim.LBFGS, lr=0.01, max_iter=3, history_size=4)
 
 CASES = {
     # Ordinary models, which take the fast paths
@@ -556,6 +568,23 @@ CASES = {
         if model == "sometimes_used" or name in ("adamw", "momentum")
     },
     "lbfgs": custom(partial(optim.LBFGS, lr=0.01, max_iter=3, history_size=1)),
+    "lbfgs_prox": with_settings(
+        custom(partial(LBFGS, max_iter=2, max_eval=4, line_search_fn="strong_wolfe")), prox=0.5
+    ),
+    "lbfgs_reset": resetting(custom(LBFGS)),
+    "sam": custom(sam.Sam, schedule=HALVING),
+    "sam_self_contained": custom(sam.SelfContainedSam),
+    "sam_two_halves": custom(sam.TwoHalvesSam),
+    "sam_prox": with_settings(custom(sam.Sam), prox=0.5),
+    "sam_reset_clipped": with_settings(custom(sam.Sam, schedule=HALVING), reset_optimizer=True, max_grad_norm=0.3),
+    "momentum_reset": resetting(built_in(classifier(mlp, "dense"), *MOMENTUM, momentum=0.9)),
+    "adam_reset": resetting(built_in(classifier(mlp, "dense"), "adam", optim.Adam)),
+    "adam_reset_vectorized": resetting(
+        built_in(classifier(lambda: nn.Sequential(mlp(), nn.GELU()), "vectorized"), "adam", optim.Adam)
+    ),
+    "adagrad_reset": resetting(custom(partial(optim.Adagrad, lr=LR, initial_accumulator_value=0.1))),
+    "clipped": with_settings(classifier(mlp, reason="clipped"), max_grad_norm=0.3),
+    "clipped_float16": with_settings(mixed("float16"), max_grad_norm=0.3),
     "plateau": custom(
         partial(optim.SGD, lr=LR),
         schedule=partial(optim.lr_scheduler.ReduceLROnPlateau, patience=0, threshold=0.5, factor=0.3),

@@ -16,6 +16,7 @@ from torch.optim.lr_scheduler import ReduceLROnPlateau
 from torch.utils.data import DataLoader, IterableDataset, Subset
 
 from p2pfl.seeds import derive_seed
+from tests.support.sam import TwoHalvesSam
 
 SEED, ROUNDS, STEPS, BATCH_SIZE, LR = 3, 3, 5, 4, 0.1
 TRAIN_SAMPLES = 42  # each of three peers has three full batches and a partial one, so a round spans two epochs
@@ -124,8 +125,18 @@ def _rounds(case: Case, model: nn.Module, samples: Any, seat: str, shuffles_in_l
         np.random.seed(seed % 2**32)
         random.seed(seed)
         model.train()
+        if case.settings.get("reset_optimizer") and case.optimizer and round:
+            rate = optimizer.param_groups[0]["lr"] if scheduler is None else scheduler.get_last_lr()[0]
+            optimizer = case.optimizer(model.parameters())
+            optimizer.param_groups[0]["lr"] = rate
         batches = stream if case.form == "stream" else _epochs(case, samples, seat, round, shuffles_in_loader)
-        losses = [_step(case, model, batch, optimizer, scaler) for batch in islice(batches, STEPS)]
+        start = [parameter.detach().clone() for parameter in model.parameters()] if "prox" in case.settings else []
+        losses = []
+        for batch in islice(batches, STEPS):
+            losses.append(_step(case, model, batch, optimizer, scaler))
+            for parameter, anchor in zip(model.parameters(), start, strict=False):
+                pull = LR * case.settings["prox"]  # the exact minimizer of ½ ‖y − x‖² + ½ pull ‖y − anchor‖²
+                parameter.data = (parameter.data + pull * anchor) / (1 + pull)
         if isinstance(scheduler, ReduceLROnPlateau):
             scheduler.step(sum(losses) / STEPS)
         elif scheduler is not None:
@@ -138,11 +149,19 @@ def _step(case: Case, model: nn.Module, batch: Any, optimizer: Any, scaler: torc
         optimizer.zero_grad()
         loss = case.batch_loss(model, batch)
         scaler.scale(loss).backward()
+        if "max_grad_norm" in case.settings:
+            scaler.unscale_(optimizer)
+            nn.utils.clip_grad_norm_(model.parameters(), case.settings["max_grad_norm"])
         return loss.detach()
 
     if isinstance(optimizer, torch.optim.LBFGS):
         return float(optimizer.step(closure))
     loss = closure()
+    if isinstance(optimizer, TwoHalvesSam):
+        optimizer.first_step()
+        closure()
+        optimizer.second_step()
+        return float(loss)
     scaler.step(optimizer)
     scaler.update()
     return float(loss)

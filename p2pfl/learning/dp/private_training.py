@@ -296,6 +296,9 @@ def _check_supported(loss: BatchLoss, optimizer: ModuleOptimizer) -> None:
     if optimizer.needs_closure:
         problem = f"{type(optimizer.torch_optimizer).__name__} evaluates the loss itself through a closure"
         fix = "Use an optimizer such as SGD or Adam"
+    elif optimizer.max_grad_norm:
+        problem = "max_grad_norm clips the gradient of a whole batch"
+        fix = "Remove it, and set clip to limit each sample's gradient"
     elif optimizer.follows_loss:
         problem = "ReduceLROnPlateau reacts to the training loss, which has no noise"
         fix = "Use a schedule that depends only on the round"

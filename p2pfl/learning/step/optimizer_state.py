@@ -16,8 +16,19 @@ Schedule: TypeAlias = torch.optim.lr_scheduler.LRScheduler
 BuiltinState: TypeAlias = Mapping[str, torch.Tensor]  # state tensors of a built-in optimizer
 
 BUILTIN_STATE_KEY = "remembered"  # name prefix of these tensors in a saved state, followed by a slash
+WRAPPED_KEY = "wrapped"  # the state of `wrapped_optimizers`, which `state_dict` often omits; optional in a saved state
 SKIPPED_KEY = "skipped"  # the number of steps in which each parameter had no gradient; optional in a saved state
 _EMPTY_BUILTIN_STATE: BuiltinState = MappingProxyType({})
+
+
+def wrapped_optimizers(optimizer: Optimizer) -> list[Optimizer]:
+    """Return the optimizers that an optimizer has as attributes, at any depth, such as SAM's `base_optimizer`."""
+    found = [optimizer]
+    for each in found:
+        for value in vars(each).values():
+            if isinstance(value, torch.optim.Optimizer) and value not in found:
+                found.append(value)
+    return found[1:]
 
 
 def capture_state(
@@ -46,7 +57,12 @@ def capture_state(
     }
     if optimizer is None and not integer_buffers and not builtin_state:
         return State()
-    components = {"optimizer": _class_name_and_state_dict(optimizer), "schedule": _class_name_and_state_dict(schedule)}
+    components: dict[str, object] = {
+        "optimizer": _class_name_and_state_dict(optimizer),
+        "schedule": _class_name_and_state_dict(schedule),
+    }
+    if optimizer is not None and (wrapped := wrapped_optimizers(optimizer)):
+        components[WRAPPED_KEY] = [each.state_dict() for each in wrapped]
     builtin_entry = {BUILTIN_STATE_KEY: dict(builtin_state)} if builtin_state else {}
     return pack_state({**components, "rounds": rounds, "buffers": integer_buffers, **builtin_entry})
 
@@ -67,7 +83,12 @@ def restore_state(
             modified.
     """
     saved: dict[str, Any] = {} if state.facts is None else unpack_state(state)
+    wrapped = [] if optimizer is None else wrapped_optimizers(optimizer)
+    sharing_groups = [each for each in wrapped if optimizer and each.param_groups[0] is optimizer.param_groups[0]]
+    sharing_state = [each for each in wrapped if optimizer and each.state is optimizer.state]
     try:
+        for each, state_dict in zip(wrapped, saved.get(WRAPPED_KEY, ()), strict=False):
+            each.load_state_dict(state_dict)
         for name, component in (("optimizer", optimizer), ("schedule", schedule)):
             saved_type, state_dict = saved.get(name) or ("none", {})
             current_type = "none" if component is None else type(component).__name__
@@ -80,6 +101,11 @@ def restore_state(
                 component.load_state_dict(state_dict)
         if optimizer is not None:
             _check_shapes(optimizer)
+            # Loading replaces these objects. A new learning rate would then no longer reach a wrapped optimizer.
+            for each in sharing_groups:
+                each.param_groups = optimizer.param_groups
+            for each in sharing_state:
+                each.state = optimizer.state
         _restore_builtin_state(saved.get(BUILTIN_STATE_KEY, {}), builtin_state)
         persistent = model.state_dict(keep_vars=True) if saved.get("buffers") else {}
         for name, buffer in saved.get("buffers", {}).items():

@@ -1,6 +1,5 @@
 """Updates a module's parameters from their gradients with a built-in or a `torch.optim` optimizer."""
 
-import inspect
 from collections.abc import Callable
 from itertools import groupby
 from operator import itemgetter
@@ -13,8 +12,8 @@ from p2pfl.errors import ModelError, suppress_warnings
 from p2pfl.learning.learner import OptimizerFactory, ScheduleFactory
 from p2pfl.learning.modules import check_single_optimizer
 from p2pfl.learning.step import optimizer_state
+from p2pfl.learning.step.closures import ClosureUse, find_closure_use, take_step
 from p2pfl.optimization.optimizer import OptimizerConfig
-from p2pfl.specs.signatures import read_signature
 from p2pfl.vectors.layout import ModelLayout
 from p2pfl.vectors.state import State
 
@@ -24,7 +23,8 @@ class ModuleOptimizer:
 
     Attributes:
         torch_optimizer: The `torch.optim` optimizer, or None if a built-in optimizer is used.
-        needs_closure: Whether the optimizer evaluates the loss itself, possibly several times per step, as LBFGS does.
+        resets: Whether every round starts with a new optimizer. The learning rate schedule continues.
+        max_grad_norm: The norm to which the gradient of each batch is clipped, or 0 for no clipping.
     """
 
     def __init__(
@@ -35,6 +35,8 @@ class ModuleOptimizer:
         schedule: ScheduleFactory | None = None,
         *,
         scales_loss: bool = False,
+        resets: bool = False,
+        max_grad_norm: float = 0.0,
     ) -> None:
         """Create the optimizer and the learning rate scheduler.
 
@@ -55,29 +57,35 @@ class ModuleOptimizer:
         self._stepping = stepping
         self._lr = stepping.lr_at(0)
         self._lr_factor = 1.0
-        custom_factory = stepping.optimizer.own
-        self.torch_optimizer = None
-        if optimizer is not None:
-            check_single_optimizer(optimizer)
-            self.torch_optimizer = optimizer(list(model.parameters()))
-            check_single_optimizer(self.torch_optimizer)
-        elif custom_factory is not None:
-            self.torch_optimizer = custom_factory(list(self._trainable.values()), stepping.lr)
+        self.resets = resets
+        self.max_grad_norm = max_grad_norm
+        self._optimizer_factory = optimizer
+        self._schedule_factory = schedule
+        self.torch_optimizer = self._create_torch_optimizer()
+        self._closure_use = ClosureUse.NONE if self.torch_optimizer is None else find_closure_use(self.torch_optimizer)
         # The initial learning rate of each parameter group, if the recipe's schedule applies to this optimizer.
         self._initial_lrs = (
             [group["lr"] for group in self.torch_optimizer.param_groups]
-            if custom_factory and self.torch_optimizer and schedule is None
+            if stepping.optimizer.own and self.torch_optimizer and schedule is None
             else []
         )
         self._schedule = (
             schedule(self.torch_optimizer) if schedule is not None and self.torch_optimizer is not None else None
         )
-        self.needs_closure = self.torch_optimizer is not None and _requires_closure(self.torch_optimizer)
         self._check_usable(scales_loss)
         self._scaler = torch.amp.GradScaler(next(model.parameters()).device.type) if scales_loss else None
         self._rounds_scheduled = 0
         self._builtin_state: dict[str, torch.Tensor] = {}  # see `initial_builtin_state`
         self._state_views: list[list[torch.Tensor]] = []  # views of these tensors for each trainable parameter
+
+    def _create_torch_optimizer(self) -> torch.optim.Optimizer | None:
+        if self._optimizer_factory is not None:
+            check_single_optimizer(self._optimizer_factory)
+            optimizer = self._optimizer_factory(list(self._model.parameters()))
+            check_single_optimizer(optimizer)
+            return optimizer
+        custom_factory = self._stepping.optimizer.own
+        return None if custom_factory is None else custom_factory(list(self._trainable.values()), self._stepping.lr)
 
     def _check_usable(self, scales_loss: bool) -> None:
         if self.torch_optimizer is None:
@@ -104,6 +112,11 @@ class ModuleOptimizer:
             self._state_views = [[views_by_name[name] for name in self._trainable] for views_by_name in views]
 
     @property
+    def needs_closure(self) -> bool:
+        """Whether the optimizer evaluates the loss several times per step, as SAM and LBFGS do."""
+        return self._closure_use is not ClosureUse.NONE
+
+    @property
     def has_custom_schedule(self) -> bool:
         """Whether the learning rate scheduler is a custom class, which may have arbitrary side effects."""
         return self._schedule is not None and not type(self._schedule).__module__.startswith("torch.")
@@ -115,6 +128,8 @@ class ModuleOptimizer:
 
     def start_round(self, round: int) -> None:
         """Set the learning rate for a round, advancing the scheduler to that round if there is one."""
+        if self.resets:
+            self._renew()
         self._lr = self._stepping.lr_at(round) * self._lr_factor
         if self.torch_optimizer is not None:
             for group, initial_lr in zip(self.torch_optimizer.param_groups, self._initial_lrs, strict=False):
@@ -123,6 +138,23 @@ class ModuleOptimizer:
             with suppress_warnings(".*lr_scheduler.step"):  # a peer that joins late has not taken a step yet
                 self._schedule.step()
             self._rounds_scheduled += 1
+
+    def _renew(self) -> None:
+        """Replace the optimizer with a new one. Clearing `state` would miss what a custom optimizer keeps elsewhere."""
+        self.reset_state()
+        previous, optimizer = self.torch_optimizer, self._create_torch_optimizer()
+        if previous is None or optimizer is None or optimizer is previous:
+            return
+        self.torch_optimizer = optimizer
+        if self._schedule is not None and self._schedule_factory is not None:
+            progress = self._schedule.state_dict()
+            self._schedule = self._schedule_factory(optimizer)
+            self._schedule.load_state_dict(progress)
+            for group, previous_group in zip(optimizer.param_groups, previous.param_groups, strict=True):
+                group["lr"] = previous_group["lr"]
+        elif self._lr_factor != 1:
+            for group in optimizer.param_groups:
+                group["lr"] *= self._lr_factor
 
     def lower_lr(self, factor: float) -> float:
         """Multiply the learning rate of this and all later rounds by `factor`, and return the new rate."""
@@ -141,29 +173,44 @@ class ModuleOptimizer:
         if isinstance(self._schedule, ReduceLROnPlateau):
             self._schedule.step(loss)
         self._zero_grad()
+        if self.resets:  # so that checkpoints need not store the state
+            self.reset_state()
 
     def minimize(self, compute_loss: Callable[[], torch.Tensor]) -> torch.Tensor:
         """Take one optimizer step on the loss that `compute_loss` returns, and return the loss before the step."""
         losses = []
+        scaled_optimizer = None if self._scaler is None else self.as_torch_optimizer()
 
         def closure() -> torch.Tensor:
             self._zero_grad()
             loss = compute_loss()
             scaled = loss if self._scaler is None else self._scaler.scale(loss)
             scaled.backward()  # type: ignore[no-untyped-call]  # not annotated in torch
+            if self.max_grad_norm:
+                if self._scaler is not None and scaled_optimizer is not None:
+                    self._scaler.unscale_(scaled_optimizer)
+                self._clip_gradients()
             losses.append(loss.detach().sum() if loss.ndim else loss.detach())
             return loss
 
-        if self.torch_optimizer is not None and self.needs_closure:
-            self.torch_optimizer.step(closure)  # type: ignore[arg-type]  # the closure may return a tensor
+        if self.needs_closure:
+            take_step(self.torch_optimizer, self._closure_use, closure)
+            return losses[0]
+        closure()
+        if self._scaler is None or scaled_optimizer is None:
+            self.step()
         else:
-            closure()
-            if self._scaler is None:
-                self.step()
-            else:
-                self._scaler.step(self.as_torch_optimizer())
-                self._scaler.update()
+            self._scaler.step(scaled_optimizer)
+            self._scaler.update()
         return losses[0]
+
+    def _clip_gradients(self) -> None:
+        """Clip the gradients as `clip_grad_norm_` does, which rejects sparse ones."""
+        gradients = [parameter.grad for parameter in self._trainable.values() if parameter.grad is not None]
+        norm = nn.utils.get_total_norm([each.coalesce().values() if each.is_sparse else each for each in gradients])
+        factor = (self.max_grad_norm / (norm + 1e-6)).clamp(max=1.0)
+        for gradient in gradients:
+            gradient.mul_(factor)
 
     def _zero_grad(self) -> None:
         if self.torch_optimizer is not None:
@@ -211,29 +258,37 @@ class ModuleOptimizer:
         Raises:
             ModelError: The state does not consist of tensors of a fixed size.
         """
-        if self.needs_closure or self.follows_loss:
-            component = self.torch_optimizer if self.needs_closure else self._schedule
-            raise ModelError(f"the state of {type(component).__name__} does not consist of tensors of a fixed size")
-        for parameter in self._trainable.values():
-            parameter.grad = torch.zeros_like(parameter)
+        if self.follows_loss:
+            raise ModelError("the state of ReduceLROnPlateau does not consist of tensors of a fixed size")
+        if self.resets:
+            self.reset_state()
+            return self.state()
+
+        def zero_loss() -> torch.Tensor:
+            for parameter in self._trainable.values():
+                parameter.grad = torch.zeros_like(parameter)
+            return torch.zeros(())
+
         try:
-            self.step()
-        except RuntimeError as error:  # for example, SparseAdam rejects dense gradients
+            take_step(self.torch_optimizer, self._closure_use, zero_loss)
+        except (RuntimeError, ArithmeticError) as error:  # for example, SparseAdam rejects dense gradients
             raise ModelError(f"the state of {type(self.torch_optimizer).__name__} has no known size") from error
         return self.state()
 
     def as_torch_optimizer(self) -> torch.optim.Optimizer:
         """Return the optimizer as a `torch.optim.Optimizer`, so that Opacus can wrap it."""
-        return (
-            _TorchOptimizerAdapter(list(self._trainable.values()), self.step)
-            if self.torch_optimizer is None
-            else self.torch_optimizer
-        )
+        if self.torch_optimizer is None:
+            return _TorchOptimizerAdapter(list(self._trainable.values()), self.step)
+        if not self.resets:
+            return self.torch_optimizer
+        parameters = [parameter for group in self.torch_optimizer.param_groups for parameter in group["params"]]
+        return _TorchOptimizerAdapter(parameters, self.step)  # reaches the optimizers of later rounds too
 
     def reset_state(self) -> None:
         """Reset the optimizer state, which is stale once the model has been replaced."""
         if self.torch_optimizer is not None:
-            self.torch_optimizer.state.clear()
+            for optimizer in (self.torch_optimizer, *optimizer_state.wrapped_optimizers(self.torch_optimizer)):
+                optimizer.state.clear()
         for values in self._builtin_state.values():
             values.zero_()
 
@@ -259,11 +314,6 @@ def initial_builtin_state(
     state = stepping.optimizer.begin(layout.size, layout.torch_dtype, device)
     skipped = torch.zeros(sum(parameter.requires_grad for parameter in model.parameters()), dtype=torch.int64)
     return {**state, optimizer_state.SKIPPED_KEY: skipped} if state else {}
-
-
-def _requires_closure(optimizer: torch.optim.Optimizer) -> bool:
-    parameters = read_signature(type(optimizer).step).parameters
-    return "closure" in parameters and parameters["closure"].default is inspect.Parameter.empty
 
 
 class _TorchOptimizerAdapter(torch.optim.Optimizer):

@@ -62,8 +62,8 @@ class TorchLearner:
     training, PyTorch's default generator is seeded from (seed, seat, round) and restored afterwards. Dropout and the
     order of samples are therefore the same on every machine. With privacy noise, all draws are secret instead.
 
-    The optimizer lives as long as the learner. Its state, such as momentum, is local to the peer and is neither
-    averaged nor sent. The state is retained when the peer loads another peer's model.
+    By default, the optimizer lives as long as the learner. Its state, such as momentum, is local to the peer and is
+    neither averaged nor sent. The state is retained when the peer loads another peer's model.
 
     Attributes:
         model: The module being trained.
@@ -105,6 +105,8 @@ class TorchLearner:
         drop_last: bool = False,
         class_weight: str = "",
         class_names: Sequence[str] = (),
+        reset_optimizer: bool = False,
+        max_grad_norm: float = 0.0,
     ) -> None:
         """Set up a module for training.
 
@@ -151,6 +153,8 @@ class TorchLearner:
             drop_last: Whether to skip the last batch of an epoch if it is smaller than the others.
             class_weight: The class weights in the training loss only: "balanced", or a string such as "yes=5,no=1".
             class_names: The names that `class_weight` refers to, if `train` does not have them.
+            reset_optimizer: Whether every round starts with a new optimizer. A schedule continues.
+            max_grad_norm: The norm to which each batch's gradient is clipped, or 0 for no clipping.
 
         Raises:
             ModelError: The module cannot be averaged, or two optimizers are specified.
@@ -204,7 +208,13 @@ class TorchLearner:
         self._seed = seed
         self._seat = seat
         self._optimizer = ModuleOptimizer(
-            model, stepping or OptimizerConfig.plain(lr), optimizer, schedule, scales_loss=mixed_precision == "float16"
+            model,
+            stepping or OptimizerConfig.plain(lr),
+            optimizer,
+            schedule,
+            scales_loss=mixed_precision == "float16",
+            resets=reset_optimizer,
+            max_grad_norm=max_grad_norm,
         )
         self._optimizer.allocate_state(self.layout, self._device)
         self._evaluator: Evaluator | None = None  # for the test set

@@ -271,6 +271,26 @@ class NetworkSettings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_
             since="0.2.0",
         ),
     ] = "sgd"
+    reset_optimizer: Annotated[
+        bool,
+        SettingInfo(
+            "Start every round with a new optimizer, without the momentum of earlier rounds, as most papers on "
+            "federated learning do. The learning rate schedule continues.",
+            TRAINING,
+            LIVE_COMMANDS,
+            since="0.2.1",
+        ),
+    ] = False
+    max_grad_norm: Annotated[
+        NonNegativeFloat,
+        SettingInfo(
+            "Clip the gradient of each batch to this norm, as torch.nn.utils.clip_grad_norm_ does. This gives no "
+            "privacy. Use 0 to disable it.",
+            TRAINING,
+            LIVE_COMMANDS,
+            since="0.2.1",
+        ),
+    ] = 0.0
     lr_schedule: Annotated[
         str,
         SettingInfo(

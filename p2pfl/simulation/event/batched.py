@@ -82,6 +82,8 @@ class BatchedTrainer:
             block = tasks[start : start + self._block_size]
             peers, steps, models = zip(*((task.peer, task.steps, task.out) for task in block), strict=True)
             copy_each(models, [task.vector for task in block])
+            if self._problem.recipe.reset_optimizer:
+                self._learner_state.reset_optimizer_state(list(peers))
             with stack_step_corrections([task.step_correction for task in block]) as correction:
                 train = partial(self._stepper.train, round, peers, models, correction, steps)
                 losses += self._verifier.run(train, round, peers, models, correction, steps)

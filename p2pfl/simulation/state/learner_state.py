@@ -2,12 +2,16 @@
 
 This state consists of optimizer state, such as momentum, and the module's integer buffers, which are not part of the
 parameter vector. For example, BatchNorm without momentum weights each batch by the number of batches seen.
+
+The state of an optimizer with a closure may grow, as the history of LBFGS does. It is serialized into one row of bytes.
 """
 
 from collections.abc import Callable, Mapping, Sequence
 from types import MappingProxyType
 from typing import TypeAlias
 
+import msgspec
+import safetensors.torch
 import torch
 from torch import nn
 
@@ -20,6 +24,10 @@ from p2pfl.vectors.state import State, Stateful
 
 LEARNER_STATE_PREFIX = "learners/"  # prefix of learner state in a run's state tensors, which no algorithm uses
 _HAS_STATE_KEY = "stepped"
+_SERIALIZED_KEY = "serialized"
+_MAX_SERIALIZED_BYTES = 512 << 20  # for all peers, in addition to the state that their optimizers hold
+_LENGTH_BYTES = 8
+_BYTES_PER_ENTRY = 1024  # for the names, shapes and scalars of a parameter's state, or of one step in a history
 
 ZerosFactory: TypeAlias = Callable[[Sequence[int], torch.dtype], torch.Tensor]
 _EMPTY_STATE: Mapping[str, torch.Tensor] = MappingProxyType({})
@@ -37,7 +45,44 @@ def integer_buffers(memory: StateTensors, peer: int) -> dict[str, torch.Tensor]:
 
 
 def _has_optimizer_state(state: Mapping[str, torch.Tensor]) -> bool:
-    return any(name.startswith("optimizer/") for name in state)
+    return any(name.startswith(("optimizer/", f"{optimizer_state.WRAPPED_KEY}/")) for name in state)
+
+
+def _serialize(state: State) -> bytes:
+    content = msgspec.msgpack.encode((safetensors.torch.save(dict(state.tensors)), state.facts))
+    return len(content).to_bytes(_LENGTH_BYTES, "little") + content
+
+
+def _deserialize(row: torch.Tensor) -> State:
+    content = row.numpy().tobytes()
+    length = int.from_bytes(content[:_LENGTH_BYTES], "little")
+    tensors, facts = msgspec.msgpack.decode(content[_LENGTH_BYTES : _LENGTH_BYTES + length])
+    return State(safetensors.torch.load(tensors), facts)
+
+
+def _serialized_capacity(optimizer: torch.optim.Optimizer, first_state: State, peers: int) -> int:
+    """Return the bytes to reserve for each peer's state, or raise `ModelError` if all peers need too many."""
+    parameters = [parameter for group in optimizer.param_groups for parameter in group["params"]]
+    history = optimizer.param_groups[0].get("history_size", 0)
+    vector_bytes = sum(parameter.nbytes for parameter in parameters)
+    growth = (2 * history + 2) * vector_bytes + (history + len(parameters)) * _BYTES_PER_ENTRY
+    capacity = len(_serialize(first_state)) + growth
+    if history and peers * capacity > _MAX_SERIALIZED_BYTES:
+        raise ModelError(f"the history of {type(optimizer).__name__} is too large with history_size={history}")
+    return int(capacity)
+
+
+def _initial_state(
+    module: nn.Module, peers: int, builtin_state: Mapping[str, torch.Tensor], custom: ModuleOptimizer | None
+) -> State:
+    """Return a state with the tensors that each peer needs a row for, or raise `ModelError` if they are unknown."""
+    if custom is None or custom.torch_optimizer is None:
+        return optimizer_state.capture_state(module, None, None, 0, builtin_state)
+    state = custom.state_after_first_step()
+    if custom.resets or not custom.needs_closure:
+        return state
+    row = torch.zeros(_serialized_capacity(custom.torch_optimizer, state, peers), dtype=torch.uint8)
+    return State({**optimizer_state.capture_state(module, None, None, 0).tensors, _SERIALIZED_KEY: row})
 
 
 class LearnerStateTable:
@@ -65,14 +110,10 @@ class LearnerStateTable:
             custom_optimizer: An unused custom optimizer for a copy of the module.
         """
         self.warning = ""
+        self._initial_state = State()
         try:
-            self._initial_state = (
-                optimizer_state.capture_state(module, None, None, 0, builtin_state)
-                if custom_optimizer is None
-                else custom_optimizer.state_after_first_step()
-            )
+            self._initial_state = _initial_state(module, peers, builtin_state, custom_optimizer)
         except ModelError as error:
-            self._initial_state = State()
             self.warning = (
                 f"checkpoints will contain only the models, because {without_period(error)}. A resumed run resets the "
                 "optimizer state and counters."
@@ -94,8 +135,8 @@ class LearnerStateTable:
         """Return the optimizer state tensor with the given name for all peers, with shape [peers, …]."""
         return self.arrays[f"{optimizer_state.BUILTIN_STATE_KEY}/{name}"]
 
-    def reset_optimizer_state(self, peer: int) -> None:
-        """Reset a peer's optimizer state, for use when the model that the state belongs to has been discarded."""
+    def reset_optimizer_state(self, peer: int | list[int]) -> None:
+        """Reset the optimizer state of one or several peers."""
         for name, rows in self.arrays.items():
             if name.startswith(f"{optimizer_state.BUILTIN_STATE_KEY}/"):
                 rows[peer] = 0
@@ -108,12 +149,25 @@ class LearnerStateTable:
 
     def store_from(self, peer: int, learner: Stateful) -> None:
         """Copy a learner's current state into the given peer's row."""
-        state = learner.state().tensors if self.arrays else {}
-        for name, values in state.items():
+        state = learner.state() if self.arrays else State()
+        for name, values in state.tensors.items():
             if name in self.arrays and values.shape == self.arrays[name].shape[1:]:  # a cache may change its size
                 self.arrays[name][peer] = values
-        if self._has_state is not None:  # parameters without a gradient have no state
-            self._has_state[peer] = _has_optimizer_state(state) == _has_optimizer_state(self._initial_state.tensors)
+        if self._has_state is None:
+            return
+        if _SERIALIZED_KEY in self.arrays:
+            self._has_state[peer] = 1
+            self._store_serialized(peer, state)
+        else:  # parameters without a gradient have no state
+            expects_state = _has_optimizer_state(self._initial_state.tensors)
+            self._has_state[peer] = _has_optimizer_state(state.tensors) == expects_state
+
+    def _store_serialized(self, peer: int, state: State) -> None:
+        """Store a state in the peer's row of bytes. If it does not fit, the row gets the length 0."""
+        row, content = self.arrays[_SERIALIZED_KEY][peer], _serialize(state)
+        if len(content) > len(row):
+            content = bytes(_LENGTH_BYTES)
+        row[: len(content)] = torch.frombuffer(bytearray(content), dtype=torch.uint8)
 
     def buffers(self, peer: int) -> dict[str, torch.Tensor]:
         """Return a peer's integer buffers by name."""
@@ -126,12 +180,13 @@ class LearnerStateTable:
 
     def load_into(self, peer: int, learner: Stateful) -> None:
         """Restore a learner's state from the given peer's row."""
-        if self.arrays and not self.is_optimizer_reset(peer):
-            learner.restore(
-                State(
-                    {name: self.arrays[name][peer] for name in self._initial_state.tensors}, self._initial_state.facts
-                )
-            )
+        if not self.arrays or self.is_optimizer_reset(peer):
+            return
+        rows = {name: self.arrays[name][peer] for name in self._initial_state.tensors}
+        if _SERIALIZED_KEY not in rows:
+            learner.restore(State(rows, self._initial_state.facts))
+        elif rows[_SERIALIZED_KEY][:_LENGTH_BYTES].any():
+            learner.restore(_deserialize(rows[_SERIALIZED_KEY]))
 
     def checkpoint_state(self) -> StateTensors:
         """Return CPU copies of the state tensors that differ from their initial values, for a checkpoint."""
@@ -156,3 +211,7 @@ class LearnerStateTable:
                 )
         for name, rows in self.arrays.items():
             rows.copy_(saved.get(name, self._initial_tensors[name]))
+        if _SERIALIZED_KEY in self.arrays:
+            is_empty = ~self.arrays[_SERIALIZED_KEY][:, :_LENGTH_BYTES].bool().any(dim=1)
+            if (is_empty & self.arrays[_HAS_STATE_KEY].bool().flatten()).any():
+                self.warning = "the optimizer state had grown too large for the checkpoint, so it starts anew"

@@ -117,6 +117,24 @@ class VerifiedTrainer:
         return self._verifier.run(train, round, peers, rows, steering)
 
 
+class ResettingTrainer:
+    """A `BlockTrainer` that resets the peers' optimizer state before a fast path trains them."""
+
+    def __init__(self, trainer: BlockTrainer, learner_states: LearnerStateTable) -> None:
+        self._trainer = trainer
+        self._learner_states = learner_states
+
+    @property
+    def peers_per_block(self) -> int:
+        return self._trainer.peers_per_block
+
+    def train(
+        self, round: int, peers: Sequence[int], rows: Vectors, steering: StepCorrection | None = None
+    ) -> list[float]:
+        self._learner_states.reset_optimizer_state(list(peers))
+        return self._trainer.train(round, peers, rows, steering)
+
+
 def fastest_training_path(problem: Problem, dtype: torch.dtype, device: torch.device) -> tuple[str, str]:
     """Return the fastest training path that passes a trial step, and why faster paths are not used, if known."""
     reason = reference_only_reason(problem)
@@ -150,17 +168,23 @@ def make_trainer(
     """
     if learner_states is None and not problem.recipe.optimizer_config.optimizer.plain:
         learner_states = allocate_learner_states(path, problem, problem.build_as(dtype))
-    if is_verified and path != "learners":
-        trainer = make_trainer(path, problem, dtype, device, learner_states)
-        return VerifiedTrainer(trainer, FastPathVerifier(problem, device, learner_states))
+    if path == "learners":
+        return PerLearnerTrainer(problem, dtype, device, learner_states)
+    trainer = _make_fast_trainer(path, problem, dtype, device, learner_states)
+    if problem.recipe.reset_optimizer and learner_states is not None:
+        trainer = ResettingTrainer(trainer, learner_states)
+    return VerifiedTrainer(trainer, FastPathVerifier(problem, device, learner_states)) if is_verified else trainer
+
+
+def _make_fast_trainer(
+    path: str, problem: Problem, dtype: torch.dtype, device: torch.device, learner_states: LearnerStateTable | None
+) -> BlockTrainer:
     if path in ("dense", "stacked"):
         layers = extract_dense_layers(problem.build(), problem)
         assert not isinstance(layers, str)  # already checked by `fastest_training_path`
         trainer_class = DenseTrainer if path == "dense" else StackedTrainer
         return trainer_class(problem, layers, dtype, device, learner_states)
-    if path == "vectorized":
-        return VectorizedTrainer(problem, dtype, device, learner_states=learner_states)
-    return PerLearnerTrainer(problem, dtype, device, learner_states)
+    return VectorizedTrainer(problem, dtype, device, learner_states=learner_states)
 
 
 def allocate_learner_states(
@@ -174,7 +198,9 @@ def allocate_learner_states(
     optimizer_config = problem.recipe.optimizer_config
     peers = problem.peers
     if optimizer_config.optimizer.own is not None:
-        custom_optimizer = ModuleOptimizer(copy_module(module), optimizer_config, schedule=problem.scheduler)
+        custom_optimizer = ModuleOptimizer(
+            copy_module(module), optimizer_config, schedule=problem.scheduler, resets=problem.recipe.reset_optimizer
+        )
         return LearnerStateTable(module, peers, zeros, custom_optimizer=custom_optimizer)
     initial_state = initial_builtin_state(optimizer_config, module, layout, torch.device("cpu"))
     has_changing_buffers = path == "learners" or layout.buffers

@@ -46,6 +46,8 @@ def reference_only_reason(problem: Problem) -> str | None:
         return "the classes are weighted"
     if problem.recipe.mixed_precision:
         return "mixed precision is enabled"
+    if problem.recipe.max_grad_norm:
+        return "the gradients are clipped"
     if isinstance(train, LazyExamples):
         return f"batches are read on demand, because {train.reason}"
     if problem.of_object:
