@@ -17,15 +17,17 @@ def derive_seed(seed: int, purpose: str, *parts: object) -> int:
     return int.from_bytes(hashlib.blake2b(text.encode(), digest_size=8).digest(), "big") >> 1
 
 
-def derive_round_seeds(seed: int, purpose: str, seat: str, rounds: Iterable[int], part: int) -> list[int]:
-    """Return `derive_seed(seed, purpose, seat, round, part)` for each round, hashing the common start once."""
-    prefix = hashlib.blake2b(f"{seed}\x1f{purpose}\x1f{seat}\x1f".encode(), digest_size=8)
-    seeds = []
-    for round in rounds:
-        hasher = prefix.copy()
-        hasher.update(b"%d\x1f%d" % (round, part))
-        seeds.append(int.from_bytes(hasher.digest(), "big") >> 1)
-    return seeds
+def derive_round_digests(seed: int, purpose: str, seats: Iterable[str], rounds: Iterable[int], part: int) -> bytes:
+    """Return the 8-byte digests of `derive_seed(seed, purpose, seat, round, part)` for each seat and each round."""
+    suffixes = [f"{round}\x1f{part}".encode() for round in rounds]
+    digests = bytearray()
+    for seat in seats:
+        copy_prefix = hashlib.blake2b(f"{seed}\x1f{purpose}\x1f{seat}\x1f".encode(), digest_size=8).copy
+        for suffix in suffixes:
+            hasher = copy_prefix()
+            hasher.update(suffix)
+            digests += hasher.digest()
+    return bytes(digests)
 
 
 @lru_cache(1 << 14)

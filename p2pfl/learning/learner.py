@@ -4,6 +4,8 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any, Protocol, TypeAlias, runtime_checkable
 
+import numpy as np
+import numpy.typing as npt
 import torch
 from torch import nn
 from torch.utils.data import DataLoader, Dataset
@@ -11,7 +13,7 @@ from torch.utils.data import DataLoader, Dataset
 from p2pfl.data.examples import NO_CLASS, Data
 from p2pfl.old_names import lazy_getattr
 from p2pfl.runtime.random_state import DEFAULT_RNG_LOCK as DEFAULT_RNG_LOCK
-from p2pfl.seeds import derive_round_seeds, derive_seed
+from p2pfl.seeds import derive_round_digests, derive_seed
 from p2pfl.vectors.layout import ModelLayout, Vector
 
 Loss: TypeAlias = Callable[..., torch.Tensor]  # (outputs, targets) -> scalar
@@ -157,9 +159,10 @@ def shuffle_generator(seed: int, seat: str, round: int, epoch: int) -> torch.Gen
     return torch.Generator().manual_seed(derive_seed(seed, "order", seat, round, epoch))
 
 
-def shuffle_seeds(seed: int, seat: str, rounds: Iterable[int], epoch: int) -> list[int]:
-    """Return the seed of `shuffle_generator` for each of the rounds."""
-    return derive_round_seeds(seed, "order", seat, rounds, epoch)
+def shuffle_seeds(seed: int, seats: Sequence[str], rounds: Iterable[int], epoch: int) -> npt.NDArray[np.int64]:
+    """Return the seeds [seats, rounds] of `shuffle_generator`."""
+    digests = np.frombuffer(derive_round_digests(seed, "order", seats, rounds, epoch), dtype=">u8")
+    return (digests >> 1).astype(np.int64).reshape(len(seats), -1)
 
 
 def default_loss(output: torch.Tensor, target: torch.Tensor) -> torch.Tensor:

@@ -12,9 +12,10 @@ from hypothesis import strategies as st
 from torch import nn
 
 from p2pfl.simulation.setup.problem import Problem
+from p2pfl.simulation.training.blocks import group_into_blocks
 from p2pfl.simulation.training.dense import extract_dense_layers
 from p2pfl.simulation.training.stacked import StackedTrainer, is_stacking_faster, stacked_block_size
-from p2pfl.simulation.training.trainers import fastest_training_path, group_into_blocks, make_trainer
+from p2pfl.simulation.training.trainers import fastest_training_path, make_trainer
 from tests.support.matrix_runs import max_difference, mlp, problem, regression_data, run
 from tests.support.messages import mentions
 
@@ -136,7 +137,8 @@ def test_stacking_is_selected_for_many_small_models(case: Problem, path: str) ->
     ("case", "peers"),
     [
         (mlp_problem(20), 20),  # 60 steps: one block of all peers
-        (mlp_problem(40), 32),  # 120 steps: the maximum block size
+        (mlp_problem(400), 400),  # little arithmetic: one block of all peers
+        (mlp_problem(40, hidden=2000, dtype="float32"), 32),  # more arithmetic: the usual maximum
         (mlp_problem(20, examples=60), 8),  # 300 steps: small blocks for several workers
         (mlp_problem(20, hidden=9000, dtype="float32"), 7),  # as many as fit in 4 MB
         (mlp_problem(20, hidden=60_000, dtype="float32"), 1),

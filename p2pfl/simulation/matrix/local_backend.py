@@ -31,11 +31,8 @@ from p2pfl.simulation.setup.engine_interface import PeerFloats, StateTensors
 from p2pfl.simulation.setup.problem import Problem
 from p2pfl.simulation.setup.round_topologies import is_adaptive
 from p2pfl.simulation.state.learner_state import LearnerStateTable
+from p2pfl.simulation.training.blocks import group_into_blocks, used_sample_counts
 from p2pfl.simulation.training.full_gradient import GRADIENT_PARTS, FullGradient
-from p2pfl.simulation.training.trainers import (
-    group_into_blocks,
-    used_sample_counts,
-)
 from p2pfl.simulation.training.verification import checked_peers
 from p2pfl.simulation.workers.spawning import WorkerProgram, WorkerSpawner
 

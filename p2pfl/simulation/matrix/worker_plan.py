@@ -9,12 +9,15 @@ from p2pfl.runtime.processes import MAX_WORKERS, can_fork, can_train_in_fork, is
 from p2pfl.runtime.worker_pool import available_cores
 from p2pfl.simulation.matrix.rounds import steps_per_peer
 from p2pfl.simulation.setup.problem import Problem
-from p2pfl.simulation.training.forward_cost import forward_cost
+from p2pfl.simulation.training.blocks import cheap_block_size
+from p2pfl.simulation.training.forward_cost import ForwardCost, forward_cost
 from p2pfl.simulation.workers.spawning import SPAWN_S, workers_fitting_memory
 from p2pfl.vectors.layout import ModelLayout
 
 _STEP_OVERHEAD_S = {"stacked": 2e-5, "dense": 3e-5, "vectorized": 2e-4, "learners": 3e-4}
 _HANDWRITTEN_PATHS = ("dense", "stacked")  # these do not use autograd
+_BLOCK_PATHS = ("stacked", "vectorized")
+_EVALUATION_OVERHEAD_S = 2e-4
 _FLOPS_PER_CORE = 5e10  # approximate FLOP/s of one core
 _MIN_PARALLEL_ROUND_S = 0.03  # minimum work per round that justifies worker processes
 _MIN_PARALLEL_RUN_S = 0.5  # minimum work per run that justifies worker processes
@@ -42,6 +45,10 @@ def plan_workers(problem: Problem, path: str, layout: ModelLayout, device: torch
     if isinstance(problem.data.train, LazyExamples):  # the Dataset may have open files, or workers of its own
         return WorkerPlan()
     round_s = estimate_round_s(problem, path, layout)
+    if path in _BLOCK_PATHS:
+        cost = forward_cost(problem, layout.torch_dtype)
+        if cheap_block_size(problem, cost, layout.vector_bytes) == problem.peers:  # only evaluation is worth sharing
+            round_s = min(round_s, _estimate_evaluation_s(problem, cost))
     run_s = round_s * rounds
     if round_s < _MIN_PARALLEL_ROUND_S or run_s < _MIN_PARALLEL_RUN_S:
         return WorkerPlan()
@@ -57,3 +64,11 @@ def estimate_round_s(problem: Problem, path: str, layout: ModelLayout) -> float:
     if path not in _HANDWRITTEN_PATHS:  # convolutions and sequence models use each parameter many times
         step_s += forward_cost(problem, layout.torch_dtype).seconds
     return int(steps_per_peer(problem).sum()) * step_s
+
+
+def _estimate_evaluation_s(problem: Problem, cost: ForwardCost) -> float:
+    """Estimate the time per round that one core needs to evaluate all peers."""
+    if problem.test is None:
+        return 0.0
+    model_s = _EVALUATION_OVERHEAD_S + cost._replace(samples=len(problem.test)).seconds
+    return problem.peers * model_s / problem.recipe.evaluate_every

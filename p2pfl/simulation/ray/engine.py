@@ -32,11 +32,10 @@ from p2pfl.simulation.setup.problem import Problem
 from p2pfl.simulation.setup.round_topologies import with_round_topologies
 from p2pfl.simulation.state.learner_state import LearnerStateTable
 from p2pfl.simulation.training.batches import steps_per_round
+from p2pfl.simulation.training.blocks import group_into_blocks, used_sample_counts
 from p2pfl.simulation.training.trainers import (
     allocate_learner_states,
-    group_into_blocks,
     make_trainer,
-    used_sample_counts,
 )
 from p2pfl.vectors.layout import ModelLayout
 

@@ -77,7 +77,7 @@ def make_shard_spec(problem: Problem, blocks: Sequence[Sequence[int]], path: str
     peers = tuple(sorted(peer for block in blocks for peer in block))
     sample_indices = np.unique(np.concatenate([problem.parts[peer] for peer in peers]))
     train = problem.data.train.subset(torch.from_numpy(sample_indices)).without_rows()
-    parts = [np.zeros(1, dtype=np.int64)] * problem.peers
+    parts = [np.zeros_like(part) for part in problem.parts]  # all sizes affect the blocks, and so the rounding
     for peer in peers:
         parts[peer] = np.searchsorted(sample_indices, problem.parts[peer])
     data = replace(problem.data, train=train, test=(problem.test or train).without_rows())

@@ -1,6 +1,9 @@
-"""Plans the batches of a block of peers for many small rounds at once. They are the batches of live peers."""
+"""Plans the batches of a block of peers for many rounds at once. They are the batches of live peers."""
 
 from collections.abc import Sequence
+from dataclasses import dataclass
+from functools import cached_property
+from typing import NamedTuple, TypeAlias
 
 import numpy as np
 import numpy.typing as npt
@@ -10,54 +13,113 @@ from p2pfl.simulation.setup.problem import Problem
 from p2pfl.simulation.training.batches import steps_per_round
 from p2pfl.simulation.training.permutations import permutation_prefixes
 
-_MAX_SMALL_ROUND_STEPS = 4
+_Integers: TypeAlias = npt.NDArray[np.int64]
+
 _MAX_PLANNED_ROUNDS = 1024
 _MAX_PLANNED_INDICES = 1 << 18  # of all peers together
 
 
-def has_small_rounds(problem: Problem) -> bool:
-    """Return whether peers take so few steps per round that the set-up of a round costs as much as its steps."""
-    recipe = problem.recipe
-    return bool(recipe.steps) and recipe.steps <= _MAX_SMALL_ROUND_STEPS
+class BatchGroup(NamedTuple):
+    """The peers whose batches have the same size in one step."""
+
+    members: list[int]  # ascending positions within the block
+    size: int
+
+
+@dataclass(frozen=True, eq=False)
+class BatchLayout:
+    """The place of each batch of a block in its peer's shuffled samples, which is the same in every round.
+
+    Attributes:
+        steps: The number of steps [peers].
+        sizes: The batch sizes [steps, peers], which are 0 after a peer's last step.
+        epochs: The epoch [steps, peers] of each batch.
+        positions: The positions [steps, peers, width] in the epoch's order. A smaller batch repeats its last one.
+    """
+
+    steps: _Integers
+    sizes: _Integers
+    epochs: _Integers
+    positions: _Integers
+
+    @cached_property
+    def groups(self) -> list[list[BatchGroup]]:
+        """The groups of each step, by ascending batch size."""
+        return [
+            [BatchGroup(np.flatnonzero(sizes == size).tolist(), size) for size in sorted({*sizes.tolist()} - {0})]
+            for sizes in self.sizes
+        ]
+
+
+class _PlannedRounds(NamedTuple):
+    layout: BatchLayout
+    rounds: range
+    indices: _Integers  # [rounds, steps, peers, width]
 
 
 class BatchPlan:
-    """The upcoming batches of those blocks whose rounds consist of equal batches from one epoch."""
+    """The upcoming batches of each block."""
 
-    def __init__(self, problem: Problem) -> None:
+    def __init__(self, problem: Problem, skips_single_samples: bool = False) -> None:
+        """With `skips_single_samples`, a last batch of one sample is left out, as by a learner with buffers."""
         self._problem = problem
-        self._plans: dict[tuple[int, ...], tuple[range, npt.NDArray[np.int64]]] = {}
+        self._min_last_size = 2 if skips_single_samples else 1
+        self._plans: dict[tuple[int, ...], _PlannedRounds] = {}
 
-    def indices(self, round: int, peers: Sequence[int]) -> npt.NDArray[np.int64] | None:
-        """Return the sample indices [steps, peers × batch size] of a round, or None if the batches are uneven."""
+    def batches(
+        self, round: int, peers: Sequence[int], steps: Sequence[int] | None = None
+    ) -> tuple[BatchLayout, _Integers]:
+        """Return the layout and the sample indices [steps, peers, width] of a block's batches in a round.
+
+        `steps` optionally overrides the recipe's number of steps for each peer.
+        """
+        if steps is not None or self._problem.recipe.participation < 1:  # the next round has other blocks
+            layout = self.layout(peers, steps)
+            return layout, self._draw(range(round, round + 1), peers, layout)[0]
         block = tuple(peers)
-        if block not in self._plans or round not in self._plans[block][0]:
-            shape = self._common_shape(block)
-            if shape is None:
-                return None
-            if self._problem.recipe.participation < 1:  # the next round has other blocks
-                return np.asarray(self._draw(range(round, round + 1), block, *shape)[0])
-            rounds = self._rounds_to_plan(round, *shape)
-            self._plans[block] = rounds, self._draw(rounds, block, *shape)
-        rounds, indices = self._plans[block]
-        return np.asarray(indices[round - rounds.start])
+        plan = self._plans.get(block)
+        if plan is None or round not in plan.rounds:
+            layout = self.layout(peers) if plan is None else plan.layout
+            rounds = self._rounds_to_plan(round, layout)
+            plan = self._plans[block] = _PlannedRounds(layout, rounds, self._draw(rounds, peers, layout))
+        return plan.layout, plan.indices[round - plan.rounds.start]
 
-    def _common_shape(self, peers: Sequence[int]) -> tuple[int, int] | None:
-        """Return the number of steps and the batch size, if all peers and steps have the same."""
-        counts = [len(self._problem.parts[peer]) for peer in peers]
-        size = min(self._problem.recipe.batch_size, max(counts))
-        steps = steps_per_round(self._problem.recipe, max(counts))
-        return (steps, size) if 0 < steps * size <= min(counts) else None
+    def layout(self, peers: Sequence[int], steps: Sequence[int] | None = None) -> BatchLayout:
+        """Return the layout of a block's batches. See `batches`."""
+        recipe = self._problem.recipe
+        counts = np.array([len(self._problem.parts[peer]) for peer in peers])
+        if steps is None:
+            steps = [steps_per_round(recipe, count) for count in counts.tolist()]
+        full_batches, last_sizes = np.divmod(counts, recipe.batch_size)
+        batches_per_epoch = np.maximum(1, full_batches + (last_sizes >= self._min_last_size))
+        step_numbers = np.arange(max(steps)).reshape(-1, 1)
+        epochs, batch_numbers = np.divmod(step_numbers, batches_per_epoch)
+        starts = batch_numbers * recipe.batch_size
+        sizes = np.where(step_numbers < steps, np.minimum(recipe.batch_size, counts - starts), 0)
+        width = min(recipe.batch_size, counts.max())
+        positions = np.minimum(starts[:, :, None] + np.arange(width), counts[:, None] - 1)
+        return BatchLayout(np.array(steps), sizes, epochs, positions)
 
-    def _rounds_to_plan(self, first: int, steps: int, size: int) -> range:
-        fitting = _MAX_PLANNED_INDICES // (self._problem.peers * steps * size)
+    def _rounds_to_plan(self, first: int, layout: BatchLayout) -> range:
+        steps, _, width = layout.positions.shape
+        fitting = _MAX_PLANNED_INDICES // (self._problem.peers * steps * width)
         # A run may be stopped early, so a plan is never longer than the run so far.
         count = min(fitting, _MAX_PLANNED_ROUNDS, first, self._problem.recipe.rounds - first)
         return range(first, first + max(1, count))
 
-    def _draw(self, rounds: range, peers: Sequence[int], steps: int, size: int) -> npt.NDArray[np.int64]:
+    def _draw(self, rounds: range, peers: Sequence[int], layout: BatchLayout) -> _Integers:
+        """Return the sample indices [rounds, steps, peers, width]. A finished peer repeats its first sample."""
         parts = [self._problem.parts[peer] for peer in peers]
-        seeds = np.array([shuffle_seeds(self._problem.recipe.seed, str(peer), rounds, 0) for peer in peers], np.int64)
-        orders = permutation_prefixes(seeds, [len(part) for part in parts], steps * size)
-        samples = [part[order].reshape(len(rounds), steps, size) for part, order in zip(parts, orders, strict=True)]
-        return np.concatenate(samples, axis=2, dtype=np.int64)
+        counts = np.array([len(part) for part in parts])
+        is_taken = layout.sizes > 0
+        shuffled = np.zeros((len(rounds), *layout.positions.shape), dtype=np.int64)  # positions in the peers' parts
+        for epoch in range(layout.epochs[is_taken].max() + 1):
+            steps, columns = np.nonzero(is_taken & (layout.epochs == epoch))
+            members, member_by_batch = np.unique(columns, return_inverse=True)
+            positions = layout.positions[steps, columns]
+            seats = [str(peers[member]) for member in members.tolist()]
+            seeds = shuffle_seeds(self._problem.recipe.seed, seats, rounds, epoch)
+            orders = permutation_prefixes(seeds, counts[members].tolist(), int(positions.max()) + 1)
+            shuffled[:, steps, columns] = orders.swapaxes(0, 1)[:, member_by_batch[:, None], positions]
+        part_starts = counts.cumsum() - counts
+        return np.concatenate(parts, dtype=np.int64)[part_starts[:, None] + shuffled]

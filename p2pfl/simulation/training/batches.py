@@ -24,8 +24,8 @@ def steps_per_round(recipe: Recipe, num_samples: int) -> int:
     return recipe.steps or recipe.epochs * -(-num_samples // recipe.batch_size)
 
 
-def iter_epoch_indices(
-    recipe: Recipe, part: npt.NDArray[np.int64], seat: str, round: int, steps: int | None = None
+def _iter_epoch_indices(
+    recipe: Recipe, part: npt.NDArray[np.int64], seat: str, round: int
 ) -> Iterator[npt.NDArray[np.int64]]:
     """Yield the shuffled indices of a peer's training samples for one round, one epoch at a time.
 
@@ -33,10 +33,9 @@ def iter_epoch_indices(
 
     Args:
         part: The indices of the peer's samples in the training set, with shape [k].
-        steps: The number of steps in the round, or None to use the recipe's number.
     """
     count = len(part)
-    remaining_steps = steps_per_round(recipe, len(part)) if steps is None else steps
+    remaining_steps = steps_per_round(recipe, len(part))
     epoch = 0
     while remaining_steps > 0:
         order = (_cached_permutation if count <= _MAX_CACHED_PARTITION_SIZE else _permutation)(
@@ -64,7 +63,7 @@ def iter_index_chunks(recipe: Recipe, part: torch.Tensor, seat: str, round: int)
     Only the last chunk of an epoch can end with a partial batch.
     """
     chunk_size = _BATCHES_PER_CHUNK * recipe.batch_size
-    for epoch in iter_epoch_indices(recipe, part.numpy(), seat, round):
+    for epoch in _iter_epoch_indices(recipe, part.numpy(), seat, round):
         indices = torch.from_numpy(epoch)
         for start in range(0, len(epoch), chunk_size):
             yield indices[start : start + chunk_size]

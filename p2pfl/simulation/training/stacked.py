@@ -19,14 +19,16 @@ from p2pfl.learning.devices import widest_float_dtype
 from p2pfl.learning.step_correction import StepCorrector, split_step_correction, stack_step_corrections
 from p2pfl.simulation.setup.problem import Problem
 from p2pfl.simulation.state.learner_state import LearnerStateTable
-from p2pfl.simulation.training.batch_plan import BatchPlan, has_small_rounds
-from p2pfl.simulation.training.batches import InputGatherer, iter_epoch_indices, max_batch_size, steps_per_round
+from p2pfl.simulation.training.batch_plan import BatchLayout, BatchPlan
+from p2pfl.simulation.training.batches import InputGatherer, max_batch_size, steps_per_round
+from p2pfl.simulation.training.blocks import cheap_block_size, has_small_rounds
 from p2pfl.simulation.training.dense import ACTIVATION_BACKWARD, ACTIVATION_FORWARD, DenseLayer
+from p2pfl.simulation.training.forward_cost import forward_cost
 from p2pfl.simulation.training.optimizer_state import BlockOptimizerState
 from p2pfl.simulation.training.parameter_stack import ParameterStack
 from p2pfl.vectors.row_views import Vectors
 
-_MAX_BLOCK_PEERS = 32  # maximum peers per block, at which the call overhead is already small
+_MAX_BLOCK_PEERS = 32  # maximum peers per block, unless their rounds are cheap
 _MIN_BLOCK_PEERS = 8  # minimum peers per block: smaller blocks save too little overhead to offset their cache misses
 _MIN_TOTAL_PEERS = 16  # minimum total number of peers for which stacking pays off
 _MIN_PEERS_IN_SMALL_ROUNDS = 4  # the same if the set-up of each peer dominates a round
@@ -63,13 +65,19 @@ def stacked_block_size(problem: Problem, layers: Sequence[DenseLayer]) -> int:
     max_peers = (
         problem.peers if has_few_steps else max(_MIN_BLOCK_PEERS, problem.peers // 16)
     )  # leave enough blocks for several workers
-    return max(1, min(_peers_fitting_cache(problem, layers), _MAX_BLOCK_PEERS, max_peers))
+    dtype = torch.float64 if problem.recipe.dtype == "float64" else torch.float32
+    cheap_peers = cheap_block_size(problem, forward_cost(problem, dtype), _parameter_count(layers) * dtype.itemsize)
+    preferred_peers = max(min(max_peers, _MAX_BLOCK_PEERS), cheap_peers)
+    return max(1, min(_peers_fitting_cache(problem, layers), preferred_peers))
+
+
+def _parameter_count(layers: Sequence[DenseLayer]) -> int:
+    return sum(layer.outputs * (layer.inputs + layer.bias) for layer in layers)
 
 
 def _peers_fitting_cache(problem: Problem, layers: Sequence[DenseLayer]) -> int:
     """Return the number of peers whose parameters and input batches fit in the CPU cache together."""
-    parameters = sum(layer.outputs * (layer.inputs + layer.bias) for layer in layers)
-    elements = parameters + problem.recipe.batch_size * layers[0].inputs
+    elements = _parameter_count(layers) + problem.recipe.batch_size * layers[0].inputs
     return _MAX_BLOCK_BYTES // (elements * (8 if problem.recipe.dtype == "float64" else 4))
 
 
@@ -201,8 +209,7 @@ class StackedTrainer:
         """Set up block training. `learner_states` holds the peers' optimizer state, if the optimizer has any."""
         self._optimizer_config, self._learner_states = problem.recipe.optimizer_config, learner_states
         self._lr, self._decay_factor = 0.0, 0.0  # set for each round (see `_StackedLayer.accumulate_gradient`)
-        self._recipe = problem.recipe
-        self._parts = problem.parts
+        self._steps = [steps_per_round(problem.recipe, len(part)) for part in problem.parts]
         self._layers = layers
         self._dtype, self._device = dtype, device
         self._peers_per_block = stacked_block_size(problem, layers)
@@ -228,51 +235,48 @@ class StackedTrainer:
     def train(
         self, round: int, peers: Sequence[int], rows: Vectors, steering: StepCorrection | None = None
     ) -> list[float]:
-        steps = [steps_per_round(self._recipe, len(self._parts[peer])) for peer in peers]
+        steps = [self._steps[peer] for peer in peers]
+        if steps == sorted(steps, reverse=True):
+            return self._train_sorted(round, peers, rows, steering)
         order = sorted(range(len(peers)), key=steps.__getitem__, reverse=True)
-        width = min(self._recipe.batch_size, max(len(self._parts[peer]) for peer in peers))
-        ordered_rows = rows if order == sorted(order) else [rows[k] for k in order]
         corrections = split_step_correction(steering, len(peers))
+        with stack_step_corrections([corrections[k] for k in order]) as correction:
+            losses = self._train_sorted(round, [peers[k] for k in order], [rows[k] for k in order], correction)
+        return [loss for _, loss in sorted(zip(order, losses, strict=True))]
+
+    def _train_sorted(
+        self, round: int, peers: Sequence[int], rows: Vectors, steering: StepCorrection | None
+    ) -> list[float]:
+        """Train peers that are sorted by their number of steps, in descending order."""
         self._lr = self._optimizer_config.lr_at(round)
         if self._optimizer_config.optimizer.plain:
             self._decay_factor = self._optimizer_config.optimizer.keep(self._lr)
-        with torch.inference_mode(), stack_step_corrections([corrections[k] for k in order]) as ordered_correction:
-            stack = self._get_stack(len(peers), width)
-            stack.load(ordered_rows)
+        layout, indices = self._batch_plan.batches(round, peers)
+        with torch.inference_mode():
+            stack = self._get_stack(len(peers), indices.shape[2])
+            stack.load(rows)
             if stack.optimizer_state is not None:
-                stack.optimizer_state.load([peers[k] for k in order])
-            apply_correction = (
-                None if ordered_correction is None else StepCorrector(ordered_correction, stack.tensors, stack.views)
-            )
-            totals = self._train_block(
-                round, [peers[k] for k in order], [steps[k] for k in order], width, stack, apply_correction
-            )
-            stack.store(ordered_rows)
+                stack.optimizer_state.load(peers)
+            apply_correction = None if steering is None else StepCorrector(steering, stack.tensors, stack.views)
+            totals = self._take_steps(layout, indices, stack, apply_correction)
+            stack.store(rows)
             if stack.optimizer_state is not None:
-                stack.optimizer_state.store([peers[k] for k in order])
-        losses = [0.0] * len(peers)
-        for k, total in zip(order, totals.tolist(), strict=True):
-            losses[k] = total / steps[k]
+                stack.optimizer_state.store(peers)
+        losses: list[float] = (np.array(totals.tolist()) / layout.steps).tolist()
         return losses
 
-    def _train_block(
+    def _take_steps(
         self,
-        round: int,
-        peers: Sequence[int],
-        steps: Sequence[int],
-        width: int,
+        layout: BatchLayout,
+        indices: npt.NDArray[np.int64],
         stack: _DenseStack,
         apply_correction: StepCorrector | None,
     ) -> torch.Tensor:
-        """Train a block of peers for one round, and return the sum of each peer's batch losses, with shape [peers].
-
-        The peers must be sorted by their number of steps, in descending order.
-        """
-        indices, sizes = self._batch_indices(round, peers, steps, width)
+        """Train a block on the batches `indices` [steps, peers, width], and return the sums [peers] of its losses."""
         totals = []
         for start in range(0, len(indices), _STEPS_PER_CHUNK):
             chunk_indices = indices[start : start + _STEPS_PER_CHUNK]
-            chunk = self._chunk_weights(sizes[start : start + _STEPS_PER_CHUNK], width)
+            chunk = self._chunk_weights(layout.sizes[start : start + _STEPS_PER_CHUNK], indices.shape[2])
             targets = self._targets[torch.from_numpy(chunk_indices).to(self._device)]
             dense_targets = self._encode_targets(stack, targets)
             scales = chunk.weights * ((-self._lr if stack.optimizer_state is None else 1.0) * self._derivative_factor)
@@ -292,35 +296,6 @@ class StackedTrainer:
             is_padding = None if is_sample.all() else weights == 0
             self._latest_weights = key, _ChunkWeights(np.count_nonzero(sizes, axis=1).tolist(), weights, is_padding)
         return self._latest_weights[1]
-
-    def _batch_indices(
-        self, round: int, peers: Sequence[int], steps: Sequence[int], width: int
-    ) -> tuple[npt.NDArray[np.int64], npt.NDArray[np.int64]]:
-        """Return the sample indices [steps, peers, width] and the sizes [steps, peers] of a block's batches.
-
-        The size is 0 after a peer's last step. Smaller batches are padded with the peer's own first sample.
-        """
-        planned = self._batch_plan.indices(round, peers)
-        if planned is not None:
-            return planned.reshape(-1, len(peers), width), np.full((len(planned), len(peers)), width, dtype=np.int64)
-        indices = np.empty((max(steps), len(peers), width), dtype=np.int64)
-        sizes = np.zeros((max(steps), len(peers)), dtype=np.int64)
-        size = self._recipe.batch_size
-        for k, peer in enumerate(peers):
-            part = self._parts[peer]
-            indices[:, k] = part[0]
-            step = 0
-            for epoch in iter_epoch_indices(self._recipe, part, str(peer), round):
-                full_batches, remainder = divmod(len(epoch), size)
-                if full_batches:
-                    indices[step : step + full_batches, k] = epoch[: full_batches * size].reshape(full_batches, size)
-                    sizes[step : step + full_batches, k] = size
-                    step += full_batches
-                if remainder:
-                    indices[step, k, :remainder] = epoch[full_batches * size :]
-                    sizes[step, k] = remainder
-                    step += 1
-        return indices, sizes
 
     def _step(self, stack: _DenseStack, k: int, count: int, indices: torch.Tensor, scale: torch.Tensor) -> None:
         """Run training step `k` of the current chunk for the first `count` peers of the block.

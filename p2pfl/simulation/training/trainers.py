@@ -2,7 +2,6 @@
 
 from collections.abc import Sequence
 from functools import partial
-from operator import itemgetter
 from typing import Protocol
 
 import torch
@@ -205,17 +204,6 @@ def allocate_learner_states(
     initial_state = initial_builtin_state(optimizer_config, module, layout, torch.device("cpu"))
     has_changing_buffers = path == "learners" or layout.buffers
     return LearnerStateTable(module if has_changing_buffers else nn.Module(), peers, zeros, initial_state)
-
-
-def used_sample_counts(problem: Problem) -> list[int]:
-    """Return the number of different samples on which each peer trains in a round."""
-    return [min(len(part), problem.steps(peer) * problem.recipe.batch_size) for peer, part in enumerate(problem.parts)]
-
-
-def group_into_blocks(sizes: Sequence[int], block_size: int) -> list[list[int]]:
-    """Group peers into blocks by partition size, so that the peers of a block take a similar number of steps."""
-    order = [peer for peer, _ in sorted(enumerate(sizes), key=itemgetter(1), reverse=True)]
-    return [order[start : start + block_size] for start in range(0, len(order), block_size)]
 
 
 def non_finite_loss_error(loss: float, peer: int, round: int) -> TrainingError:

@@ -1,9 +1,9 @@
 """Trains an arbitrary module for many peers at once with `torch.func`, by stacking the peers' parameters."""
 
+from collections import Counter
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
-from functools import cached_property, reduce
-from itertools import groupby
+from functools import cached_property
 from math import ceil
 
 import numpy as np
@@ -15,10 +15,12 @@ from p2pfl.averaging.algorithms.algorithm import StepCorrection
 from p2pfl.learning.learner import default_loss
 from p2pfl.learning.step_correction import StepCorrector
 from p2pfl.simulation.setup.problem import Problem
+from p2pfl.simulation.setup.round_topologies import participants
 from p2pfl.simulation.state.learner_state import LearnerStateTable
-from p2pfl.simulation.training.batch_plan import BatchPlan, has_small_rounds
-from p2pfl.simulation.training.batches import BlockBatchLoader, iter_epoch_indices, max_batch_size, steps_per_round
-from p2pfl.simulation.training.forward_cost import forward_cost
+from p2pfl.simulation.training.batch_plan import BatchGroup, BatchLayout, BatchPlan
+from p2pfl.simulation.training.batches import BlockBatchLoader, max_batch_size
+from p2pfl.simulation.training.blocks import cheap_block_size, group_into_blocks, used_sample_counts
+from p2pfl.simulation.training.forward_cost import ForwardCost, forward_cost
 from p2pfl.simulation.training.function_overrides import has_convolutions, image_layout, plain_vmap_mode, vmap_mode
 from p2pfl.simulation.training.optimizer_state import BlockOptimizerState
 from p2pfl.simulation.training.parameter_stack import ParameterStack
@@ -32,9 +34,8 @@ _MAX_BLOCK_BYTES = 3 << 20  # limit for a block's parameters and input batches, 
 _MAX_ACTIVATION_BYTES = 16 << 20  # limit for the activations of a block's forward pass, for the same reason
 _CALL_OVERHEAD_BYTES = 64 << 10  # bytes that take as long to write as the overhead of one call, which a block amortizes
 _EFFICIENT_BLOCK_PEERS = 8  # larger blocks save so little overhead that more blocks for more workers are preferred
-_MAX_BLOCK_PEERS = 64  # maximum number of peers per block
-_MAX_SINGLE_BLOCK_S = 0.005  # estimated arithmetic of a round, up to which a second worker does not pay off
-# block steps per run from which tracing pays off: a trace costs as much as this many torch.func calls
+_MAX_BLOCK_PEERS = 64  # maximum number of peers per block, unless their rounds are cheap
+# steps of one shape per run from which tracing pays off: a trace costs as much as this many torch.func calls
 _MIN_STEPS_FOR_TRACING = 400
 
 
@@ -65,7 +66,6 @@ class VectorizedTrainer:
         """
         self._problem = problem
         self._dtype, self._device = dtype, device
-        self._parts = [torch.from_numpy(part) for part in problem.parts]
         self._module = problem.build_as(dtype).to(device).train()
         self._layout: ModelLayout = problem.recipe.model_layout(self._module)
         if self._layout.buffers and unoptimized:
@@ -88,6 +88,7 @@ class VectorizedTrainer:
         self._losses = quiet_vmap(self._compute_loss)
         self._traces: dict[tuple[int, int], TracedStep | None] = {}
         self._block_size = block_size
+        self._batch_plan = BatchPlan(problem, skips_single_samples=bool(self._layout.buffers))
         self._traced_shapes = set() if unoptimized or self._layout.buffers else self._shapes_to_trace()
         train = problem.data.train
         names, shapes = zip(*self._layout.tensors, strict=True)
@@ -101,7 +102,6 @@ class VectorizedTrainer:
                 self._optimizer_config.optimizer, learner_states, shapes, self.peers_per_block, dtype, device
             )
         max_samples = self.peers_per_block * max_batch_size(problem.recipe, problem.parts)
-        self._batch_plan = BatchPlan(problem)
         self._loader = BlockBatchLoader(train, max_samples, dtype, device)
 
     @property
@@ -117,21 +117,22 @@ class VectorizedTrainer:
         train, size = self._problem.data.train, self._problem.recipe.batch_size
         batch_bytes = size * train.inputs[0].numel() * self._dtype.itemsize
         max_peers = _MAX_BLOCK_BYTES // (self._layout.vector_bytes + batch_bytes)
-        cost, peers = forward_cost(self._problem, self._dtype), self._problem.peers
+        cost, peers = self._forward_cost, self._problem.peers
         activation_peers = (_MAX_ACTIVATION_BYTES + _CALL_OVERHEAD_BYTES * cost.tensors) // max(1, cost.bytes)
-        if self._has_cheap_rounds and peers <= min(max_peers, activation_peers, _MAX_BLOCK_PEERS):
+        parallel_peers = min(_MAX_BLOCK_PEERS, max(_EFFICIENT_BLOCK_PEERS, peers // 8))
+        if peers <= min(max_peers, activation_peers, self._cheap_block_size):
             return peers
-        fitting = max(1, min(max_peers, activation_peers, _MAX_BLOCK_PEERS, max(_EFFICIENT_BLOCK_PEERS, peers // 8)))
+        fitting = max(1, min(max_peers, activation_peers, max(parallel_peers, self._cheap_block_size)))
         blocks = 2 * ceil(peers / (2 * fitting))  # an even number, so that two workers finish together
         return max(ceil(peers / blocks), min(2, fitting, peers))  # a block of one saves nothing
 
     @cached_property
-    def _has_cheap_rounds(self) -> bool:
-        """Whether the overhead of a block outweighs the arithmetic of a whole round."""
-        problem = self._problem
-        if not has_small_rounds(problem):
-            return False
-        return problem.peers * problem.recipe.steps * forward_cost(problem, self._dtype).seconds <= _MAX_SINGLE_BLOCK_S
+    def _forward_cost(self) -> ForwardCost:
+        return forward_cost(self._problem, self._dtype)
+
+    @cached_property
+    def _cheap_block_size(self) -> int:
+        return cheap_block_size(self._problem, self._forward_cost, self._layout.vector_bytes)
 
     @property
     def is_faster_than_learners(self) -> bool:
@@ -182,58 +183,35 @@ class VectorizedTrainer:
             if steering is None
             else StepCorrector(steering, self._trainable_tensors(tensors), self._trainable_views)
         )
-        indices = self._batch_plan.indices(round, peers) if steps is None else None
-        if indices is None:
-            losses = self._take_uneven_steps(round, peers, steps, tensors, apply_correction)
-        else:
-            losses = self._take_even_steps(peers, indices, tensors, apply_correction)
+        layout, indices = self._batch_plan.batches(round, peers, steps)
+        totals = self._take_steps(peers, layout, indices, tensors, apply_correction)
         self._stack.store(rows)
         if self._optimizer_state is not None:
             self._optimizer_state.store(peers)
+        losses: list[float] = (np.array(totals.tolist()) / layout.steps).tolist()
         return losses
 
-    def _take_even_steps(
+    def _take_steps(
         self,
         peers: Sequence[int],
+        layout: BatchLayout,
         indices: npt.NDArray[np.int64],
         tensors: Mapping[str, torch.Tensor],
         apply_correction: StepCorrector | None,
-    ) -> list[float]:
-        """Train all peers on the batches `indices` [steps, peers × batch size], and return their mean losses."""
-        losses = []
-        for step in range(len(indices)):
-            inputs, targets = self._loader.load(indices[step], len(peers))
-            losses.append(self._step(tensors, range(len(peers)), inputs, targets))
-            self._count_batches(peers)
-            if apply_correction is not None:
-                apply_correction()
-        return [total / len(indices) for total in reduce(torch.add, losses).tolist()]
-
-    def _take_uneven_steps(
-        self,
-        round: int,
-        peers: Sequence[int],
-        steps: Sequence[int] | None,
-        tensors: Mapping[str, torch.Tensor],
-        apply_correction: StepCorrector | None,
-    ) -> list[float]:
-        """Train the peers in groups whose batches have the same size, and return their mean losses."""
-        step_counts = [None] * len(peers) if steps is None else steps
-        batches = [self._batch_indices(round, *item) for item in zip(peers, step_counts, strict=True)]
+    ) -> torch.Tensor:
+        """Train the peers on the batches `indices` [steps, peers, width], and return the sums of their losses."""
         totals = torch.zeros(len(peers), dtype=self._dtype, device=self._device)
-        for step in range(max(map(len, batches))):
-            active = [(k, batches[k][step]) for k in range(len(peers)) if step < len(batches[k])]
-            for _, same_size in groupby(sorted(active, key=lambda item: len(item[1])), key=lambda item: len(item[1])):
-                selected, indices = zip(*same_size, strict=True)
-                self._step_selected_peers(tensors, list(selected), torch.cat(indices), totals)
-                self._count_batches([peers[k] for k in selected])
+        for step, groups in enumerate(layout.groups):
+            for group in groups:
+                self._step_group(tensors, group, indices[step], totals)
+                self._count_batches(peers, group.members)
             if apply_correction is not None:
-                apply_correction([k for k, _ in active])
-        return [total / len(peer_batches) for total, peer_batches in zip(totals.tolist(), batches, strict=True)]
+                apply_correction(np.flatnonzero(layout.sizes[step]).tolist())
+        return totals
 
-    def _count_batches(self, peers: Sequence[int]) -> None:
+    def _count_batches(self, peers: Sequence[int], selected: Sequence[int]) -> None:
         for count, counts in self._batch_counts:
-            counts[list(peers)] += count
+            counts[[peers[k] for k in selected]] += count
             count.zero_()
 
     def _trainable_tensors(self, tensors: Mapping[str, torch.Tensor]) -> list[torch.Tensor]:
@@ -242,26 +220,18 @@ class VectorizedTrainer:
     def _trainable_views(self, rows: torch.Tensor) -> list[torch.Tensor]:
         return self._trainable_tensors(self._layout.views(rows))
 
-    def _batch_indices(self, round: int, peer: int, steps: int | None) -> list[torch.Tensor]:
-        """Return the sample indices of each of a peer's batches in the given round."""
-        recipe, part = self._problem.recipe, self._problem.parts[peer]
-        steps = steps_per_round(recipe, len(part)) if steps is None else steps
-        # With buffers, a learner skips a last batch of one sample, and takes the step in the next epoch instead.
-        min_size = min(2, recipe.batch_size, len(part)) if self._layout.buffers else 1
-        epochs = iter_epoch_indices(recipe, part, str(peer), round, min_size * steps)
-        batches = (batch for epoch in epochs for batch in torch.split(torch.from_numpy(epoch), recipe.batch_size))
-        return [batch for batch in batches if len(batch) >= min_size][:steps]
-
-    def _step_selected_peers(
-        self, stack: Mapping[str, torch.Tensor], selected: list[int], indices: torch.Tensor, totals: torch.Tensor
+    def _step_group(
+        self, stack: Mapping[str, torch.Tensor], group: BatchGroup, indices: npt.NDArray[np.int64], totals: torch.Tensor
     ) -> None:
-        """Run one training step for the selected peers of a block, whose batches must have the same size."""
-        inputs, targets = self._loader.load(indices.numpy(), len(selected))
+        """Run one training step for a group of the block's peers, given the block's batches [peers, width]."""
+        selected = group.members
         first, last = selected[0], selected[-1] + 1
         if last - first == len(selected):  # consecutive peers can be sliced without copying
-            parameters = {name: values[first:last] for name, values in stack.items()}
-            totals[first:last] += self._step(parameters, selected, inputs, targets)
+            inputs, targets = self._loader.load(indices[first:last, : group.size].ravel(), len(selected))
+            parameters = {name: row_range(values, first, last) for name, values in stack.items()}
+            row_range(totals, first, last).add_(self._step(parameters, selected, inputs, targets))
             return
+        inputs, targets = self._loader.load(indices[selected, : group.size].ravel(), len(selected))
         index = torch.tensor(selected, device=self._device)
         parameters = {name: values[index] for name, values in stack.items()}
         totals[index] += self._step(parameters, selected, inputs, targets)
@@ -329,20 +299,18 @@ class VectorizedTrainer:
 
         The result depends only on the problem, so that runs are bit-for-bit reproducible.
         """
-        recipe = self._problem.recipe
-        lengths = {len(part) for part in self._parts}
-        block_size = self.peers_per_block
-        blocks = -(-len(self._parts) // block_size)
-        if self._has_cheap_rounds:  # a trace saves most of such a round, so it pays off sooner
-            blocks = max(2, blocks)
-        if blocks * steps_per_round(recipe, max(lengths)) * recipe.rounds < _MIN_STEPS_FOR_TRACING:
-            return set()
-        sizes = {recipe.batch_size} if max(lengths) >= recipe.batch_size else set()
-        if len(lengths) == 1:
-            sizes.add(max(lengths) % recipe.batch_size)
-        return {
-            (peers, size) for peers in (block_size, len(self._parts) % block_size) for size in sizes if peers and size
-        }
+        problem, recipe = self._problem, self._problem.recipe
+        blocks = group_into_blocks(used_sample_counts(problem), self.peers_per_block)
+        if recipe.participation < 1 and len(blocks) == 1:  # every round has the same number of participants
+            blocks = [np.flatnonzero(participants(recipe, problem.peers, 0)).tolist()]
+        uses: Counter[tuple[int, int]] = Counter()
+        for block in blocks:
+            for groups in self._batch_plan.layout(block).groups:
+                uses.update((len(group.members), group.size) for group in groups)
+        min_uses = _MIN_STEPS_FOR_TRACING
+        if self._cheap_block_size == problem.peers:  # a trace saves most of such a round, so it pays off sooner
+            min_uses //= 2
+        return {shape for shape, count in uses.items() if count * recipe.rounds >= min_uses}
 
     def _get_traced_step(
         self,

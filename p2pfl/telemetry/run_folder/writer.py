@@ -4,6 +4,7 @@
 """
 
 import json
+import math
 from collections import Counter
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
@@ -12,6 +13,7 @@ from typing import Any
 
 import msgspec
 import numpy as np
+import numpy.typing as npt
 
 from p2pfl.events import (
     Listening,
@@ -110,12 +112,9 @@ class RunWriter(AppendOnlyFiles):
         varying_columns: list[list[Any]] = []
         for column in cells:
             if isinstance(column, np.ndarray):
-                is_complete = column.dtype.kind != "f" or not np.isnan(column).any()
-                template.append("%s" if not is_complete else FLOAT_FORMAT if column.dtype.kind == "f" else "%d")
-                numbers = column.tolist()
-                varying_columns.append(
-                    numbers if is_complete else ["" if item != item else FLOAT_FORMAT % item for item in numbers]
-                )
+                placeholder, values = _prepare_numbers(column)
+                template.append(placeholder)
+                varying_columns.append(values)
             elif isinstance(column, list):
                 template.append("%s")
                 varying_columns.append(column)
@@ -124,6 +123,17 @@ class RunWriter(AppendOnlyFiles):
         line = ",".join(template) + self._line_end
         rows = zip(*varying_columns, strict=True) if varying_columns else [()]
         self[table].write("".join([line % item for item in rows]))
+
+
+def _prepare_numbers(column: npt.NDArray[Any]) -> tuple[str, list[Any]]:
+    """Return a column's placeholder in the template of a line, and its values. NaN becomes an empty cell."""
+    number_format = FLOAT_FORMAT if column.dtype.kind == "f" else "%d"
+    run_starts = np.flatnonzero(column[1:] != column[:-1]) + 1
+    if 2 * len(run_starts) >= len(column) - 1 and not np.isnan(column).any():
+        return number_format, column.tolist()
+    bounds = np.concatenate([[0], run_starts, [len(column)]])  # a run of equal values is formatted only once
+    texts = ["" if math.isnan(number) else number_format % number for number in column[bounds[:-1]].tolist()]
+    return "%s", np.array(texts, dtype=object).repeat(np.diff(bounds)).tolist()
 
 
 class RunFolderSink:

@@ -1,0 +1,45 @@
+"""Decides which peers are trained together.
+
+Blocks keep a step within the CPU cache, and give several workers something to do. But each block repeats the overhead
+of every call. Rounding depends on the blocks, so they depend only on the problem, and never on the number of workers.
+"""
+
+from collections.abc import Sequence
+from operator import itemgetter
+
+from p2pfl.simulation.setup.problem import Problem
+from p2pfl.simulation.training.batches import steps_per_round
+from p2pfl.simulation.training.forward_cost import ForwardCost
+
+_MAX_SMALL_ROUND_STEPS = 4
+_MAX_FEW_PEERS = 32  # they form so few blocks that only small rounds gain much from merging them
+_MAX_CHEAP_BLOCK_S = 0.01  # estimated arithmetic of a block's round, up to which a second worker does not pay off
+_UPDATED_BYTES_PER_S = 5e9
+
+
+def has_small_rounds(problem: Problem) -> bool:
+    """Return whether peers take so few steps per round that the set-up of a round costs as much as its steps."""
+    recipe = problem.recipe
+    return bool(recipe.steps) and recipe.steps <= _MAX_SMALL_ROUND_STEPS
+
+
+def cheap_block_size(problem: Problem, cost: ForwardCost, model_bytes: int) -> int:
+    """Return how many peers have so little arithmetic in a round that they are best trained as one block, or 0."""
+    if not cost.bytes or (problem.peers <= _MAX_FEW_PEERS and not has_small_rounds(problem)):
+        return 0
+    mean_steps = sum(steps_per_round(problem.recipe, len(part)) for part in problem.parts) / problem.peers
+    step_s = cost.seconds + model_bytes / _UPDATED_BYTES_PER_S
+    return min(problem.peers, int(_MAX_CHEAP_BLOCK_S / (mean_steps * step_s)))
+
+
+def used_sample_counts(problem: Problem) -> list[int]:
+    """Return the number of different samples on which each peer trains in a round."""
+    return [min(len(part), problem.steps(peer) * problem.recipe.batch_size) for peer, part in enumerate(problem.parts)]
+
+
+def group_into_blocks(sizes: Sequence[int], block_size: int) -> list[list[int]]:
+    """Group peers into blocks by partition size, so that the peers of a block take a similar number of steps."""
+    if len(sizes) <= block_size:  # consecutive rows are faster to copy
+        return [list(range(len(sizes)))]
+    order = [peer for peer, _ in sorted(enumerate(sizes), key=itemgetter(1), reverse=True)]
+    return [order[start : start + block_size] for start in range(0, len(order), block_size)]
