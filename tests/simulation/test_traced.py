@@ -32,7 +32,10 @@ class Scaled(nn.Module):
 
 @pytest.mark.exhaustive
 @pytest.mark.parametrize("model", [mlp, Tied, conv, Scaled])
-def test_long_runs_are_traced_and_match_per_peer_learners(model: Callable[[], nn.Module]) -> None:
+def test_long_runs_are_traced_and_match_per_peer_learners(
+    model: Callable[[], nn.Module], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("p2pfl.simulation.training.vectorized._MIN_STEPS_FOR_TRACING", 100)
     case = problem(model, epochs=9, rounds=6)  # two blocks of three peers, with batches of four
     trainer = VectorizedTrainer(case, torch.float64, torch.device("cpu"))
     start = torch.cat([parameter.detach().reshape(-1) for parameter in case.build().parameters()])
@@ -56,7 +59,8 @@ def test_trace_with_different_results_is_rejected(monkeypatch: pytest.MonkeyPatc
 
 
 @pytest.mark.exhaustive
-def test_traced_results_do_not_depend_on_number_of_workers() -> None:
+def test_traced_results_do_not_depend_on_number_of_workers(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("p2pfl.simulation.training.vectorized._MIN_STEPS_FOR_TRACING", 100)
     cases = [problem(Tied, epochs=9, rounds=6, dtype="float32", workers=workers) for workers in (1, 2)]
     assert VectorizedTrainer(
         cases[0], torch.float32, torch.device("cpu")

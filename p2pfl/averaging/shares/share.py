@@ -5,8 +5,6 @@ from dataclasses import dataclass
 from functools import lru_cache
 from typing import Protocol
 
-import torch
-
 from p2pfl.averaging.algorithms.algorithm import Algorithm
 from p2pfl.averaging.mixing.slices import AveragedSlices
 from p2pfl.graphs.topology import Topology
@@ -85,4 +83,4 @@ def split_share(share: Tensor, size: int, algorithm: Algorithm) -> tuple[Tensor,
     sizes = [size] * algorithm.parts + [1] * algorithm.counts
     if sizes == [share.shape[-1]]:
         return (share,)
-    return torch.split(share, sizes, dim=-1)
+    return tuple(share.split_with_sizes(sizes, dim=-1))

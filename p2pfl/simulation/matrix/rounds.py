@@ -150,7 +150,8 @@ class RoundLoop:
         Without `pending`, every round is measured and reported on its own.
         """
         self._pending = pending
-        self._latest_traffic: tuple[bytes, ExchangeTraffic] | None = None  # with the share sizes that it is for
+        # for each position in the period of the schedule, with the share sizes that it is for
+        self._latest_traffic: dict[int, tuple[bytes, ExchangeTraffic]] = {}
         self._adapt = adapt
         self._problem = problem
         self._recorder = recorder
@@ -336,12 +337,13 @@ class RoundLoop:
         arcs = self._problem.schedule.at(round).arc_array
         if self._slice_bytes is not None and allows_slices(self._problem.schedule.at(round)):
             return _sliced_traffic(arcs, self._slice_bytes)
-        if self._latest_traffic is not None:
-            sizes, traffic = self._latest_traffic
+        position = round % (self._problem.schedule.period or 1)
+        if position in self._latest_traffic:
+            sizes, traffic = self._latest_traffic[position]
             if traffic.arcs is arcs and sizes == share_bytes.tobytes():
                 return traffic
         traffic = self._count_traffic(arcs, share_bytes)
-        self._latest_traffic = share_bytes.tobytes(), traffic
+        self._latest_traffic[position] = share_bytes.tobytes(), traffic
         return traffic
 
     def _count_traffic(self, arcs: npt.NDArray[np.int64], share_bytes: PeerCounts) -> ExchangeTraffic:

@@ -349,7 +349,7 @@ def _distances_by_subtraction(rows: torch.Tensor, receivers: Counts, senders: Co
         return _distances_on_device(rows, receivers, senders)
     if rows.shape[1] >= _LONG_ROW_ELEMENTS:
         return _distances_by_loop(rows, receivers, senders)
-    array = rows.numpy()
+    array = np.ascontiguousarray(rows.numpy())  # or `take` would copy it for every chunk
     chunk_size = _GATHER_ELEMENTS // rows.shape[1]
     squares = np.empty(len(receivers))
     with np.errstate(all="ignore"):  # a row may have diverged
@@ -360,8 +360,8 @@ def _distances_by_subtraction(rows: torch.Tensor, receivers: Counts, senders: Co
 
 
 def _distances_of_short_rows(rows: npt.NDArray[Any], receivers: Counts, senders: Counts) -> npt.NDArray[Any]:
-    differences = rows[receivers]
-    differences -= rows[senders]
+    differences = rows.take(receivers, axis=0)
+    differences -= rows.take(senders, axis=0)
     return sums_of_squares(differences)
 
 

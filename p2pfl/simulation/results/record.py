@@ -58,6 +58,7 @@ _SHARED_COLUMNS = frozenset(METRICS_COLUMNS) & frozenset(ROUNDS_COLUMNS) | froze
 _MAX_EDGE_ROWS = 10_000_000  # row limit of edges.csv (metrics.csv always has each peer's byte counts)
 _MAX_DIAGNOSTICS_FRACTION = 0.1  # of a run's time, above which a note names the switch
 _MIN_NOTED_RUN_S = 2.0  # a shorter run counts as this long, so that a few milliseconds cause no note
+_MAX_CACHED_GRAPHS = 32  # whose lines of edges.csv are kept, which covers the period of most schedules
 _MIN_CHECKPOINT_INTERVAL_S = 10.0  # minimum time between checkpoints
 _CHECKPOINT_INTERVAL_FACTOR = 20.0  # minimum time between checkpoints, as a multiple of the time needed to write one
 
@@ -158,7 +159,8 @@ class SimulationRecorder:
         self._quoted_names = [format_csv_cell(name) for name in problem.names]
         self._writer = RunWriter(folder, self.warn, is_simulated=True) if folder is not None else None
         self._is_open = False
-        self._cached_edge_lines: tuple[npt.NDArray[np.int64], bytes, str] | None = None
+        self._known_arcs: dict[bytes, npt.NDArray[np.int64]] = {}  # so that a recurring graph is stored once
+        self._cached_edge_lines: dict[tuple[int, bytes], str] = {}  # by the ID of the known arcs, and the share sizes
         self._edge_rows = 0
         recipe = problem.recipe
         self.optimality = OptimalityMonitor(problem)
@@ -304,8 +306,10 @@ class SimulationRecorder:
                 self._progress(self._progress_after(round + 1 - self.first_round))
 
     def _record_edges(self, round: int, arcs: npt.NDArray[np.int64], share_bytes: int | PeerCounts) -> None:
-        is_unchanged = bool(self.edges) and self.edges[-1][1].tobytes() == arcs.tobytes()
-        self.edges.append((round, self.edges[-1][1] if is_unchanged else arcs.copy(), share_bytes))
+        content = arcs.astype(np.int64, copy=False).tobytes()
+        if content not in self._known_arcs:
+            self._known_arcs[content] = np.frombuffer(content, dtype=np.int64).reshape(-1, 2)
+        self.edges.append((round, self._known_arcs[content], share_bytes))
 
     def _compute_custom_metrics(self, report: RoundReport) -> CustomMetricValues:
         """Compute the custom metrics and validation scores for a round, if they are due."""
@@ -443,11 +447,12 @@ class SimulationRecorder:
         self._edge_rows += len(arcs)
         if self._edge_rows > _MAX_EDGE_ROWS:
             return ""
-        sizes = np.asarray(share_bytes).tobytes()
-        cached = self._cached_edge_lines
-        if cached is None or cached[0] is not arcs or cached[1] != sizes:
-            cached = self._cached_edge_lines = arcs, sizes, format_edge_lines(arcs, self._quoted_names, share_bytes)
-        return prefix_with_round(round, cached[2])
+        key = id(arcs), np.asarray(share_bytes).tobytes()
+        if key not in self._cached_edge_lines:
+            if len(self._cached_edge_lines) == _MAX_CACHED_GRAPHS:
+                self._cached_edge_lines.clear()
+            self._cached_edge_lines[key] = format_edge_lines(arcs, self._quoted_names, share_bytes)
+        return prefix_with_round(round, self._cached_edge_lines[key])
 
     def _partition_rows(self) -> Iterator[tuple[str, str, int]]:
         """Yield (peer name, label, number of training samples) for every peer and label."""

@@ -125,7 +125,7 @@ class BlockBatchLoader:
         count = len(indices)
         if self._array_pairs:
             for source, buffer in self._array_pairs:
-                buffer[:count] = source[indices]
+                buffer[:count] = source.take(indices, axis=0)
         else:
             index = torch.from_numpy(indices)
             self._gatherer.gather(index, self._inputs[:count].view(count, -1))

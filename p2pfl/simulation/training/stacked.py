@@ -24,6 +24,7 @@ from p2pfl.simulation.training.batches import InputGatherer, max_batch_size, ste
 from p2pfl.simulation.training.blocks import cheap_block_size, has_small_rounds
 from p2pfl.simulation.training.dense import ACTIVATION_BACKWARD, ACTIVATION_FORWARD, DenseLayer
 from p2pfl.simulation.training.forward_cost import forward_cost
+from p2pfl.simulation.training.matrix_products import add_matrix_products
 from p2pfl.simulation.training.optimizer_state import BlockOptimizerState
 from p2pfl.simulation.training.parameter_stack import ParameterStack
 from p2pfl.vectors.row_views import Vectors
@@ -123,7 +124,7 @@ class _StackedLayer:
         `gradient` is the gradient with respect to the layer's outputs, and must already be scaled.
         """
         weights, bias = self.update_targets
-        weights.baddbmm_(gradient, inputs_t, beta=decay_factor)
+        add_matrix_products(weights, gradient, inputs_t, beta=decay_factor)
         if bias is not None:
             if decay_factor == 0:
                 bias.zero_()  # unlike multiplying by 0, this also clears NaN

@@ -18,6 +18,7 @@ from p2pfl.simulation.training.graph_optimization import (
     is_unsafe_view,
     remove_redundant_nodes,
 )
+from p2pfl.simulation.training.matrix_products import add_matrix_products
 
 _aten: Any = torch.ops.aten
 _VIEWS = {
@@ -59,7 +60,7 @@ class TracedStep:
                     parameter.mul_(decay_factor)
                 parameter.add_(terms[0], alpha=-lr)
             else:
-                torch.baddbmm(parameter, *_orient_factors(terms, swapped), beta=decay_factor, alpha=-lr, out=parameter)
+                add_matrix_products(parameter, *_orient_factors(terms, swapped), beta=decay_factor, alpha=-lr)
         return losses
 
     def gradients(

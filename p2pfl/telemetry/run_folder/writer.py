@@ -4,7 +4,6 @@
 """
 
 import json
-import math
 from collections import Counter
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
@@ -108,32 +107,29 @@ class RunWriter(AppendOnlyFiles):
 
     def write_columns(self, table: str, cells: Sequence[object]) -> None:
         """Append rows to the CSV file named `table`. See `write_metrics` for `cells`."""
-        template: list[str] = []
-        varying_columns: list[list[Any]] = []
+        count = max((len(column) for column in cells if isinstance(column, np.ndarray | list)), default=1)
+        columns: list[list[str]] = []
         for column in cells:
             if isinstance(column, np.ndarray):
-                placeholder, values = _prepare_numbers(column)
-                template.append(placeholder)
-                varying_columns.append(values)
+                columns.append(_format_numbers(column))
             elif isinstance(column, list):
-                template.append("%s")
-                varying_columns.append(column)
+                columns.append(column)
             else:
-                template.append(format_csv_cell(column).replace("%", "%%"))
-        line = ",".join(template) + self._line_end
-        rows = zip(*varying_columns, strict=True) if varying_columns else [()]
-        self[table].write("".join([line % item for item in rows]))
+                columns.append([format_csv_cell(column)] * count)
+        lines = map(",".join, zip(*columns, strict=True))
+        self[table].write(self._line_end.join([*lines, ""]))
 
 
-def _prepare_numbers(column: npt.NDArray[Any]) -> tuple[str, list[Any]]:
-    """Return a column's placeholder in the template of a line, and its values. NaN becomes an empty cell."""
-    number_format = FLOAT_FORMAT if column.dtype.kind == "f" else "%d"
-    run_starts = np.flatnonzero(column[1:] != column[:-1]) + 1
-    if 2 * len(run_starts) >= len(column) - 1 and not np.isnan(column).any():
-        return number_format, column.tolist()
-    bounds = np.concatenate([[0], run_starts, [len(column)]])  # a run of equal values is formatted only once
-    texts = ["" if math.isnan(number) else number_format % number for number in column[bounds[:-1]].tolist()]
-    return "%s", np.array(texts, dtype=object).repeat(np.diff(bounds)).tolist()
+def _format_numbers(column: npt.NDArray[Any]) -> list[str]:
+    """Return the CSV cells of a column, in which NaN is empty. A run of equal values is formatted only once."""
+    is_new = np.ones(len(column), dtype=np.bool_)
+    is_new[1:] = column[1:] != column[:-1]
+    numbers = tuple(column[is_new].tolist())
+    template = f"{FLOAT_FORMAT}," if column.dtype.kind == "f" else "%d,"
+    texts = (template * len(numbers) % numbers).replace("nan", "").split(",")[:-1]
+    if len(texts) < len(column):
+        texts = np.array(texts, dtype=object)[is_new.cumsum() - 1].tolist()
+    return texts
 
 
 class RunFolderSink:
