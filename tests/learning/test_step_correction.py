@@ -136,7 +136,7 @@ def train_with_reference(
 ) -> tuple[torch.Tensor, torch.Tensor, torch.Tensor]:
     """Train two corrected rounds, and return the initial, actual and reference parameters, each [peers, size]."""
     # The run is long enough to be traced, and share="*" includes frozen parameters in the vectors.
-    setup = problem(model, epochs=3, rounds=20, share="*")
+    setup = problem(model, epochs=3, rounds=400, share="*")
     initial = torch.cat([p.detach().reshape(-1) for p in setup.build().parameters()])
     generator = torch.Generator().manual_seed(4)
     noise = torch.randn(3, len(PEERS), len(initial), generator=generator, dtype=torch.float64)

@@ -77,6 +77,15 @@ def test_results_equal_those_of_single_rounds(tmp_path: Path, settings: dict[str
         pd.testing.assert_frame_equal(*frames, check_exact=True)
 
 
+@pytest.mark.slow
+def test_edges_and_traffic_follow_periodic_schedule(tmp_path: Path) -> None:
+    run(tmp_path, peers=8, topology="one-peer-exponential", rounds=9)
+    edges = pd.read_csv(tmp_path / "edges.csv")
+    assert len(edges) == 8 * 9
+    assert ((edges["to"] - edges["from"]) % 8 == 2 ** (edges["round"] % 3)).all()
+    assert edges["bytes"].sum() == pd.read_csv(tmp_path / "rounds.csv")["bytes_sent"].sum()
+
+
 @pytest.mark.exhaustive
 @pytest.mark.parametrize("peers", [5, 9, 40])
 @pytest.mark.parametrize("topology", ["ring", "complete"])

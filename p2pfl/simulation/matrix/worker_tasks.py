@@ -51,7 +51,7 @@ class WorkerTasks:
 
     def train(self, round: int, peers: Sequence[int]) -> TaskResult:
         """Train a block of peers for one round, and record their training losses and times."""
-        takes_part = self._participants(round)
+        takes_part = self._participants(round).tolist()
         if absent := [self._row_by_peer[peer] for peer in peers if not takes_part[peer]]:
             with self._rows.training(round, absent):  # their unchanged models count as trained
                 self._rows.metrics["train_s"][absent], self._rows.metrics["train_loss"][absent] = 0, np.nan
