@@ -39,12 +39,13 @@ def split_iid(n: int, parts: int, key: int) -> tuple[Indices, ...]:
 
 
 def split_dirichlet(
-    labels: npt.NDArray[Any], parts: int, alpha: float, key: int, min_samples: int = 1
+    labels: npt.NDArray[Any], parts: int, alpha: float, key: int, min_samples: int = 1, notes: list[str] | None = None
 ) -> tuple[Indices, ...]:
     """Partition samples with label skew, splitting each class by proportions drawn from Dirichlet(alpha).
 
     The proportions are redrawn, up to 1,000 times, until every partition has at least `min_samples` samples. With a
     small alpha and many partitions, the result is therefore slightly more balanced than the distribution implies.
+    If no draw succeeds, the last one is used, and its small partitions are filled with random samples of the others.
 
     Args:
         labels: The class of each sample, shape [n], as integers, booleans or strings.
@@ -54,9 +55,10 @@ def split_dirichlet(
         key: The random seed.
         min_samples: The minimum partition size. A larger value avoids peers with very little data, but needs more
             draws.
+        notes: A list that receives a message for the user if partitions were filled.
 
     Raises:
-        DataError: If `alpha`, `parts` or `labels` is invalid, or no draw gives every partition enough samples.
+        DataError: If `alpha`, `parts` or `labels` is invalid, or there are too few samples.
 
     TextSource: Hsu, Qi and Brown, "Measuring the effects of non-identical data distribution for federated visual
     classification", 2019, section 3, with the per-class split of Yurochkin et al., "Bayesian nonparametric federated
@@ -83,20 +85,21 @@ def split_dirichlet(
         ends = _draw_partition_ends(rng, sizes, parts, alpha)
         if np.diff(ends, prepend=0, axis=1).sum(axis=0).min() >= min_samples:
             break
-    else:
-        raise DataError(
-            f"cannot split {n} samples into {parts} partitions with alpha={alpha:g}: in all {_MAX_DRAWS} attempts, a "
-            f"partition had fewer than {pluralize(min_samples, 'sample')}. Increase alpha or use fewer partitions."
-        )
     owner = np.empty(n, dtype=np.int64)
     for c in range(len(classes)):
         members = rng.permutation(np.flatnonzero(inverse == c))
         owner[members] = np.repeat(np.arange(parts), np.diff(ends[c], prepend=0))
+    filled = _fill_small_partitions(owner, parts, min_samples, rng)
+    if filled and notes is not None:
+        notes.append(
+            f"alpha = {alpha:g} would leave {filled} of {parts} peers without data, so each of them gets "
+            f"{pluralize(min_samples, 'random sample')} from the others."
+        )
     return tuple(np.flatnonzero(owner == part) for part in range(parts))
 
 
 def split_samples(
-    n: int, labels: npt.NDArray[Any] | None, parts: int, alpha: float | None, key: int
+    n: int, labels: npt.NDArray[Any] | None, parts: int, alpha: float | None, key: int, notes: list[str] | None = None
 ) -> tuple[Indices, ...]:
     """Partition samples IID, or with Dirichlet label skew if `alpha` is set.
 
@@ -106,6 +109,7 @@ def split_samples(
         parts: The number of partitions.
         alpha: The Dirichlet concentration (see `split_dirichlet`), or None for equal IID partitions.
         key: The random seed.
+        notes: See `split_dirichlet`.
 
     Raises:
         DataError: If `alpha` is set for regression data, or the requested split is impossible.
@@ -121,7 +125,7 @@ def split_samples(
         raise DataError(
             f"got {pluralize(len(labels), 'label')} for {pluralize(n, 'sample')}. Provide one label per sample."
         )
-    return split_dirichlet(labels, parts, alpha, key)
+    return split_dirichlet(labels, parts, alpha, key, notes=notes)
 
 
 def split_by_shards(labels: npt.NDArray[Any], parts: int, each: int, key: int, samples: int = 0) -> tuple[Indices, ...]:
@@ -338,6 +342,24 @@ def _draw_partition_ends(rng: np.random.Generator, sizes: Indices, parts: int, a
     ends = np.minimum(ends, sizes[:, None])
     ends[:, -1] = sizes
     return ends
+
+
+def _fill_small_partitions(owner: Indices, parts: int, min_samples: int, rng: np.random.Generator) -> int:
+    """Move random samples to the partitions with fewer than `min_samples`, and return the number of those partitions.
+
+    Args:
+        owner: The partition of each sample, shape [n], which is changed in place.
+    """
+    sizes = np.bincount(owner, minlength=parts)
+    small = np.flatnonzero(sizes < min_samples)
+    if not len(small):
+        return 0
+    candidates = iter(rng.permutation(len(owner)))
+    for part in np.repeat(small, min_samples - sizes[small]):
+        sample = next(index for index in candidates if sizes[owner[index]] > min_samples)
+        sizes[owner[sample]] -= 1
+        owner[sample] = part
+    return len(small)
 
 
 def _check_partition_count(n: int, parts: int) -> None:

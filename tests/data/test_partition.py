@@ -47,7 +47,7 @@ def test_partitions_are_sorted_and_cover_each_index_once(
     try:
         partitions = split_samples(len(labels), np.array(labels), parts, alpha, key)
     except DataError:
-        assert parts > len(labels) or alpha is not None
+        assert parts > len(labels)
         return
     assert len(partitions) == parts
     assert all(len(partition) >= 1 and (np.diff(partition) > 0).all() for partition in partitions)
@@ -123,9 +123,13 @@ def test_impossible_min_samples_error_gives_max_partitions() -> None:
 
 
 @pytest.mark.slow
-def test_infeasible_alpha_error_suggests_fewer_partitions() -> None:
-    with pytest.raises(DataError, match=naming("alpha", "fewer partitions")):
-        split_dirichlet(np.zeros(100, dtype=np.int64), 50, 0.001, key=0)
+def test_dirichlet_partitions_that_would_be_empty_get_one_sample() -> None:
+    notes: list[str] = []
+    partitions = split_dirichlet(TEN_CLASSES, 100, 0.01, key=0, notes=notes)
+    assert sorted(np.concatenate(partitions).tolist()) == list(range(1000))
+    assert min(map(len, partitions)) == 1
+    assert np.mean([np.bincount(TEN_CLASSES[part]).max() / len(part) for part in partitions if len(part) > 1]) > 0.8
+    assert mentions(notes[0], "0.01", "100 peers", "1 random sample")
 
 
 @pytest.mark.parametrize("alpha", [0.0, -1.0, float("nan"), float("inf"), 1e-300])

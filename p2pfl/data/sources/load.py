@@ -310,14 +310,17 @@ def part_of(data: Data, part: tuple[int, int], alpha: float | None, seed: int) -
         seed: The random seed for partitioning.
     """
     index, parts = part
-    chosen = torch.from_numpy(parts_of(data, parts, alpha, seed)[index - 1])
+    notes = list(data.notes)
+    chosen = torch.from_numpy(parts_of(data, parts, alpha, seed, notes)[index - 1])
     test = data.test
     if data.personal and test.held_by is not None and alpha is None:
         test = test.subset(torch.nonzero(test.held_by % parts == index - 1)[:, 0])
-    return replace(data, train=data.train.subset(chosen), test=test)
+    return replace(data, train=data.train.subset(chosen), test=test, notes=tuple(notes))
 
 
-def parts_of(data: Data, parts: int, alpha: float | None, seed: int) -> tuple[Indices, ...]:
+def parts_of(
+    data: Data, parts: int, alpha: float | None, seed: int, notes: list[str] | None = None
+) -> tuple[Indices, ...]:
     """Return the training sample indices of each peer's partition, as `load_data` assigns them.
 
     Unless `alpha` is set, a dataset with one group per peer is split by group, and a dataset with data owners is split
@@ -329,6 +332,7 @@ def parts_of(data: Data, parts: int, alpha: float | None, seed: int) -> tuple[In
         parts: The number of partitions.
         alpha: The Dirichlet concentration of the classes in the partitions, or None for no label skew.
         seed: The random seed for partitioning.
+        notes: A list that receives a message for the user if partitions would have been empty.
 
     Raises:
         DataError: If there are more partitions than samples or data owners, or `alpha` is set for regression.
@@ -351,7 +355,7 @@ def parts_of(data: Data, parts: int, alpha: float | None, seed: int) -> tuple[In
         assignments = (data.train.held_by % parts).numpy()
         return tuple(np.flatnonzero(assignments == part) for part in range(parts))
     labels = data.train.targets.numpy() if data.labels else None
-    return split_samples(len(data.train), labels, parts, alpha, derive_seed(seed, "partition"))
+    return split_samples(len(data.train), labels, parts, alpha, derive_seed(seed, "partition"), notes)
 
 
 def mixed_writers(data: Data, parts: int, alpha: float | None) -> str:

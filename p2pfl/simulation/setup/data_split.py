@@ -38,8 +38,11 @@ SPLITS = {  # the option that each split accepts
 }
 
 
-def split_among_peers(recipe: Recipe, data: Data) -> tuple[Indices, ...]:
+def split_among_peers(recipe: Recipe, data: Data, notes: list[str]) -> tuple[Indices, ...]:
     """Partition the training set using the recipe's split, and return the sample indices of each peer.
+
+    Args:
+        notes: A list that receives messages for the user.
 
     Raises:
         RecipeError: The split or one of its options is unknown.
@@ -92,7 +95,7 @@ def split_among_peers(recipe: Recipe, data: Data) -> tuple[Indices, ...]:
         case "dirichlet":
             _require_class_labels(name, data)
             if not samples:
-                return parts_of(data, peers, alpha, recipe.seed_for("data"))
+                return parts_of(data, peers, alpha, recipe.seed_for("data"), notes)
             assert labels is not None
             return partition.sample_dirichlet(labels, peers, alpha, samples, key)
         case "shards":

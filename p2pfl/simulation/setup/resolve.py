@@ -211,7 +211,10 @@ def split_dataset(recipe: Recipe, data: Data, topology: Schedule | str | None) -
 
     If the split is by a column whose values are the names of the topology's nodes, each value becomes a named client.
     """
-    parts, key = split_among_peers(recipe, data), client_key(recipe)
+    notes = list(data.notes)
+    parts = split_among_peers(recipe, data, notes)
+    data = replace(data, notes=tuple(notes))
+    key = client_key(recipe)
     if key and topology is not None and not recipe.samples:
         with suppress(TopologyError, DataError):  # reported later if it matters
             labels = load_topology(topology, recipe.peers).labels
