@@ -4,6 +4,7 @@ import networkx as nx
 import numpy as np
 import pytest
 import torch
+from scipy.stats import norm
 from torch import nn
 
 import p2pfl
@@ -82,6 +83,29 @@ def test_epsilon_counts_only_the_rounds_in_which_a_peer_trained(tmp_path):
     trained = metrics[metrics["steps"] > 0]
     assert len(trained) == 4 * 3
     assert trained["epsilon"].to_numpy() == pytest.approx(epsilon_after[trained.groupby("peer").cumcount()], rel=1e-5)
+
+
+def gaussian_delta(epsilon, noise, releases):
+    """Return the exact delta of composed Gaussian mechanisms with sensitivity 1 (Balle and Wang, 2018, theorem 8)."""
+    shift = releases**0.5 / noise
+    return norm.cdf(shift / 2 - epsilon / shift) - np.exp(epsilon) * norm.cdf(-shift / 2 - epsilon / shift)
+
+
+@pytest.mark.exhaustive
+@pytest.mark.parametrize("settings", [{}, {"common_model": True}, {"test": None}, {"participation": 0.2, "seed": 1}])
+def test_reported_epsilon_is_that_of_the_peer_with_the_most_rounds(settings, tmp_path):
+    private = {"noise": 2.0, "steps": 1, "test": CLIENTS["c8"], "participation": 0.5, "rounds": 6}
+    settings = SETTINGS | private | settings  # each step uses all of a peer's samples
+    frame = p2pfl.sweep(settings, {"topology": ["ring"]}, out=tmp_path / "sweep", workers=1)
+    p2pfl.simulate(**settings | {"rounds": 5}, out=tmp_path / "run")
+    run = p2pfl.simulate(**settings, out=tmp_path / "run", resume=True)
+    rounds = (run.metrics["steps"] > 0).groupby(run.metrics["peer"]).sum()
+    assert rounds.min() < rounds.max()
+    epsilon = run.summary["metrics"]["epsilon"]
+    assert frame["epsilon"].tolist() == [epsilon]
+    assert gaussian_delta(epsilon, 2.0, rounds.max()) <= run.recipe.delta
+    every_round = p2pfl.simulate(**settings | {"participation": 1.0, "rounds": int(rounds.max())})
+    assert epsilon == every_round.summary["metrics"]["epsilon"]
 
 
 @pytest.mark.slow

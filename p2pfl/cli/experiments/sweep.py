@@ -3,6 +3,7 @@
 import re
 import sys
 from contextlib import suppress
+from decimal import ROUND_CEILING, Context
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any, Literal
 
@@ -56,6 +57,7 @@ SWEEP_PANEL = "Sweep"
 _SINGLE_NAME_SETTINGS = frozenset({"topology", "mixing", "algorithm", "compressor", "robust", "attack"})
 _MAX_ROWS = 40  # maximum number of rows in the result table
 _MAX_CUSTOM_METRICS = 3  # maximum number of custom metrics in the result table
+_EPSILON_COLUMNS = ("epsilon", "metric_epsilon")  # the second if the grid varies the setting epsilon
 _MAX_TABLES_DESCRIBED = 3  # maximum number of tabular datasets whose columns are described
 
 
@@ -398,8 +400,11 @@ def _print_results(
     metrics = [name for name in candidates if frame[name].notna().any()]
     on_own_data = [name for name in ("own_accuracy_mean",) if name in frame and frame[name].notna().any()]
     custom = own_columns(frame.drop(columns="is_finished"))
+    budgets = [name for name in custom if name in _EPSILON_COLUMNS]
+    custom = [name for name in custom if name not in budgets]
     metrics = [*metrics[:2], *on_own_data, "consensus_distance", *custom[:_MAX_CUSTOM_METRICS]]
     columns = [*map(TableColumn, groups), *(number_column(name.replace("_", " ")) for name in ("runs", *metrics))]
+    columns += [number_column("largest epsilon") for _ in budgets]
     failed = frame["error"].notna()
     finished = frame[frame["is_finished"]]
     cells: list[tuple[Any, pd.DataFrame]] = (
@@ -412,7 +417,8 @@ def _print_results(
             rows = rows.assign(consensus_distance=0.0)
         runs = f"{len(rows)} of {len(all_rows)}" if len(rows) < len(all_rows) else str(len(rows))
         spreads = (_format_mean_std(rows[name], "accuracy" in name) for name in metrics)
-        table_rows.append((*map(_format_setting_value, values), runs, *spreads))
+        largest = (_format_upper_bound(rows[name]) for name in budgets)
+        table_rows.append((*map(_format_setting_value, values), runs, *spreads, *largest))
     console.print()
     if len(finished):
         print_table(console, columns, table_rows, keys=len(groups))
@@ -458,6 +464,14 @@ def _format_setting_value(value: object) -> str:
     if isinstance(value, float):
         return f"{value:g}"
     return "none" if value == "" else str(value)
+
+
+def _format_upper_bound(values: "pd.Series[Any]") -> str:
+    """Format the largest value with three significant digits, rounded up."""
+    valid = values.dropna()
+    if not len(valid):
+        return "–"
+    return f"{float(Context(prec=3, rounding=ROUND_CEILING).create_decimal(repr(float(valid.max())))):g}"
 
 
 def _format_mean_std(values: "pd.Series[Any]", as_percent: bool) -> str:

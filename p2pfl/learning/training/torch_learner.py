@@ -358,6 +358,11 @@ class TorchLearner:
         if self._private_training is not None:
             self._private_training.record_steps(round, steps)
 
+    @property
+    def epsilon(self) -> float | None:
+        """The privacy budget spent so far, or None before the first round with noise."""
+        return None if self._private_training is None else self._private_training.epsilon_metrics.get("epsilon")
+
     def start_accounting(self, earlier_rounds: int) -> None:
         """Charge this many rounds to the privacy budget, instead of every round before the learner's first one."""
         if self._private_training is not None:

@@ -156,7 +156,7 @@ class _EventRun:
         self._tree = problem.schedule.at(0)
         self._timetable = problem.recipe.timetable
         self._network_model = NetworkModel(self._recipe, problem.names)
-        self._trainer = _make_trainer(problem, recorder)
+        self._trainer = _make_trainer(problem, recorder, begin.round)
         self._trainer.load_state_dict(begin.memory)
         self._is_batched = isinstance(self._trainer, BatchedTrainer)
         initial_model = module_to_vector(problem.build(), self._trainer.layout)
@@ -297,9 +297,9 @@ class _EventRun:
                 f"the run ends early after {pluralize(self._completed_rounds, 'round')}, because no peers are left "
                 f"after {clock.now:g} simulated seconds"
             )
-        return FinalState(
-            reporter.vectors, self._completed_rounds, dict(reporter.failures + self._divergence.failures), facts, memory
-        )
+        failures = dict(reporter.failures + self._divergence.failures)
+        epsilon = self._trainer.largest_epsilon if isinstance(self._trainer, SequentialTrainer) else None
+        return FinalState(reporter.vectors, self._completed_rounds, failures, facts, memory, epsilon)
 
     def _close_finished_rounds(self) -> bool:
         """Report and checkpoint the rounds that all peers have left, and return whether the run is over."""
@@ -349,7 +349,7 @@ class _EventRun:
         return {**state, **in_flight, **self._reporter.state_dict(), **now.checkpoint_state()}
 
 
-def _make_trainer(problem: Problem, recorder: Recorder) -> PeerTrainer:
+def _make_trainer(problem: Problem, recorder: Recorder, first_round: int) -> PeerTrainer:
     # Pairwise peers train one at a time, which is faster without batching.
     is_pairwise = problem.recipe.method.algorithm.exchange == "pairs"
     if problem.recipe.batched and problem.recipe.privacy is None and not is_pairwise:
@@ -358,7 +358,7 @@ def _make_trainer(problem: Problem, recorder: Recorder) -> PeerTrainer:
             return BatchedTrainer(problem)
         if reason:
             recorder.warn(f"peers are trained one at a time, which is slower than batched training: {reason}")
-    learners = SequentialTrainer(problem)
+    learners = SequentialTrainer(problem, first_round)
     recipe = problem.recipe
     for message in (
         learners.checkpoint_warning,

@@ -205,7 +205,7 @@ class RoundReporter:
             average=average if evaluate and peers else None,
             metrics={
                 name: self._test_metric(evaluations, lambda item, name=name: item.metrics.get(name))  # type: ignore[misc]  # mypy cannot infer a lambda with a default
-                for name in (evaluations[peers[0]].metrics if evaluations else ())
+                for name in dict.fromkeys(name for each in evaluations.values() for name in each.metrics)
             },
             models=lambda: self.vectors,
         )

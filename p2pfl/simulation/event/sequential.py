@@ -4,11 +4,11 @@ import math
 from collections.abc import Sequence
 from itertools import count
 
+import numpy as np
 import torch
 
 from p2pfl.errors import TrainingError
 from p2pfl.learning.learner import Evaluation
-from p2pfl.learning.training.torch_learner import TorchLearner
 from p2pfl.simulation.event.tasks import TrainingTask
 from p2pfl.simulation.setup.engine_interface import StateTensors
 from p2pfl.simulation.setup.problem import Problem
@@ -20,12 +20,22 @@ from p2pfl.vectors.layout import ModelLayout, Vector
 class SequentialTrainer:
     """A trainer that has one `TorchLearner` per peer, configured in the same way as on a live peer."""
 
-    def __init__(self, problem: Problem) -> None:
+    def __init__(self, problem: Problem, first_round: int = 0) -> None:
+        """Create the learners, and charge each for the rounds before `first_round` for which it was drawn."""
         dtype = torch.float64 if problem.recipe.dtype == "float64" else torch.float32
         self._learners = [problem.make_learner(peer, dtype) for peer in range(problem.peers)]
         self._learner_state = allocate_learner_states("learners", problem, self._learners[0].model)
-        self._problem = problem
-        self._started_peers: set[int] = set()
+        if problem.recipe.privacy is not None:
+            earlier_rounds = np.zeros(problem.peers, dtype=np.int64)
+            for round in range(first_round):
+                earlier_rounds += participants(problem.recipe, problem.peers, round)
+            for learner, rounds in zip(self._learners, earlier_rounds.tolist(), strict=True):
+                learner.start_accounting(rounds)
+
+    @property
+    def largest_epsilon(self) -> float | None:
+        """The largest privacy budget that a peer has spent, or None if no peer has trained with noise."""
+        return max((learner.epsilon for learner in self._learners if learner.epsilon is not None), default=None)
 
     @property
     def privacy_notes(self) -> tuple[str, ...]:
@@ -56,7 +66,7 @@ class SequentialTrainer:
         return [self._train(round, task) for task in tasks]
 
     def _train(self, round: int, task: TrainingTask) -> float | None:
-        learner = self._learner_for_round(task.peer, round)
+        learner = self._learners[task.peer]
         learner.load(task.vector)
         learner.steer(task.step_correction)
         step_counter = count(1)
@@ -73,16 +83,7 @@ class SequentialTrainer:
     def skip(self, round: int, tasks: Sequence[TrainingTask]) -> None:
         """Charge the training steps taken before the run was resumed to each peer's privacy budget."""
         for task in tasks:
-            self._learner_for_round(task.peer, round).count(round, task.steps)
-
-    def _learner_for_round(self, peer: int, round: int) -> TorchLearner:
-        """Return a peer's learner. At the first call, charge it for the earlier rounds for which it was drawn."""
-        learner = self._learners[peer]
-        if learner.plan is not None and peer not in self._started_peers:
-            self._started_peers.add(peer)
-            masks = (participants(self._problem.recipe, self._problem.peers, earlier) for earlier in range(round))
-            learner.start_accounting(sum(1 for takes_part in masks if takes_part[peer]))
-        return learner
+            self._learners[task.peer].count(round, task.steps)
 
     def state_dict(self) -> StateTensors:
         for peer, learner in enumerate(self._learners):

@@ -58,7 +58,7 @@ def build_summary(
     lowest, lowest_unknown, curvature = record.optimality.minimum_info
     return {
         "version": installed_version(),
-        "revision": 2,  # see `sweeps.corrected_runs`
+        "revision": 3,  # see `sweeps.corrected_runs`
         "peers": problem.peers,
         "rounds": ending.round,
         # Inline edge lists and file paths are not suitable as display names.
@@ -75,7 +75,7 @@ def build_summary(
         "trivial": max(counts) / sum(counts) if (counts := class_counts(problem.data.test)) else None,
         "trivial_loss": _trivial_loss(problem),
         "loss": loss,
-        "metrics": dict(record.figures),
+        "metrics": _final_metrics(problem, record, ending),
         "mean_model": None
         if evaluated is None
         else {
@@ -127,6 +127,16 @@ def fine_tuned_metrics(evaluations: Sequence[Evaluation]) -> MeanAndWorst | None
     accuracies = np.array([evaluation.accuracy for evaluation in evaluations], dtype=np.float64)
     losses = np.array([evaluation.loss for evaluation in evaluations], dtype=np.float64)
     return _mean_and_worst(accuracies, worst=np.min) or _mean_and_worst(losses, worst=np.max)
+
+
+def _final_metrics(problem: Problem, record: SimulationRecorder, ending: FinalState) -> dict[str, float]:
+    """Return the mean of each additional metric over the peers, except for epsilon, of which only the largest holds."""
+    metrics = dict(record.figures)
+    if problem.recipe.privacy is not None:
+        metrics.pop("epsilon", None)  # after an error, the last value may be from an earlier round
+    if ending.epsilon is not None:
+        metrics["epsilon"] = ending.epsilon
+    return metrics
 
 
 def _trivial_loss(problem: Problem) -> float | None:

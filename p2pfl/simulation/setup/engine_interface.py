@@ -157,6 +157,7 @@ class FinalState:
     failures: Mapping[str, int] = field(default_factory=dict)  # counts of lost or rejected model shares, by reason
     facts: Mapping[str, Any] = field(default_factory=dict)  # engine details for the summary, such as the training path
     memory: StateTensors = field(default_factory=dict)  # algorithm state after the last completed round
+    epsilon: float | None = None  # the largest privacy budget that a peer has spent, also one that has left
 
 
 class Recorder(Protocol):

@@ -19,11 +19,14 @@ from p2pfl.simulation.sweeps.changed_inputs import set_aside
 from p2pfl.simulation.sweeps.earlier_runs import recorded_folders
 from p2pfl.simulation.sweeps.jobs import SweepJob
 from p2pfl.specs import plugins
+from p2pfl.storage.run_layout import METRICS_FILE
 from p2pfl.telemetry.run_folder.folder import RunFolder
 from p2pfl.telemetry.run_folder.sweep_record import SweepRecord, read_record, write_record
 
 _IGNORED_DECAY = "f* and the gradient norm under a custom optimizer's weight decay"
-_COMMON_MODEL_REVISION = 2  # the latest revision, which has corrected runs with a common model
+_COMMON_MODEL_REVISION = 2  # which has corrected runs with a common model
+_EPSILON_REVISION = 3  # the latest revision, which reports the largest epsilon instead of the mean
+_CSV_TOLERANCE = 1e-4  # relative rounding error of the values in metrics.csv
 _FEWER_STEPS = "slow peers take fewer steps"  # in earlier summaries, only this warning shows skipped steps
 
 
@@ -36,7 +39,7 @@ def set_aside_wrong_runs(jobs: Sequence[SweepJob], out: Path, note: Callable[[st
         job = requested.get(folder)
         record = read_record(folder) or SweepRecord("", {})
         summary = RunFolder(folder).summary_or_empty()
-        if summary.get("revision", 0) >= _COMMON_MODEL_REVISION or (job is None and record.is_outdated):
+        if summary.get("revision", 0) >= _EPSILON_REVISION or (job is None and record.is_outdated):
             continue
         if not (fault := _find_fault(RunFolder(folder), summary, job)):
             continue
@@ -65,6 +68,10 @@ def _find_fault(run: RunFolder, summary: Mapping[str, Any], job: SweepJob | None
     """Return what the release that wrote a summary miscalculated in such a run, or ""."""
     try:
         recipe = convert_types(run.read_settings(), Recipe)
+        if recipe.privacy is not None and summary and _understates_epsilon(run, recipe, summary):
+            return "the largest epsilon of the peers"
+        if summary.get("revision", 0) >= _COMMON_MODEL_REVISION:
+            return ""
         if summary and (fault := _find_common_model_fault(recipe, summary)):
             return fault
         if summary.get("revision"):  # revision 1 has corrected the remaining faults
@@ -78,6 +85,15 @@ def _find_fault(run: RunFolder, summary: Mapping[str, Any], job: SweepJob | None
     except (OSError, P2pflError):  # the run has not started, or reports the error itself
         return ""
     return ""
+
+
+def _understates_epsilon(run: RunFolder, recipe: Recipe, summary: Mapping[str, Any]) -> bool:
+    """Return whether a peer has spent more than the summary's epsilon, which was the mean over the peers."""
+    reported = (summary.get("metrics") or {}).get("epsilon")
+    if reported is None:  # which happened if the first peer had never trained
+        return recipe.participation < 1
+    rows = run.read_table(METRICS_FILE)
+    return "epsilon" in rows and bool(rows["epsilon"].max() > reported * (1 + _CSV_TOLERANCE))
 
 
 def _find_common_model_fault(recipe: Recipe, summary: Mapping[str, Any]) -> str:
