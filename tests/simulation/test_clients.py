@@ -197,7 +197,7 @@ def test_nodes_that_could_be_names_or_positions_are_rejected_if_that_matters():
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("name", ["test.csv", "ashby_Test.csv", "val.csv"])
+@pytest.mark.parametrize("name", ["test.csv", "other_Test.csv", "val.csv"])
 def test_test_file_is_a_client_only_if_it_is_listed(tmp_path, name):
     folder = write_site_files(tmp_path / "sites")
     (folder / "dent.csv").rename(folder / name)

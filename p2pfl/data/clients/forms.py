@@ -1,6 +1,5 @@
 """Defines `Client`, and recognizes the forms in which users pass a collection of clients."""
 
-import re
 from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
@@ -15,15 +14,10 @@ from p2pfl.data.examples import Data
 from p2pfl.data.partition import Indices
 from p2pfl.errors import DataError
 from p2pfl.lazy_torch import on_cpu
-from p2pfl.printable import format_names, printable
+from p2pfl.printable import printable
 from p2pfl.storage.run_layout import MEAN_MODEL
-from p2pfl.types import seat_order
 
 _RESERVED_NAMES = ("", "*", MEAN_MODEL)
-_NON_DATA_PREFIXES = (".", "~$", "__", "readme")  # of file names; "~$" marks a lock file of Excel
-_HELD_OUT_NAME = re.compile(  # as the last word, so that "test_rig_2.csv" is a client
-    r"(?<![a-z])(test(ing|[-_ ]?set|[-_ ]?data)?|validation|h[eo]ld[-_ ]?out|(?-i:val)|valid|eval)(\.|$)", re.IGNORECASE
-)
 
 
 @dataclass(frozen=True)
@@ -95,27 +89,6 @@ def check_names(names: Iterable[object]) -> tuple[str, ...]:
     return texts
 
 
-def list_client_files(entries: Sequence[str]) -> list[Path]:
-    """Return one path per client. A single folder stands for the files and folders in it.
-
-    Raises:
-        DataError: Some of the folder's entries, but not all, are named like test data.
-    """
-    paths = [Path(entry).expanduser() for entry in entries]
-    if len(paths) > 1 or not paths[0].is_dir():
-        return paths
-    folder = paths[0]
-    files = [path for path in folder.iterdir() if not path.name.lower().startswith(_NON_DATA_PREFIXES)]
-    files.sort(key=lambda path: seat_order(path.stem))
-    held_out = [path.name for path in files if _HELD_OUT_NAME.search(path.name)]
-    if 0 < len(held_out) < len(files):
-        raise DataError(
-            f"every entry of {folder} becomes a client, so the run would train on {format_names(held_out)}. Move "
-            "test data out of the folder, or list the clients that should train, as in --clients a.csv b.csv."
-        )
-    return files
-
-
 def is_path(value: object) -> bool:
     return isinstance(value, str | PathLike)
 
@@ -133,7 +106,7 @@ def _named_entries(given: Iterable[Any]) -> list[tuple[Any, Any]]:
         return list(given.items())
     entries = list(given)
     if all(map(is_path, entries)):
-        return list(zip(_file_names(entries), entries, strict=True))
+        return list(zip(file_names(entries), entries, strict=True))
     return list(enumerate(entries))
 
 
@@ -189,15 +162,15 @@ def _is_mask_or_distinct_indices(array: Any) -> bool:
     return are_whole_numbers and len(np.unique(values)) == len(values)
 
 
-def _file_names(paths: Sequence[Any]) -> list[str]:
+def file_names(paths: Sequence[Any]) -> list[str]:
     """Return the files' names without suffixes or, if two of those are equal, the names of their parent folders."""
-    names = [_name_without_suffix(Path(path)) for path in paths]
+    names = [name_without_suffix(Path(path)) for path in paths]
     if len(set(names)) == len(names):
         return names
     return [Path(path).absolute().parent.name for path in paths]
 
 
-def _name_without_suffix(path: Path) -> str:
+def name_without_suffix(path: Path) -> str:
     """Return "a" for the files a.csv and a.csv.gz. A folder keeps its whole name."""
     if path.is_dir():
         return path.name

@@ -157,7 +157,8 @@ class RunSettings(NetworkSettings, frozen=True, kw_only=True, forbid_unknown_fie
         str,
         SettingInfo(
             "Your own clients, one per simulated peer: a file or folder for each client, a folder that contains "
-            "these, a key of the data such as writer_id, or a function such as mine.py:partition.",
+            "these, a key of the data such as writer_id, or a function such as mine.py:partition. In a folder, "
+            "a_test.csv or test/a.csv is the test set of a.csv or train/a.csv.",
             DATA,
             (*SIMULATION_COMMANDS, "topology compare"),
             shown=("topology compare",),

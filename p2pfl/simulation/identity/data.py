@@ -87,13 +87,19 @@ def read_data(source: DataSource) -> DataReading:
 
 def _client_paths(clients: Any) -> Iterator[str]:
     """Yield the files and folders from which p2pfl reads the data of clients."""
-    if isinstance(clients, Mapping):
-        clients = list(clients.values())
-    if not isinstance(clients, list | tuple):
-        return
-    for client in clients:
-        parts = [client.train, client.test] if isinstance(client, Client) else [client]
+    for client in _entries(clients):
+        parts = [client]
+        if isinstance(client, Client):
+            parts = [client.train, client.test]
+        elif len(pair := _entries(client)) in (1, 2):  # a training file and a test file
+            parts = pair
         yield from (fspath(part) for part in parts if isinstance(part, str | PathLike))
+
+
+def _entries(collection: Any) -> list[Any]:
+    if isinstance(collection, Mapping):
+        return list(collection.values())
+    return list(collection) if isinstance(collection, list | tuple) else []
 
 
 def _reachable_objects(origin: object) -> list[object]:

@@ -7,8 +7,9 @@ from typing import Any
 
 import msgspec
 
+from p2pfl.data.clients.files import find_clients, with_files_of_folder, with_test_file
 from p2pfl.data.clients.flower import read_partitions
-from p2pfl.data.clients.forms import Client, ClientData, is_flat, is_path, list_client_files, to_clients
+from p2pfl.data.clients.forms import Client, ClientData, is_flat, is_path, to_clients
 from p2pfl.data.clients.indices import divide_by_indices, is_selection
 from p2pfl.data.clients.keys import OWNER, ClientIds, group_by_client, read_client_ids, take_key
 from p2pfl.data.examples import Data
@@ -112,7 +113,7 @@ def _divide_by_setting(source: _Source) -> ClientData:
     if plugins.split_function_spec(recipe.clients):
         return _divide_by_function(source)
     if not (key := client_key(recipe)):
-        return _divide(source, list_client_files(split_names(recipe.clients)))
+        return _divide(source, find_clients(split_names(recipe.clients)))
     if source.train is None or isinstance(source.train, Data):
         is_writer = source.data.preparation.get("kind") == "text" and "text=" in recipe.data
         return group_by_client(source.data, read_client_ids(source.data, recipe.data, OWNER if is_writer else key))
@@ -190,11 +191,15 @@ def _pool(source: _Source, clients: Sequence[Client]) -> ClientData:
 
     recipe = source.recipe
     if all(is_path(client.train) or isinstance(client.train, Data) for client in clients):
-        if source.test is not None or any(client.test is not None for client in clients):
-            raise DataError("each client's file provides its own test samples. Remove the other test data.")
+        if source.test is not None:
+            raise DataError(
+                "the clients' files provide the test samples. Remove test, or give each client a test file."
+            )
         is_auto = recipe.auto_encoding or implies_encoding(msgspec.structs.asdict(recipe))
         files = [_load_file(recipe, client, source.legacy_codes) for client in clients]
         return pool_files([client.name for client in clients], files, _POOLED_NAME, is_auto=is_auto)
+    if any(is_path(client.train) or is_path(client.test) for client in clients):
+        raise DataError("some of the clients' data are files, and some are Python objects. Use one form for all.")
     if recipe.fold:
         raise RecipeError(_FOLD_MESSAGE)
     select = partial(select_fields, hidden=option_entries(recipe.ignore), target=recipe.target)
@@ -203,13 +208,31 @@ def _pool(source: _Source, clients: Sequence[Client]) -> ClientData:
 
 
 def _load_file(recipe: Recipe, client: Client, legacy_codes: bool) -> Data:
+    """Load a client's file. Without a test file, a part of it is held out."""
+    if client.test is not None and not (is_path(client.train) and is_path(client.test)):
+        raise DataError(
+            f"client {client.name}: with a training file, the test data must be a file too. Pass two paths."
+        )
     if isinstance(client.train, Data):
         return client.train
+    client = with_files_of_folder(client)
+
+    def load(path: object, **options: Any) -> Data:
+        of_file = msgspec.structs.replace(recipe, data=str(path), clients="")
+        return data_in(of_file, one_class=True, legacy_codes=legacy_codes, **options)
+
     try:
-        return data_in(
-            msgspec.structs.replace(recipe, data=str(client.train), clients=""),
-            one_class=True,
-            legacy_codes=legacy_codes,
-        )
+        if client.test is None:
+            return load(client.train)
+        if recipe.fold or recipe.time:
+            setting = "fold" if recipe.fold else "time"
+            raise DataError(f"its test file and the {setting} setting both choose the test samples. Remove one.")
+        train = load(client.train, whole=True)
+        is_array = train.preparation.get("kind") == "array"  # arrays need no encoding
+        test = load(client.test, whole=True, encoding=None if is_array else train.preparation)
+        for path, data in ((client.train, train), (client.test, test)):
+            if len(data.train) > 1 and data.train.rows is None:  # see `hold_back`
+                raise DataError(f"{path} is already divided into training and test samples. Pass it as the only file.")
+        return with_test_file(train, test)
     except DataError as error:
         raise DataError(f"client {client.name}: {error}") from error

@@ -1,10 +1,11 @@
 """Loads the dataset of a simulation from its recipe or from Python objects."""
 
+from collections.abc import Mapping
 from pathlib import Path
 
 import msgspec
 
-from p2pfl.data.examples import Data
+from p2pfl.data.examples import JSON, Data
 from p2pfl.data.folds import with_fold
 from p2pfl.data.sources.fields import select_fields
 from p2pfl.data.sources.load import load_data, to_data
@@ -80,10 +81,13 @@ def data_in(
     legacy_column: bool = False,
     legacy_codes: bool = False,
     one_class: bool = False,
+    whole: bool = False,
+    encoding: Mapping[str, JSON] | None = None,
 ) -> Data:
     """Load the dataset that a recipe specifies, or raise `DataError` if it cannot be loaded.
 
     The column that assigns the rows of a table to peers is not an input, because it often gives the target away.
+    See `load_data` for the other arguments.
     """
     key = "" if legacy_column else client_key(recipe)
     ignored = option_entries(recipe.ignore)
@@ -103,7 +107,15 @@ def data_in(
     settings = msgspec.structs.asdict(recipe)
     options = read_options({**settings, "auto_encoding": recipe.auto_encoding or implies_encoding(settings)})
     data = load_data(
-        recipe.data, **options, fold=fold_of(recipe), legacy=legacy, legacy_codes=legacy_codes, one_class=one_class
+        recipe.data,
+        **options,
+        fold=fold_of(recipe),
+        legacy=legacy,
+        legacy_codes=legacy_codes,
+        one_class=one_class,
+        whole=whole,
+        encoding=encoding,
+        other_classes=encoding is not None,
     )
     if data.train.rows is not None and needs_classes(settings):
         from p2pfl.data.tables.encoding.samples import with_task

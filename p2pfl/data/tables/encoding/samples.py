@@ -72,7 +72,10 @@ def with_task(data: Data, task: Task) -> Data:
     local = decode_table_preprocessing(data.preparation)
     if task == "regression":
         return encode_dataset(data, as_regression(local, sample_cells(data.train, local, local.names)[local.target]))
-    labels = class_names(sample_cells(data.train.followed_by(data.test), local, local.names)[local.target])
+    import pandas as pd
+
+    targets = [sample_cells(part, local, local.names)[local.target] for part in (data.train, data.test)]
+    labels = class_names(pd.concat(targets))
     return encode_dataset(
         data, msgspec.structs.replace(local, task=task, labels=labels, target_mean=0.0, target_std=1.0)
     )
