@@ -24,7 +24,8 @@ from p2pfl.graphs.schedule import Schedule
 from p2pfl.graphs.topology import Topology
 from p2pfl.learning.models.named import build_model
 from p2pfl.recipe.recipe import Recipe
-from p2pfl.runtime.worker_pool import available_cores, single_threaded
+from p2pfl.runtime.resources import available_cores
+from p2pfl.runtime.worker_pool import single_threaded
 from p2pfl.simulation.matrix.engine import MatrixEngine
 from p2pfl.simulation.setup.engine_interface import Engine, InitialState, RoundReport, StateTensors
 from p2pfl.simulation.setup.problem import Problem

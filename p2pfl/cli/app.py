@@ -17,6 +17,7 @@ from p2pfl.cli.output.shutdown import graceful_shutdown
 from p2pfl.errors import P2pflError, UnusedInput
 from p2pfl.printable import printable_lines
 from p2pfl.runtime.opened_files import skip_import_records
+from p2pfl.runtime.thread_limits import default_thread_limit, threads_for_new_libraries
 from p2pfl.specs import plugins
 from p2pfl.telemetry.streams import escaping_streams
 
@@ -101,7 +102,7 @@ def main() -> None:
     sys.argv = merge_code_arguments(sys.argv)
     warnings.showwarning = _show_warning
     _shown_warnings.clear()
-    with graceful_shutdown(), escaping_streams():
+    with graceful_shutdown(), escaping_streams(), threads_for_new_libraries(default_thread_limit()):
         try:
             _build_command()()
         except P2pflError as error:

@@ -64,6 +64,7 @@ from p2pfl.protocol.starting.lobby import LobbyConfig
 from p2pfl.recipe.extensions import load_extensions
 from p2pfl.recipe.from_settings import custom_code_flags, peer_settings_error
 from p2pfl.runtime.tasks import run_uncancelable
+from p2pfl.runtime.thread_limits import default_thread_limit
 from p2pfl.telemetry.peer_warnings import describe_isolation, describe_undelivered
 from p2pfl.telemetry.run_folder.writer import tee
 from p2pfl.telemetry.version import installed_version
@@ -115,8 +116,9 @@ class LivePeerRun:
         self._activity = "waiting"
         self._has_named_other_run = False
         self._other_runs: dict[str, str] = {}  # a description of one peer of each run, by the run's name
-        self._available_threads = torch.get_num_threads() if config.share_cores else 0
-        self._threads = 0  # compute threads, 0 for PyTorch's default
+        threads = min(torch.get_num_threads(), default_thread_limit() or torch.get_num_threads())
+        self._available_threads = threads if config.share_cores else 0
+        self._threads = threads if threads < torch.get_num_threads() else 0  # compute threads, 0 for PyTorch's default
         self._earlier_addresses = self._load_known_addresses()
         builder = self._builder = RunBuilder(state, self._exchange, required_settings)
         self.checkpoints = RunCheckpoints(state)

@@ -4,11 +4,8 @@ All estimates are lower bounds, so a run that fits in memory is never rejected. 
 small here and are reported later by the code that uses them.
 """
 
-import ctypes
 import math
-import os
 import re
-import sys
 from collections.abc import Mapping, Sized
 from contextlib import suppress
 from itertools import pairwise
@@ -31,6 +28,7 @@ from p2pfl.recipe.text_files import (
     parse_toml,
     read_text,
 )
+from p2pfl.runtime.resources import machine_memory_bytes
 from p2pfl.specs import parse, parse_name
 from p2pfl.storage.run_layout import RECIPE_FILE
 
@@ -45,49 +43,6 @@ _LARGE_GRAPH = 5000  # number of peers below which no edge limit can be exceeded
 _SIZE_SETTINGS = ("peers", "model", "data", "samples", "engine", "algorithm", "device")
 _PEER_BYTES = 400  # memory for a simulated peer's name, sample indices and links
 _MAX_DIGITS = 18
-_CONTAINER_LIMITS = (Path("/sys/fs/cgroup/memory.max"), Path("/sys/fs/cgroup/memory/memory.limit_in_bytes"))
-
-
-if sys.platform == "win32":
-
-    class _MemoryStatus(ctypes.Structure):
-        """The MEMORYSTATUSEX structure of the Windows API."""
-
-        _fields_ = (
-            ("size", ctypes.c_uint32),
-            ("load", ctypes.c_uint32),
-            ("total_physical", ctypes.c_uint64),
-            ("other_counters", ctypes.c_uint64 * 6),
-        )
-
-    def _physical_memory_bytes() -> int:
-        status = _MemoryStatus(size=ctypes.sizeof(_MemoryStatus))
-        if not ctypes.windll.kernel32.GlobalMemoryStatusEx(ctypes.byref(status)):
-            raise ctypes.WinError()
-        return int(status.total_physical)
-
-else:
-
-    def _physical_memory_bytes() -> int:
-        return os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE")
-
-
-def machine_memory_bytes() -> int:
-    """Return the memory available to this process: the physical memory, or a lower `ulimit` or container limit.
-
-    Returns 1 TB if the system reports none of these.
-    """
-    limits = [10**12]
-    with suppress(ValueError, OSError):
-        limits = [_physical_memory_bytes()]
-    if sys.platform == "linux":  # other systems do not enforce these limits
-        import resource
-
-        limits += [resource.getrlimit(kind)[0] for kind in (resource.RLIMIT_AS, resource.RLIMIT_DATA)]
-        for file in _CONTAINER_LIMITS:
-            with suppress(OSError, ValueError):  # the value "max" means no limit
-                limits.append(int(file.read_text()))
-    return min((limit for limit in limits if limit > 0), default=10**12)
 
 
 def max_table_bytes() -> int:

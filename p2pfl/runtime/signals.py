@@ -1,8 +1,10 @@
 """Shuts down long-running work gracefully on Ctrl-C, SIGTERM or SIGHUP, and immediately on a repeated request."""
 
+import os
 import signal
 import sys
 import threading
+import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from queue import SimpleQueue
@@ -14,6 +16,10 @@ if sys.platform == "win32":
     HANGUP = signal.SIGBREAK
 else:
     HANGUP = signal.SIGHUP
+
+_SAME_REQUEST_S = 2.0  # a scheduler and a wrapper such as `timeout` or `srun` may both deliver one SIGTERM
+
+_has_deferred_sigterm = False
 
 
 def shutdown_signals() -> tuple[signal.Signals, ...]:
@@ -64,9 +70,12 @@ def _describe_signal(signal_number: int) -> str:
 def handle_interrupts(stop: Callable[[], bool], report: Callable[[str], None] | None, message: str) -> Iterator[None]:
     """Handle the first shutdown signal in the `with` block by calling `stop` and passing `message` to `report`.
 
-    A second signal raises KeyboardInterrupt. So does the first if `stop` returns False, which means that there is
-    nothing to stop. If the program has no handler of its own for SIGTERM or SIGHUP, the signal is raised again after
-    the block and terminates the program. Only the main thread receives signals, so this has no effect in other threads.
+    A second signal raises KeyboardInterrupt, unless it is a SIGTERM that immediately follows another. So does the first
+    if `stop` returns False, which means that there is nothing to stop. An error after SIGTERM also becomes a
+    KeyboardInterrupt, because a scheduler ends the processes that the work depends on, such as a DataLoader's workers.
+
+    If the program has no handler of its own for SIGTERM or SIGHUP, the signal is raised again after the block and
+    terminates the program. Only the main thread receives signals, so this has no effect in other threads.
     """
     if threading.current_thread() is not threading.main_thread():
         yield
@@ -76,12 +85,18 @@ def handle_interrupts(stop: Callable[[], bool], report: Callable[[str], None] | 
     # advance: if the handler started it, a second Ctrl-C could interrupt the start and corrupt the lock that it takes.
     stopping: SimpleQueue[bool] = SimpleQueue()
     requests, received = ShutdownRequests(), list[int]()
+    sigterm_time: float | None = None
 
     def report_stop() -> None:
         if stopping.get() and report is not None:
             report(message)
 
     def handle(signal_number: int, frame: FrameType | None) -> None:
+        nonlocal sigterm_time
+        if signal_number == signal.SIGTERM:
+            if sigterm_time is not None and time.monotonic() < sigterm_time + _SAME_REQUEST_S:
+                return
+            sigterm_time = time.monotonic()
         received.append(signal_number)
         action = requests.record_signal(signal_number)
         if action == "quit" or (action == "end" and not stop()):
@@ -94,6 +109,10 @@ def handle_interrupts(stop: Callable[[], bool], report: Callable[[str], None] | 
     previous_handlers = {signal_number: signal.signal(signal_number, handle) for signal_number in shutdown_signals()}
     try:
         yield
+    except Exception as error:
+        if signal.SIGTERM in received:
+            raise KeyboardInterrupt from error
+        raise
     finally:
         for signal_number, handler in previous_handlers.items():
             signal.signal(signal_number, handler if handler is not None else signal.SIG_DFL)
@@ -102,3 +121,40 @@ def handle_interrupts(stop: Callable[[], bool], report: Callable[[str], None] | 
         for signal_number, handler in previous_handlers.items():
             if signal_number in received and handler == signal.SIG_DFL:
                 signal.raise_signal(signal_number)
+
+
+# Workers. A scheduler sends SIGTERM to every process of a job, but a worker must live until its progress is saved.
+
+
+@contextmanager
+def block_sigterm() -> Iterator[None]:
+    """Protect the workers that start inside the block from SIGTERM. Each of them must call `defer_sigterm`."""
+    if not hasattr(signal, "pthread_sigmask"):
+        yield
+        return
+    previous_mask = signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGTERM})
+    try:
+        yield
+    finally:
+        signal.pthread_sigmask(signal.SIG_SETMASK, previous_mask)
+
+
+def defer_sigterm() -> None:
+    """Make this worker only note SIGTERM, including one that has arrived since its start."""
+    worker = os.getpid()
+
+    def note_signal(signal_number: int, frame: FrameType | None) -> None:
+        global _has_deferred_sigterm
+        _has_deferred_sigterm = True
+        if os.getpid() != worker:  # the user's code has forked, and `multiprocessing` ends its forks with SIGTERM
+            signal.signal(signal.SIGTERM, signal.SIG_DFL)
+            signal.raise_signal(signal.SIGTERM)
+
+    signal.signal(signal.SIGTERM, note_signal)
+    if hasattr(signal, "pthread_sigmask"):
+        signal.pthread_sigmask(signal.SIG_UNBLOCK, {signal.SIGTERM})
+
+
+def has_deferred_sigterm() -> bool:
+    """Return whether this process is a worker that has received SIGTERM."""
+    return _has_deferred_sigterm

@@ -6,9 +6,8 @@ forking is not possible, the caller starts new interpreters that run `serve_task
 
 from __future__ import annotations
 
+import atexit
 import logging
-import os
-import signal
 import warnings
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
@@ -30,6 +29,9 @@ from p2pfl.runtime.processes import (
     stop_children,
     wait_for_children,
 )
+from p2pfl.runtime.resources import FORK_BYTES, available_cores, workers_fitting_memory
+from p2pfl.runtime.signals import block_sigterm, defer_sigterm
+from p2pfl.runtime.thread_limits import limit_threads
 
 Task: TypeAlias = tuple[str, tuple[int, ...]]  # a method name and its arguments
 TaskResult: TypeAlias = tuple[float, ...]
@@ -50,11 +52,6 @@ _task_decoder: msgspec.msgpack.Decoder[Task] = msgspec.msgpack.Decoder(Task)
 _reply_decoder: msgspec.msgpack.Decoder[_WorkerReply] = msgspec.msgpack.Decoder(_WorkerReply)
 
 
-def available_cores() -> int:
-    """Return the number of CPU cores that this process may use."""
-    return len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count() or 1
-
-
 @contextmanager
 def single_threaded() -> Iterator[None]:
     """Limit PyTorch to one thread in the `with` block, for bitwise reproducibility and to avoid CPU contention."""
@@ -73,7 +70,7 @@ def run_on_all_cores(jobs: Sequence[Callable[[], bytes]], max_processes: int = 0
     """
     if not can_fork():
         return [job() for job in jobs]
-    count = min(max_processes or available_cores(), len(jobs))
+    count = min(max_processes or available_cores(), len(jobs), workers_fitting_memory(FORK_BYTES))
     children = [start_child(_send_results, jobs[first::count], method="fork") for first in range(count)]
     try:
         results = [children[index % count].receive() for index in range(len(jobs))]
@@ -115,15 +112,22 @@ class WorkerPool:
     @classmethod
     def forked(cls, methods: TaskMethods, count: int) -> Self:
         """Create a pool of `count` forks of this process."""
-        return cls(methods, [start_child(serve_tasks, methods, method="fork") for _ in range(count)])
+        with block_sigterm():
+            return cls(methods, [start_child(serve_tasks, methods, method="fork") for _ in range(count)])
 
     def __enter__(self) -> Self:
+        # If a daemon thread still uses the pool at exit, `multiprocessing` would send SIGTERM and wait in vain.
+        atexit.register(self._stop, 0.0)
         return self
 
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
-        stop_children(self._processes, _EXIT_GRACE_S if kind is None else 0.0)
+        atexit.unregister(self._stop)
+        self._stop(_EXIT_GRACE_S if kind is None else 0.0)
+
+    def _stop(self, grace_s: float) -> None:
+        stop_children(self._processes, grace_s)
         self._processes.clear()
 
     @property
@@ -181,9 +185,8 @@ def _receive_result(worker: ChildProcess) -> TaskResult:
 
 def serve_tasks(pipe: Connection, methods: TaskMethods) -> None:
     """Run the main loop of a worker process, which executes tasks from the pipe until the pipe closes."""
-    signal.signal(signal.SIGTERM, signal.SIG_DFL)
-    torch.set_num_threads(1)
-    with suppress(OSError):  # the parent has exited
+    defer_sigterm()  # the parent needs this worker to finish the round
+    with limit_threads(1), suppress(OSError):  # the parent has exited
         for name, arguments in map(_task_decoder.decode, read_messages(pipe)):
             pipe.send_bytes(msgspec.msgpack.encode(_run_task(methods[name], arguments)))
 

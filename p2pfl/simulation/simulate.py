@@ -35,6 +35,7 @@ from p2pfl.recipe.topology_files import TopologyLike, as_topology, with_peer_cou
 from p2pfl.recipe.user_code.loading import register_custom_functions, unload_modified_files
 from p2pfl.recipe.user_code.objects import register_object
 from p2pfl.runtime.signals import handle_interrupts
+from p2pfl.runtime.thread_limits import limit_threads
 from p2pfl.simulation.baselines import BASELINE_NAMES, attach_baselines, build_baseline_problem
 from p2pfl.simulation.identity.run import identify
 from p2pfl.simulation.results.record import DisplayCallback, SimulationProgress, SimulationRecorder
@@ -160,7 +161,8 @@ def simulate(
         warn_unused("save_models", "there is no output folder. Pass one as out")
     given = {"train": samples, "test": test, "clients": clients, "schedule": schedule, **arguments}
     objects = {key: value for key, value in given.items() if value is not None and not isinstance(value, str)}
-    problem = resolve_with_objects(full_recipe, objects, folder if resume else None)
+    with limit_threads():
+        problem = resolve_with_objects(full_recipe, objects, folder if resume else None)
     metric_functions = (
         *load_custom_metrics(full_recipe.metrics),
         *load_custom_metrics(None if isinstance(metrics, str) else metrics),
@@ -186,7 +188,7 @@ def simulate(
         if stopped is not None or folder is None
         else handle_interrupts(partial(_stop_runs, records), say, _STOPPING_MESSAGE)
     )
-    with lock_run_folder(folder), ExitStack() as on_exit:
+    with lock_run_folder(folder), limit_threads(), ExitStack() as on_exit:
         on_exit.callback(stop_loader_workers, problem.data.train, problem.data.test)
         if folder is not None and not resume and (folder / EVENTS_FILE).exists():
             raise UsageError(

@@ -40,6 +40,7 @@ from p2pfl.simulation.results.simulated_run import SimulatedRun, each_is_written
 from p2pfl.simulation.results.summary import build_summary, fine_tuned_metrics
 from p2pfl.simulation.results.warning_output import WarningOutput
 from p2pfl.simulation.setup.engine_interface import Engine, FinalState, InitialState
+from p2pfl.simulation.setup.memory import check_models_fit
 from p2pfl.simulation.setup.pooled import with_pooled_steps
 from p2pfl.simulation.setup.problem import Problem
 from p2pfl.simulation.setup.round_topologies import is_adaptive
@@ -140,6 +141,8 @@ def _run_once(problem: Problem, options: SimulationOptions, records: list[Simula
             record.warn(lr_warning)
     log_all_events = options.folder is not None and problem.peers * problem.recipe.rounds <= _MAX_LOGGED_PEER_ROUNDS
     engine, name, engine_reason = _choose_engine(problem, options, record if log_all_events else None)
+    if name == "event" or (name == "matrix" and problem.choose_device().type == "cpu"):
+        check_models_fit(problem, layout)
     is_replay = (
         isinstance(engine, EventEngine) and read_replay_position(begin.memory, problem.recipe.rounds) is not None
     )
@@ -192,6 +195,8 @@ def _run_once(problem: Problem, options: SimulationOptions, records: list[Simula
             record.warn(warning)
         reason = "rounds" if ending.round >= problem.recipe.rounds or record.has_converged else "stopped"
     except TrainingError as error:
+        if record.stopped:  # the signal may have caused the error, and resuming repeats any other
+            raise
         failed_state = _failed_run_state(layout, begin.round + len(record.rounds))
         failure_summary = build_summary(
             problem,

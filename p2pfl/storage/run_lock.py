@@ -1,11 +1,14 @@
 """Locks the output folder of a run, so that two runs cannot overwrite each other's models and tables."""
 
-from collections.abc import Iterator
+import time
+from collections.abc import Iterable, Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 
 from p2pfl.errors import FolderInUse
 from p2pfl.storage.files.file_lock import FileLock, FolderLock, read_lock_note
+
+_POLL_INTERVAL_S = 0.1
 
 
 @contextmanager
@@ -57,6 +60,14 @@ def is_run_folder_locked(folder: Path) -> bool | None:
     """
     path = _lock_path(folder)
     return read_lock_note(path) is not None if path.exists() else None
+
+
+def wait_until_unlocked(folders: Iterable[Path], timeout_s: float) -> None:
+    """Wait until no run has locked any of the folders, but no longer than `timeout_s` in total."""
+    deadline = time.monotonic() + timeout_s
+    for folder in folders:
+        while is_run_folder_locked(folder) and time.monotonic() < deadline:
+            time.sleep(_POLL_INTERVAL_S)
 
 
 def _lock_path(folder: Path) -> Path:

@@ -18,6 +18,7 @@ from p2pfl.graphs import named
 from p2pfl.recipe import size_limits, text_files
 from p2pfl.recipe.text_files import TomlLimitError, parse_toml
 from p2pfl.recipe.topology_files import load_topology
+from tests.support.containers import use_container
 
 Run = Callable[..., tuple[int, str, str]]
 
@@ -169,13 +170,7 @@ def test_edge_estimate_is_a_lower_bound(spec: str) -> None:
 
 
 def test_container_memory_limit_is_respected(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
-    (tmp_path / "unlimited").write_text("max\n")
-    (tmp_path / "limited").write_text("1000000\n")
-    monkeypatch.setattr(
-        size_limits, "_CONTAINER_LIMITS", [tmp_path / name for name in ("unlimited", "missing", "limited")]
-    )
-    monkeypatch.setattr(sys, "platform", "linux")
-    pytest.importorskip("resource")
+    use_container(monkeypatch, tmp_path, memory_bytes=1_000_000)
     assert load_topology("ring", 1000).nodes == 1000
     with pytest.raises(TopologyError, match="GB"):
         load_topology("ring", 100_000)

@@ -79,6 +79,15 @@ def test_temporary_file_of_dead_writer_is_removed(tmp_path: Path, writer_id: str
     assert file_names(tmp_path) == ["file"]
 
 
+def test_temporary_file_of_another_machine_is_removed_only_when_old(tmp_path: Path) -> None:
+    active, old = (tmp_path / f".file.4194999-12345678-{number}-0000abcd.tmp" for number in (0, 1))
+    active.touch()
+    old.touch()
+    os.utime(old, (0, 0))
+    atomic_files.write(tmp_path / "file", b"whole")
+    assert file_names(tmp_path) == [active.name, "file"]
+
+
 def test_unrelated_and_active_temporary_files_are_kept(tmp_path: Path) -> None:
     with subprocess.Popen(
         [sys.executable, "-S", "-c", "import sys; sys.stdin.read()"], stdin=subprocess.PIPE

@@ -18,6 +18,7 @@ from p2pfl.bench.chaos.model import TRIGGER_DIVERGENCE
 from p2pfl.bench.chaos.outsiders import EXTERNAL_INJECTORS
 from p2pfl.bench.chaos.plan import Injection
 from p2pfl.bench.chaos.swarm import Swarm
+from p2pfl.runtime.resources import available_cores
 
 FaultSteps: TypeAlias = Generator[None, None, None]
 _SLOW_PAUSE_S, _SLOW_RUN_S = 0.2, 0.05  # pause and run times of a slow peer, which give 1/5 of its speed
@@ -128,10 +129,8 @@ def _force_divergence(swarm: Swarm, injection: Injection, record: FaultRecord) -
 
 
 def _saturate_cpu(swarm: Swarm, injection: Injection, record: FaultRecord) -> FaultSteps:
-    import os
-
     busy_loop = f"import time\nend = time.monotonic() + {injection.seconds}\nwhile time.monotonic() < end: pass"
-    hogs = [subprocess.Popen([sys.executable, "-c", busy_loop]) for _ in range(os.cpu_count() or 1)]
+    hogs = [subprocess.Popen([sys.executable, "-c", busy_loop]) for _ in range(available_cores())]
     try:
         yield from _wait(swarm, injection.seconds)
         record.evidence["hogs"] += len(hogs)

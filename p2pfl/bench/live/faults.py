@@ -20,6 +20,7 @@ from p2pfl.bench.chaos.swarm import Swarm
 from p2pfl.errors import P2pflError
 from p2pfl.events import PeerGone, RoundFinished, RunEvent
 from p2pfl.live.processes.pool import PeerProcessPool
+from p2pfl.runtime.resources import available_cores
 from p2pfl.trust.network_key import NetworkKey
 
 _TIMEOUT_S = 90.0
@@ -222,7 +223,7 @@ def _measure_cpu_overload(network: MonitoredNetwork, seconds: float) -> dict[str
     since_s, rounds = network.swarm.now_s, network.checker.rounds
     busy_loop = f"import time\nend = time.monotonic() + {seconds}\nwhile time.monotonic() < end: pass"
     with ExitStack() as stack:
-        for _ in range(os.cpu_count() or 1):
+        for _ in range(available_cores()):
             hog = subprocess.Popen([sys.executable, "-c", busy_loop])
             stack.callback(hog.wait)
             stack.callback(hog.kill)

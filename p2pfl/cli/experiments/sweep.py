@@ -93,7 +93,10 @@ def command(
     at_once: Annotated[
         int,
         typer.Option(
-            min=0, metavar="N", help="Number of parallel runs. 0 starts one per CPU core.", rich_help_panel=SWEEP_PANEL
+            min=0,
+            metavar="N",
+            help="Number of parallel runs. 0 starts as many as the cores and the memory allow.",
+            rich_help_panel=SWEEP_PANEL,
         ),
     ] = 0,
     shard: Annotated[

@@ -45,6 +45,7 @@ from p2pfl.recipe.auto import suggest_auto, without_auto
 from p2pfl.recipe.extensions import load_extensions
 from p2pfl.recipe.read_options import read_arguments, read_options
 from p2pfl.recipe.settings import SETTINGS
+from p2pfl.runtime.thread_limits import threads_for_new_libraries
 from p2pfl.service.units import EXIT_TERMINATED
 from p2pfl.storage.files.rotation import Rotation
 from p2pfl.storage.run_lock import lock_run_folder
@@ -196,6 +197,7 @@ class _PeerStart:
         options = self._options
         settings = self._options.settings
         part = self._part
+        self._context.with_resource(threads_for_new_libraries(options.threads))
         with self._console.status("loading PyTorch …"):
             import_with_torch("p2pfl.live.peer", "p2pfl.learning.training.learner_builder")
             if settings.keys() & {"epsilon", "noise"}:

@@ -40,7 +40,8 @@ from p2pfl.data.images.specification import (
 from p2pfl.data.lazy_examples import LazyExamples
 from p2pfl.errors import DataError
 from p2pfl.printable import format_names, printable
-from p2pfl.recipe.size_limits import MAX_IMAGE_BYTES, machine_memory_bytes
+from p2pfl.recipe.size_limits import MAX_IMAGE_BYTES
+from p2pfl.runtime.resources import machine_memory_bytes
 from p2pfl.telemetry.loop_progress import track
 
 if TYPE_CHECKING:

@@ -24,6 +24,7 @@ from p2pfl.runtime.processes import (
     stop_children,
     stop_fork_server,
 )
+from p2pfl.runtime.thread_limits import THREADS_VARIABLE, user_environment
 
 _MAX_REPLY_BYTES = 1 << 22  # an event that lists 1,000 members needs about a tenth of this
 _IDLE_TIMEOUT_S = 600.0
@@ -104,7 +105,7 @@ async def start_job(job: ChildJob) -> AsyncIterator[JobProcess]:
     When the context exits, the process is asked to stop, and is killed if it does not.
     """
     async with _fork_server.keep_running():
-        process = start_child(_child_entry_point, dict(os.environ))
+        process = start_child(_child_entry_point, user_environment())
         pipe = await AsyncPipe.from_connection(process.pipe)
         try:
             pipe.send(msgspec.msgpack.encode(job))
@@ -122,6 +123,7 @@ def _do_nothing(pipe: Connection) -> None:
 
 
 def _child_entry_point(pipe: Connection, environment: dict[str, str]) -> None:
+    os.environ.pop(THREADS_VARIABLE, None)  # only the user's own value may override the job's single thread
     os.environ.update(environment)  # the fork server's environment may be outdated
     importlib.import_module(_MAIN_MODULE).main(pipe)
 

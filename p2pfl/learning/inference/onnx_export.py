@@ -24,6 +24,7 @@ from p2pfl.learning.inference import predict
 from p2pfl.learning.inference.onnx_runtime import import_onnxruntime
 from p2pfl.learning.inference.predictor import Prediction, class_probabilities
 from p2pfl.printable import printable
+from p2pfl.runtime.resources import available_cores
 from p2pfl.specs.matching import unused_name
 
 try:
@@ -134,7 +135,9 @@ def export_onnx(model: predict.SavedModel) -> tuple[bytes, float]:
     pipeline = _Pipeline(model, table, inputs[0].shape[1:]).eval()
     try:
         file = _convert(pipeline, feeds[0])
-        session = onnxruntime.InferenceSession(file, providers=["CPUExecutionProvider"])
+        options = onnxruntime.SessionOptions()
+        options.intra_op_num_threads = available_cores()
+        session = onnxruntime.InferenceSession(file, options, providers=["CPUExecutionProvider"])
         results = [session.run(None, feed) for feed in feeds]
     except Exception as error:  # tracing runs the user's code, and the ONNX libraries have no common error type
         reason = printable(str(error.__cause__ or error).strip().partition("\n")[0][:200])

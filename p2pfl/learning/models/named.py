@@ -22,7 +22,7 @@ from p2pfl.learning.modules import module_device
 from p2pfl.learning.token_ids import register_token_id_cast
 from p2pfl.printable import without_period
 from p2pfl.recipe.auto import DataProfile
-from p2pfl.recipe.size_limits import check_model_size, parse_model_width
+from p2pfl.recipe.size_limits import check_model_size, parse_model_width, require_memory
 from p2pfl.recipe.user_code.loading import import_user_function
 from p2pfl.seeds import derive_seed
 from p2pfl.specs import is_function_reference, parse
@@ -89,6 +89,14 @@ def build_model(
     # The function may have drawn the weights on the GPU. Seeding every GPU in advance would take memory on all of them.
     del model
     return build(device)
+
+
+def check_training_memory(module: nn.Module) -> None:
+    """Raise `ModelError` if the weights and gradients of a module, which may be the user's, do not fit in memory."""
+    parameters = [each for each in module.parameters() if not nn.parameter.is_lazy(each)]
+    needed_bytes = sum(each.nbytes * (2 if each.requires_grad else 1) for each in parameters)
+    count = sum(each.numel() for each in parameters)
+    require_memory(f"training a model with {count:,} parameters", needed_bytes, "Use a smaller model.", ModelError)
 
 
 def default_model_for(data: str, spec: str, target: str | None = None) -> str:

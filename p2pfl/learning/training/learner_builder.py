@@ -40,7 +40,7 @@ from p2pfl.data.validation import split_train_validation
 from p2pfl.errors import DataError, RecipeError
 from p2pfl.learning.decision import class_counts, compute_decision_weights, counts_by_label, uses_decision_weights
 from p2pfl.learning.learner import Loss
-from p2pfl.learning.models.named import adapt_model_spec, build_model, data_profile
+from p2pfl.learning.models.named import adapt_model_spec, build_model, check_training_memory, data_profile
 from p2pfl.learning.models.pretrained import hub_revision
 from p2pfl.learning.step.model_data import with_input_form
 from p2pfl.learning.training.converged import validation_fraction
@@ -439,8 +439,11 @@ class LearnerBuilder:
                 self.record_rows = partial(self.record_rows, validation=(train, validation_set))
             data = replace(data, train=train)
         self.loaded, self.recipe = data, recipe
+        module = build_model(adapt_model_spec(data, model), data.input_shape, data.outputs, recipe.seed_for("init"))
+        if str(self.device) == "cpu":
+            check_training_memory(module)
         learner = TorchLearner(
-            build_model(adapt_model_spec(data, model), data.input_shape, data.outputs, recipe.seed_for("init")),
+            module,
             data.train,
             data.test if len(data.test) else None,
             loss=_dataset_loss(self.name),

@@ -6,12 +6,13 @@ import torch
 
 from p2pfl.data.lazy_examples import LazyExamples
 from p2pfl.runtime.processes import MAX_WORKERS, can_fork, can_train_in_fork, is_worker_process
-from p2pfl.runtime.worker_pool import available_cores
+from p2pfl.runtime.resources import FORK_BYTES, INTERPRETER_BYTES, available_cores, workers_fitting_memory
 from p2pfl.simulation.matrix.rounds import steps_per_peer
+from p2pfl.simulation.setup.memory import estimate_run_bytes, model_bytes
 from p2pfl.simulation.setup.problem import Problem
 from p2pfl.simulation.training.blocks import cheap_block_size
 from p2pfl.simulation.training.forward_cost import ForwardCost, forward_cost
-from p2pfl.simulation.workers.spawning import SPAWN_S, workers_fitting_memory
+from p2pfl.simulation.workers.spawning import SPAWN_S
 from p2pfl.vectors.layout import ModelLayout
 
 _STEP_OVERHEAD_S = {"stacked": 2e-5, "dense": 3e-5, "vectorized": 2e-4, "learners": 3e-4}
@@ -19,6 +20,7 @@ _HANDWRITTEN_PATHS = ("dense", "stacked")  # these do not use autograd
 _BLOCK_PATHS = ("stacked", "vectorized")
 _EVALUATION_OVERHEAD_S = 2e-4
 _FLOPS_PER_CORE = 5e10  # approximate FLOP/s of one core
+_COPIES_PER_WORKER = 4  # of the model that a worker trains: its weights, gradients and optimizer state
 _MIN_PARALLEL_ROUND_S = 0.03  # minimum work per round that justifies worker processes
 _MIN_PARALLEL_RUN_S = 0.5  # minimum work per run that justifies worker processes
 
@@ -32,7 +34,7 @@ class WorkerPlan:
 
 
 def plan_workers(problem: Problem, path: str, layout: ModelLayout, device: torch.device, rounds: int) -> WorkerPlan:
-    """Plan the requested number of workers, or as many as repay their start in the remaining `rounds`."""
+    """Plan the requested number of workers, or as many as fit in memory and repay their start in `rounds`."""
     requested = problem.recipe.workers
     count = min(requested or available_cores(), problem.peers, MAX_WORKERS)
     if count <= 1 or device.type != "cpu":
@@ -52,9 +54,11 @@ def plan_workers(problem: Problem, path: str, layout: ModelLayout, device: torch
     run_s = round_s * rounds
     if round_s < _MIN_PARALLEL_ROUND_S or run_s < _MIN_PARALLEL_RUN_S:
         return WorkerPlan()
+    worker_bytes = (FORK_BYTES if is_forked else INTERPRETER_BYTES) + _COPIES_PER_WORKER * model_bytes(layout)
+    count = min(count, workers_fitting_memory(worker_bytes, estimate_run_bytes(problem, layout)))
     if is_forked:
         return WorkerPlan(count)
-    count = min(count, int(run_s / SPAWN_S), workers_fitting_memory())
+    count = min(count, int(run_s / SPAWN_S))
     return WorkerPlan(count, is_spawned=True) if count > 1 else WorkerPlan()
 
 

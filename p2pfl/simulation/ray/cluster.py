@@ -18,6 +18,7 @@ from typing import TYPE_CHECKING, Any
 from p2pfl.errors import NetworkError, P2pflError, UsageError
 from p2pfl.printable import without_period
 from p2pfl.runtime.random_state import keep_python_rng
+from p2pfl.runtime.resources import available_cores
 from p2pfl.simulation.ray.offline import UnsupportedRayError, offline_options
 from p2pfl.simulation.ray.ship_code import pickle_user_code_by_value
 
@@ -90,7 +91,7 @@ def _connect(ray: Any, address: str | None, cpus: int) -> None:
         return
     try:
         with offline_options(ray) as offline:
-            ray.init("local", num_cpus=cpus or os.cpu_count() or 1, **offline, **options)
+            ray.init("local", num_cpus=cpus or available_cores(), **offline, **options)
     except UnsupportedRayError as error:
         raise UsageError(
             f"{error}. Install an earlier release of Ray, or pass the address of a cluster that you started yourself."

@@ -26,6 +26,7 @@ from p2pfl.recipe.from_settings import dependent_defaults
 from p2pfl.recipe.protocol_rules import build_slice_sizes
 from p2pfl.recipe.recipe import NetworkRecipe, Recipe
 from p2pfl.recipe.settings import SETTINGS
+from p2pfl.runtime.thread_limits import limit_threads
 from p2pfl.simulation.engines import changed_network_settings
 from p2pfl.simulation.network.distributions import parse_distribution
 from p2pfl.simulation.network.limits import LIMIT_SETTINGS, NetworkLimits
@@ -217,6 +218,7 @@ class RoundCostModel:
         )  # a custom algorithm is assumed to send one model
 
 
+@limit_threads()
 def recommend(
     recipe: Recipe | Mapping[str, Setting] | str | Path | None = None,
     *,

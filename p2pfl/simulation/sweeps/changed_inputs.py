@@ -25,7 +25,7 @@ from p2pfl.simulation.sweeps.jobs import SweepJob, model_function
 from p2pfl.specs import create_from_spec, is_function_reference, plugins
 from p2pfl.storage.run_lock import lock_run_folder
 from p2pfl.telemetry.run_folder.folder import RunFolder
-from p2pfl.telemetry.run_folder.sweep_record import SweepRecord, read_record, write_record
+from p2pfl.telemetry.run_folder.sweep_record import SweepRecord, mark_outdated, read_record, write_record
 
 
 def check_observed_inputs(jobs: Sequence[SweepJob], out: Path, note: Callable[[str], None]) -> list[SweepJob]:
@@ -46,7 +46,7 @@ def check_observed_inputs(jobs: Sequence[SweepJob], out: Path, note: Callable[[s
         if change := current.find_change(earlier):
             changes.append(change)
             if job is None:
-                write_record(folder, msgspec.structs.replace(record, is_outdated=True))
+                mark_outdated(folder, record)
             else:
                 set_aside(folder, record)
         elif job is not None and earlier.is_released and RunFolder(folder).has_events:

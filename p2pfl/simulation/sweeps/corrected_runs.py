@@ -4,7 +4,6 @@ from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
-import msgspec
 import torch
 
 from p2pfl.errors import P2pflError
@@ -21,7 +20,7 @@ from p2pfl.simulation.sweeps.jobs import SweepJob
 from p2pfl.specs import plugins
 from p2pfl.storage.run_layout import METRICS_FILE
 from p2pfl.telemetry.run_folder.folder import RunFolder
-from p2pfl.telemetry.run_folder.sweep_record import SweepRecord, read_record, write_record
+from p2pfl.telemetry.run_folder.sweep_record import SweepRecord, mark_outdated, read_record
 
 _IGNORED_DECAY = "f* and the gradient norm under a custom optimizer's weight decay"
 _COMMON_MODEL_REVISION = 2  # which has corrected runs with a common model
@@ -49,7 +48,7 @@ def set_aside_wrong_runs(jobs: Sequence[SweepJob], out: Path, note: Callable[[st
         else:
             faults.append(fault)
             if job is None:
-                write_record(folder, msgspec.structs.replace(record, is_outdated=True))
+                mark_outdated(folder, record)
             else:
                 set_aside(folder, record)
     if faults:

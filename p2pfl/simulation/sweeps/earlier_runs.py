@@ -25,7 +25,8 @@ from p2pfl.specs.matching import find_name
 from p2pfl.storage.run_layout import BASELINES_DIR, SWEEP_RECORD_FILE, SWEEP_RESULTS_FILE
 from p2pfl.telemetry.csv_text import read_records
 from p2pfl.telemetry.run_folder.folder import RunFolder
-from p2pfl.telemetry.run_folder.sweep_record import SweepRecord, read_record, write_record
+from p2pfl.telemetry.run_folder.sweep_plan import read_plan
+from p2pfl.telemetry.run_folder.sweep_record import SweepRecord, mark_outdated, read_record, write_record
 
 _RESOLVED_SETTINGS = ("topology", "model", "data")  # recipe.toml may spell these differently than the user did
 _UNCHECKED_SETTINGS = ("preparation", "latency", "bandwidth")  # earlier releases ignored the files that these name
@@ -94,7 +95,7 @@ def mark_outdated_runs(cells: Sequence[Cell], out: Path, note: Callable[[str], N
             now = {key: digests.get((key, record.settings.get(key)), old) for key, old in record.identity.items()}
             if identity is not None or now != record.identity:
                 changed.append([key for key, new in (identity or now).items() if new != record.identity.get(key)])
-                write_record(folder, msgspec.structs.replace(record, is_outdated=True))
+                mark_outdated(folder, record)
     if changed:
         inputs = format_names(sorted({key for keys in changed for key in keys}), conjunction="and") or "an input"
         note(
@@ -129,11 +130,12 @@ def _misused_column(recipe: Recipe) -> bool:
 def _record_released_runs(out: Path, note: Callable[[str], None]) -> None:
     """Write a record for each row that an earlier release has put in results.csv, so that the row is kept."""
     wrong_runs = 0
+    planned = {run.folder for call in read_plan(out).calls for run in call.runs}  # these lack a record while repeated
     with suppress(OSError, csv.Error):
         for index, row in enumerate(read_records((out / SWEEP_RESULTS_FILE).read_bytes())):
             folder = out / PureWindowsPath(row.get("folder") or "").name  # splits at both kinds of slashes
             with suppress(OSError, P2pflError):
-                if folder != out and not (folder / SWEEP_RECORD_FILE).exists():
+                if folder != out and folder.name not in planned and not (folder / SWEEP_RECORD_FILE).exists():
                     recipe = convert_types(RunFolder(folder).read_settings(), Recipe)
                     typed = {key: row[key] for key in _RESOLVED_SETTINGS if key in row}
                     settings, is_wrong = (

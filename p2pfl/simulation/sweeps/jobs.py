@@ -21,6 +21,7 @@ from p2pfl.recipe.relative_paths import PATH_SETTINGS
 from p2pfl.recipe.user_code.loading import PLUGIN_SETTINGS, import_user_function, register_custom_functions
 from p2pfl.recipe.user_code.objects import collect_custom_functions
 from p2pfl.runtime.opened_files import watch_calls
+from p2pfl.runtime.thread_limits import limit_threads
 from p2pfl.simulation.engines import NETWORK_MODEL_SETTINGS
 from p2pfl.simulation.identity.digests import GRAPH, GRAPH_FILE, UNKNOWN, Identity
 from p2pfl.simulation.identity.files import FileHasher, hash_parts
@@ -188,21 +189,18 @@ def _has_same_inputs(job: SweepJob, summary: Mapping[str, Any]) -> bool:
     return bool(add_identity(job, summary)["identity"] == job.identity)
 
 
+@limit_threads(1)  # runs execute in parallel, and their results must not depend on the number of workers
 def run_job(job: SweepJob, stopped: Callable[[], bool] | None = None) -> Row:
     """Run or resume a sweep job and return its result row. Exceptions are reported in the row's "error" entry.
 
     Args:
         stopped: A callback that is polled before every round. If it returns True, the run saves its progress and stops.
     """
-    import torch
-
     from p2pfl.averaging.algorithms.named import make_algorithm
 
     saved_result = load_finished_result(job)
     if saved_result is not None:
         return saved_result
-    threads = torch.get_num_threads()
-    torch.set_num_threads(1)
     folder = RunFolder(Path(job.folder))
     summary = None
     error = None
@@ -227,8 +225,6 @@ def run_job(job: SweepJob, stopped: Callable[[], bool] | None = None) -> Row:
         error = str(failure)
     except (Exception, SystemExit) as failure:  # an error, for example in user code, fails only this run
         error = f"{type(failure).__name__}: {failure}"
-    finally:
-        torch.set_num_threads(threads)
     if written := summary or folder.summary_or_empty():
         with suppress(OSError):  # the run has reported that its folder is not writable
             folder.write_summary(add_identity(job, written))

@@ -1,7 +1,7 @@
-"""Runs the jobs of a sweep in local worker processes, with one process per core and one job per process.
+"""Runs the jobs of a sweep in local worker processes, as many as the cores and the memory allow.
 
 The parent sends a job as JSON, or an empty message to stop the running job. The child replies with a result row as
-JSON.
+JSON. A child that receives SIGTERM stops its job too, and the parent then stops the whole sweep.
 """
 
 import os
@@ -29,44 +29,72 @@ from p2pfl.runtime.processes import (
     stop_children,
     wait_for_children,
 )
+from p2pfl.runtime.resources import INTERPRETER_BYTES, available_cores, workers_fitting_memory
 from p2pfl.runtime.shared_memory import SharedArena
-from p2pfl.runtime.worker_pool import available_cores
+from p2pfl.runtime.signals import block_sigterm, defer_sigterm, has_deferred_sigterm
 from p2pfl.simulation.matrix.worker_plan import estimate_round_s
+from p2pfl.simulation.sweeps.job_memory import estimate_job_bytes
 from p2pfl.simulation.sweeps.jobs import Row, SweepJob, custom_functions, resolve_job, run_job, uses_in_memory_objects
 from p2pfl.simulation.workers.spawning import (
     SPAWN_S,
     WorkerProgram,
     WorkerSpawner,
     WorkersUnavailable,
-    workers_fitting_memory,
 )
 from p2pfl.telemetry.streams import escape_streams
 
 _POLL_INTERVAL_S = 0.1  # polling interval for stop requests
-_GRACE_S = 60.0  # time allowed to finish the current round after the parent exits
+ORPHAN_GRACE_S = 60.0  # time allowed to finish the current round after the parent exits
+_SIGNAL_DELAY_S = 1.0  # a scheduler signals the processes of a job one after another, within this time
 
 
 def run_in_processes(
     jobs: Sequence[SweepJob], workers: int, stopped: Callable[[], bool], warn: Callable[[str], None]
 ) -> Generator[Row, None, None]:
-    """Run sweep jobs in up to `workers` processes (0 for one per core), and yield each row as its job finishes.
+    """Run sweep jobs in up to `workers` processes (0 for as many as fit), and yield each row as its job ends.
 
     With one worker or one job, the work is done in this process. The same applies, after a warning, if the jobs' Python
     objects cannot be sent to workers. Once `stopped` returns True, no new job starts and running jobs stop after their
     current round. Closing the generator stops them immediately.
+
+    A job that fails while the sweep is stopping has no row. The signal may have caused the error, and the next sweep
+    repeats the job in any case.
     """
-    count = min(workers or available_cores(), len(jobs), MAX_WORKERS)
+    is_worker_terminated = False
+
+    def should_stop() -> bool:
+        return is_worker_terminated or stopped()
+
+    with closing(_run_all(jobs, workers, should_stop, warn)) as rows:
+        for row in rows:
+            is_worker_terminated |= row.pop("is_terminated", False)
+            if row["summary"] is not None or not should_stop():
+                yield row
+    if is_worker_terminated and not stopped():
+        warn("the sweep has stopped, because one of its workers received SIGTERM. Start it again to resume.")
+
+
+def _count_workers(jobs: Sequence[SweepJob], requested: int, stopped: Callable[[], bool]) -> int:
+    count = min(requested or available_cores(), len(jobs), MAX_WORKERS)
+    if requested or count <= 1:
+        return count
+    return min(count, workers_fitting_memory(INTERPRETER_BYTES + estimate_job_bytes(jobs, stopped)))
+
+
+def _run_all(
+    jobs: Sequence[SweepJob], workers: int, stopped: Callable[[], bool], warn: Callable[[str], None]
+) -> Generator[Row, None, None]:
+    count = _count_workers(jobs, workers, stopped)
     if count <= 1:
         yield from _run_here(jobs, stopped)
     elif not any(map(uses_in_memory_objects, jobs)):
         yield from _run_in_workers(jobs, count, stopped, _start_job_in_interpreter)
     elif can_train_in_fork():
-        fork_job = partial(start_child, _serve_jobs, method="fork")
-        yield from _run_in_workers(jobs, count, stopped, fork_job, reuses_workers=False)
+        yield from _run_in_workers(jobs, count, stopped, _start_job_in_fork, reuses_workers=False)
     elif workers:
         yield from _run_in_spawned_workers(jobs, count, stopped, warn)
     else:
-        yield from _run_here_then_spawn(jobs, min(count, workers_fitting_memory()), stopped, warn)
+        yield from _run_here_then_spawn(jobs, count, stopped, warn)
 
 
 def _run_here(jobs: Iterable[SweepJob], stopped: Callable[[], bool]) -> Generator[Row, None, None]:
@@ -181,7 +209,10 @@ def _run_in_workers(
                     idle.append(child)
                 job = running.pop(child)
                 if reply is None:
-                    error = f"the run's worker process exited with status {child.wait()}"
+                    status = child.wait()
+                    if status is not None and status < 0:  # this process may be the next to get a signal
+                        _wait_for_stop(stopped)
+                    error = f"the run's worker process exited with status {status}"
                     yield {"folder": job.folder, "error": error, "summary": None}
                 else:
                     yield msgspec.json.decode(reply, type=Row)
@@ -189,8 +220,20 @@ def _run_in_workers(
         stop_children([*running, *idle], 0.0 if running else None)
 
 
+def _wait_for_stop(stopped: Callable[[], bool]) -> None:
+    deadline = time.monotonic() + _SIGNAL_DELAY_S
+    while not stopped() and time.monotonic() < deadline:
+        time.sleep(_POLL_INTERVAL_S)
+
+
+def _start_job_in_fork(job: SweepJob) -> ChildProcess:
+    with block_sigterm():
+        return start_child(_serve_jobs, job, method="fork")
+
+
 def _start_job_in_interpreter(job: SweepJob) -> ChildProcess:
-    return _send_job(start_interpreter(_worker_main, environment={"OMP_NUM_THREADS": "1"}), job)
+    with block_sigterm():
+        return _send_job(start_interpreter(_worker_main, environment={"OMP_NUM_THREADS": "1"}), job)
 
 
 def _send_job(worker: ChildProcess, job: SweepJob) -> ChildProcess:
@@ -220,6 +263,10 @@ def _serve_jobs(
     """Run the jobs that a worker process receives until the pipe to the parent closes."""
     jobs: SimpleQueue[SweepJob | None] = SimpleQueue()
     stop = threading.Event()
+    defer_sigterm()
+
+    def should_stop() -> bool:
+        return stop.is_set() or has_deferred_sigterm()
 
     def on_message(message: bytes) -> None:
         if message:
@@ -233,8 +280,11 @@ def _serve_jobs(
 
     if first_job is not None:
         jobs.put(first_job)
-    listen_to_parent(pipe, on_message, on_end, _GRACE_S)
+    listen_to_parent(pipe, on_message, on_end, ORPHAN_GRACE_S)
     while (job := jobs.get()) is not None:
-        row = run_job(prepare(job), stop.is_set)
+        row: Row = {"folder": job.folder, "error": None, "summary": None}
+        if not should_stop():
+            row = run_job(prepare(job), should_stop)
+        row["is_terminated"] = has_deferred_sigterm()
         with suppress(OSError):  # the parent has exited, for example after a second Ctrl-C
             pipe.send_bytes(msgspec.json.encode(row))

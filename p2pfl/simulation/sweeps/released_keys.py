@@ -17,6 +17,7 @@ from p2pfl.simulation.identity.observed import ObservedInputs, read_inputs, writ
 from p2pfl.simulation.sweeps.jobs import SweepJob
 from p2pfl.simulation.sweeps.plan import Cell, Plan
 from p2pfl.storage.run_layout import BASELINES_DIR
+from p2pfl.storage.run_lock import is_run_folder_locked
 from p2pfl.telemetry.run_folder.folder import RunFolder
 from p2pfl.telemetry.run_folder.sweep_record import SweepRecord, read_record, write_record
 
@@ -28,7 +29,7 @@ _FILE_NAME_END = re.compile(r"[\w*/. -]*\.[A-Za-z]\w{1,11}")
 def update_released_keys(plan: Plan, cells: Sequence[Cell], out: Path) -> list[Cell]:
     """Give that release's unchanged runs their current keys, and return the cells with each job in its run's folder."""
     folders = [folder for root in (out, out / BASELINES_DIR) for folder in root.glob("*-*/")]
-    unobserved = [folder for folder in folders if _is_unobserved(folder)]
+    unobserved = [folder for folder in folders if _is_unobserved(folder) and not is_run_folder_locked(folder)]
     if unobserved and any(job.objects or job.functions for job in _jobs(cells)):
         named_files = OpenedFiles(MAX_READ_BYTES)
         released_cells = list(plan.cells(out, partial(_ReleasedHasher, named_files)))

@@ -1,8 +1,10 @@
 """Writes results.csv, which has one row for each run that any call or shard of a sweep has ended in its folder."""
 
+import os
 import time
 from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
+from itertools import count
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, NamedTuple
 
@@ -12,7 +14,6 @@ from p2pfl.simulation.sweeps.earlier_runs import recorded_folders
 from p2pfl.simulation.sweeps.jobs import Row, SweepJob
 from p2pfl.simulation.sweeps.plan import Cell
 from p2pfl.storage.files import atomic_files
-from p2pfl.storage.files.file_lock import FileLock
 from p2pfl.storage.run_layout import BASELINES_DIR, SWEEP_RECORD_FILE, SWEEP_RESULTS_FILE
 from p2pfl.telemetry.csv_text import dataframe_to_csv
 from p2pfl.telemetry.run_folder.final_scores import final_scores
@@ -55,6 +56,7 @@ FINAL_COLUMNS = {
 }
 _FINAL_SCORES = dict(zip(FINAL_COLUMNS, ("accuracy", "accuracy_worst", "test_loss", "own_accuracy"), strict=True))
 _REFRESH_S = 1.0
+_MAX_REWRITES = 3  # of the last table of a shard, while other shards keep adding rows
 _INTEGER_COLUMNS = ("rounds", "steps", "bytes_sent")
 _STATUS_COLUMNS = ("stopped", "ended_early", "error", "folder")  # the last columns of results.csv
 _BASELINE_STATISTICS: Mapping[str, tuple[str, ...]] = {
@@ -71,6 +73,10 @@ class _Ended(NamedTuple):
     summary: dict[str, Any]
     stamp: int = 0
 
+    @property
+    def is_finished(self) -> bool:
+        return bool(self.summary) and not self.summary.get("stopped")
+
 
 def own_columns(frame: "pd.DataFrame") -> list[str]:
     """Return the names of the custom metric columns in a sweep's results table."""
@@ -81,7 +87,11 @@ def own_columns(frame: "pd.DataFrame") -> list[str]:
 
 
 class ResultsTable:
-    """The sweep's results.csv and plan.json. Shards can share them, because rows come from the runs' records."""
+    """The sweep's results.csv and plan.json.
+
+    Shards share them without a lock, which some cluster file systems apply only within one machine. All shards write
+    the same plan, and each replaces the whole table with the rows in the runs' records.
+    """
 
     def __init__(self, out: Path, cells: Sequence[Cell], axes: Sequence[str], references: Sequence[str]) -> None:
         self._out = out
@@ -89,6 +99,7 @@ class ResultsTable:
         self._axes = [*axes]
         self._references = references
         self._settings = {cell.job.folder: dict(cell.settings) for cell in cells}
+        self._planned = {Path(job.folder) for cell in cells for job in (cell.job, *cell.baselines.values())}
         self._ended: dict[Path, _Ended] = {}
         self._unrecorded: dict[Path, _Ended] = {}  # runs whose folder was in use
         self._next_write_time = 0.0
@@ -112,43 +123,65 @@ class ResultsTable:
     def refresh(self) -> None:
         """Rewrite results.csv, but rarely enough that a sweep of many short runs is not slowed down."""
         if (start := time.monotonic()) > self._next_write_time:
-            self.write()
+            self._write_rows(self._read_ended())
             self._next_write_time = time.monotonic() + max(_REFRESH_S, 20 * (time.monotonic() - start))
 
     def write(self) -> "pd.DataFrame":
-        """Write results.csv, with earlier runs before those of the grid, and return the rows of the grid."""
-        path, lock = self._out / SWEEP_RESULTS_FILE, FileLock(self._out / f".{SWEEP_RESULTS_FILE}.lock")
+        """Write results.csv for the last time in this process, and return the rows of the grid.
+
+        The table may replace a newer one of another shard, so it is written again if runs have ended meanwhile.
+        """
+        ended = self._read_ended()
+        for rewrites in count():
+            rows = self._write_rows(ended)
+            latest = self._read_ended()
+            will_others_write = not self._planned <= latest.keys() or any(
+                each.summary.get("stopped") for path, each in latest.items() if path in self._planned
+            )
+            if _stamps(latest) == _stamps(ended) or (will_others_write and rewrites >= _MAX_REWRITES):
+                break
+            ended = latest
+        return self._frame(rows, self._axes, ended)
+
+    def _write_rows(self, ended: Mapping[Path, _Ended]) -> list[tuple[Mapping[str, Any], str]]:
+        """Write results.csv, with earlier runs before those of the grid, and return the grid's settings and folders."""
+        self._add_baselines(ended)
+        rows = [(cell.settings, cell.job.folder) for cell in self._cells if Path(cell.job.folder) in ended]
+        earlier = [
+            (record.settings, str(folder))
+            for folder, (record, *_) in sorted(ended.items(), key=lambda item: item[1].record.time)
+            if record.settings and str(folder) not in self._settings
+        ]
+        varied = _varied_keys([settings for settings, _ in (*earlier, *rows)])
+        axes = [*dict.fromkeys((*self._earlier_axes, *self._axes, *varied) if earlier else self._axes)]
+        path = self._out / SWEEP_RESULTS_FILE
         try:
-            lock.wait_and_acquire()
-            ended = self._read_ended()
-            self._add_baselines(ended)
-            rows = [(cell.settings, cell.job.folder) for cell in self._cells if Path(cell.job.folder) in ended]
-            earlier = [
-                (record.settings, str(folder))
-                for folder, (record, *_) in sorted(ended.items(), key=lambda item: item[1].record.time)
-                if record.settings and not record.is_outdated and str(folder) not in self._settings
-            ]
-            varied = _varied_keys([settings for settings, _ in (*earlier, *rows)])
-            axes = [*dict.fromkeys((*self._earlier_axes, *self._axes, *varied) if earlier else self._axes)]
             atomic_files.write(path, dataframe_to_csv(self._frame([*earlier, *rows], axes, ended)).encode())
         except OSError as error:
             raise UsageError(f"cannot write {path}: {error.strerror}. Choose another output folder.") from error
-        finally:
-            lock.release(remove=True)
-        return self._frame(rows, self._axes, ended)
+        return rows
 
     def _read_ended(self) -> dict[Path, _Ended]:
-        """Return the record and the summary of every run that has ended."""
+        """Return the record and the summary of every run that has ended, and whose inputs have not changed since."""
+        known = {folder: each for folder, each in self._ended.items() if each.is_finished}  # others may be resumed
+        for folder in self._planned - known.keys():
+            with suppress(OSError):  # NFS remembers that a file was missing, until its folder is opened
+                os.scandir(folder).close()
+        self._ended = {}
         for folder in recorded_folders(self._out):
             with suppress(OSError):  # another shard is repeating the run
                 stamp = (folder / SWEEP_RECORD_FILE).stat().st_mtime_ns
-                is_known = folder in self._ended and self._ended[folder].stamp == stamp
-                if not is_known and (record := read_record(folder)):
+                if folder in known and known[folder].stamp == stamp:
+                    self._ended[folder] = known[folder]
+                elif (record := read_record(folder)) and not record.is_outdated:
                     summary = {} if record.error else RunFolder(folder).summary_or_empty()
-                    self._ended[folder] = _Ended(record, summary, stamp)
-        return {
-            path: each for path, each in self._ended.items() if each.record.error or each.summary
-        } | self._unrecorded
+                    if record.error or summary:
+                        self._ended[folder] = _Ended(record, summary, stamp)
+        busy = {path: each for path, each in self._unrecorded.items() if not self._has_finished(path)}
+        return self._ended | busy
+
+    def _has_finished(self, folder: Path) -> bool:
+        return folder in self._ended and self._ended[folder].is_finished
 
     def _add_baselines(self, ended: Mapping[Path, _Ended]) -> None:
         """Add the scores of finished baselines to the summaries of their runs, also on disk."""
@@ -161,8 +194,9 @@ class ResultsTable:
             paths = {name: f"../{BASELINES_DIR}/{Path(cell.baselines[name].folder).name}" for name in finished}
             if summary and not paths.items() <= summary.get("references", {}).items():
                 summary |= {**baseline_scores(summary, finished), "references": summary.get("references", {}) | paths}
-                with suppress(OSError):  # the scores are also in results.csv
-                    RunFolder(Path(cell.job.folder)).write_summary(summary)
+                if not summary.get("stopped"):  # otherwise, another shard may be resuming the run
+                    with suppress(OSError):  # the scores are also in results.csv
+                        RunFolder(Path(cell.job.folder)).write_summary(summary)
 
     def _frame(
         self, rows: Sequence[tuple[Mapping[str, Any], str]], axes: Sequence[str], ended: Mapping[Path, _Ended]
@@ -194,6 +228,10 @@ class ResultsTable:
         integer_columns = [name for name in _INTEGER_COLUMNS if name not in axes]
         frame[integer_columns] = frame[integer_columns].astype("Int64")  # nullable integers
         return frame
+
+
+def _stamps(ended: Mapping[Path, _Ended]) -> dict[Path, tuple[int, bool]]:
+    return {folder: (each.stamp, each.is_finished) for folder, each in ended.items()}
 
 
 def _describe_call(cells: Sequence[Cell], out: Path) -> SweepCall:

@@ -31,12 +31,12 @@ from p2pfl.simulation.sweeps.jobs import (
     run_remote_job,
 )
 from p2pfl.simulation.sweeps.plan import Cell, Plan, as_grids, build_plan, check_total_size
-from p2pfl.simulation.sweeps.processes import run_in_processes
+from p2pfl.simulation.sweeps.processes import ORPHAN_GRACE_S, run_in_processes
 from p2pfl.simulation.sweeps.released_keys import update_released_keys
 from p2pfl.simulation.sweeps.results_table import ResultsTable
 from p2pfl.specs.arguments import COLLECTION, COUNT, FUNCTION, INTEGER, PATH, STRING, instance_of, with_method
 from p2pfl.storage.run_layout import SWEEP_PLAN_FILE
-from p2pfl.storage.run_lock import lock_run_folder
+from p2pfl.storage.run_lock import lock_run_folder, wait_until_unlocked
 from p2pfl.telemetry.trackers.resolve import resolve_tracker
 from p2pfl.telemetry.trackers.tracker import Tracker
 
@@ -102,7 +102,8 @@ def sweep(
             `out`/topologies. A list of grids runs the combinations of each, which compares methods that have their
             own settings. A single value needs no list.
         out: The folder for the runs and results.csv.
-        workers: The number of concurrent runs, each on one core. Use 0 for one per core, or 1 to run in this process.
+        workers: The number of concurrent runs, each on one core. Use 0 for as many as the available cores and memory
+            allow, or 1 to run in this process.
         on: "cores" to run on this machine, or "ray" to run on a Ray cluster, whose machines must all share `out`.
         address: The address of the Ray cluster. By default, a local cluster is started.
         track: A tracker that receives each run's per-round metrics: tensorboard:DIR, or a function such as
@@ -197,7 +198,9 @@ def _prepare(
     cells = find_earlier_runs(cells, folder, note)
     all_jobs = [*(cell.job for cell in cells), *(job for cell in cells for job in cell.baselines.values())]
     jobs = dict(list({job.folder: job for job in all_jobs}.items())[share])
-    mark_outdated_runs([cell for cell in cells if cell.job.folder in jobs], folder, note)
+    mark_outdated_runs(cells, folder, note)
+    if share.step > 1:  # the workers of this shard's killed predecessor may still be finishing their rounds
+        wait_until_unlocked(map(Path, jobs), ORPHAN_GRACE_S)
     for key, reason in {key: reason for job in jobs.values() for key, reason in job.unidentified.items()}.items():
         if key != WEIGHTS:
             note(f"runs with this {key} are never reused, because {reason}")

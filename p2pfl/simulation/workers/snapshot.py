@@ -25,7 +25,7 @@ from torch.nn.utils import parametrize
 from p2pfl.graphs.schedule import Schedule
 from p2pfl.learning.modules import gradient_hooks
 from p2pfl.private_names import require_private
-from p2pfl.recipe.size_limits import machine_memory_bytes
+from p2pfl.runtime.resources import machine_memory_bytes
 from p2pfl.runtime.shared_memory import MemorySpan, Segment, SharedArena
 from p2pfl.simulation.workers.user_code import UserCodePickler, reduce_with_state
 

@@ -17,7 +17,6 @@ import torch
 from p2pfl.errors import suppress_warnings
 from p2pfl.learning.modules import preserve_rng_state
 from p2pfl.printable import without_period
-from p2pfl.recipe.size_limits import machine_memory_bytes
 from p2pfl.runtime.processes import (
     ChildProcess,
     describe_exit,
@@ -28,6 +27,7 @@ from p2pfl.runtime.processes import (
     wait_for_children,
 )
 from p2pfl.runtime.shared_memory import SharedArena
+from p2pfl.runtime.signals import block_sigterm, defer_sigterm
 from p2pfl.runtime.worker_pool import single_threaded
 from p2pfl.simulation.setup.problem import Problem
 from p2pfl.simulation.workers.process_state import ProcessState
@@ -40,7 +40,6 @@ from p2pfl.vectors.layout import module_to_vector
 ServeFunction: TypeAlias = Callable[[Connection, Callable[[], Any]], None]
 
 SPAWN_S = 5.0  # approximate time until a new interpreter has imported PyTorch and is ready
-_MEMORY_PER_WORKER_BYTES = 1 << 30  # about twice what such an interpreter needs
 _TRIAL_REMEDY = (
     "Draw random numbers from PyTorch's default generator, and avoid patched libraries and modules that are imported "
     "by a string"
@@ -130,7 +129,8 @@ class WorkerSpawner:
     def _start_interpreter(self) -> ChildProcess:
         descriptors = [*self._shared.descriptors, *self._copies.descriptors]
         try:
-            return start_interpreter(_worker_main, environment={}, descriptors=descriptors)
+            with block_sigterm():
+                return start_interpreter(_worker_main, environment={}, descriptors=descriptors)
         except OSError as error:
             raise WorkersUnavailable(f"a worker could not start ({_describe(error)})", "Use fewer workers") from error
 
@@ -151,11 +151,6 @@ class WorkerSpawner:
             if outcome.error:
                 raise WorkersUnavailable(f"a trial failed only in a worker process ({outcome.error})", _TRIAL_REMEDY)
             raise WorkersUnavailable("a trial gave another result in a worker process", _TRIAL_REMEDY)
-
-
-def workers_fitting_memory() -> int:
-    """Return the most new interpreters that p2pfl starts unless the user asks for more."""
-    return machine_memory_bytes() // _MEMORY_PER_WORKER_BYTES
 
 
 def _cannot_send(cause: str) -> WorkersUnavailable:
@@ -193,6 +188,7 @@ def _run_trial(make_problem: Callable[[], Problem]) -> _TrialOutcome:
 
 
 def _worker_main(pipe: Connection) -> None:
+    defer_sigterm()
     multiprocessing.current_process().daemon = True  # like a forked worker, this one starts no workers of its own
     torch.set_num_threads(1)
     escape_streams()

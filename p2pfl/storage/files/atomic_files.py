@@ -1,10 +1,14 @@
 """Writes files atomically, so that after a crash a file has either its complete old or its complete new content."""
 
 import contextlib
+import hashlib
 import itertools
 import os
 import secrets
+import socket
 import sys
+import time
+from functools import cache
 from pathlib import Path
 
 from p2pfl.errors import UsageError
@@ -15,6 +19,7 @@ if sys.platform == "darwin":
 
 # Identifies this process together with the PID, which is often reused after a container restarts.
 _PROCESS_TAG = secrets.token_hex(4)
+_ABANDONED_AFTER_S = 3600.0  # age from which another machine's temporary file counts as left by a crash
 _temporary_numbers = itertools.cycle(range(256))  # reuse names, because Python 3.12 keeps all path components in memory
 
 
@@ -94,16 +99,36 @@ def remove_stale_temporaries(path: Path) -> int:
         return 0
     for name in names:
         if name.startswith(prefix) and name.endswith(suffix):
-            pid, _, rest = name[len(prefix) : -len(suffix)].partition("-")
-            if rest and pid.isdecimal() and not _is_process_alive(int(pid), rest.partition("-")[0]):
-                with contextlib.suppress(OSError):
+            with contextlib.suppress(OSError):
+                if _is_abandoned(path.with_name(name), name[len(prefix) : -len(suffix)]):
                     path.with_name(name).unlink()
                     removed += 1
     return removed
 
 
+def _is_abandoned(temporary: Path, writer_id: str) -> bool:
+    """Return whether the writer of a temporary file has exited. A PID is meaningless on another machine."""
+    match writer_id.split("-"):
+        case [pid, _, _, machine] if pid.isdecimal() and machine != _machine_tag():
+            return time.time() - temporary.stat().st_mtime > _ABANDONED_AFTER_S
+        case [pid, tag, *_] if pid.isdecimal():
+            return not _is_process_alive(int(pid), tag)
+    return False
+
+
+@cache
+def _machine_tag() -> str:
+    """Return a name that only the processes which see the same PIDs have in common. Each container has its own."""
+    parts = [socket.gethostname()]
+    with contextlib.suppress(OSError):  # only Linux has these
+        parts.append(str(Path("/proc/self/ns/pid").readlink()))
+        parts.append(Path("/proc/sys/kernel/random/boot_id").read_text(encoding="utf-8"))
+    return hashlib.blake2b(repr(parts).encode(), digest_size=4).hexdigest()
+
+
 def _temporary_path(path: Path) -> Path:
-    return path.with_name(f".{path.name}.{os.getpid()}-{_PROCESS_TAG}-{next(_temporary_numbers)}.tmp")
+    writer_id = f"{os.getpid()}-{_PROCESS_TAG}-{next(_temporary_numbers)}-{_machine_tag()}"
+    return path.with_name(f".{path.name}.{writer_id}.tmp")
 
 
 def _back_up(path: Path, previous: Path) -> None:

@@ -43,3 +43,9 @@ def write_record(folder: Path, record: SweepRecord) -> None:
     with suppress(OSError):  # writing the results table reports an unwritable folder
         folder.mkdir(parents=True, exist_ok=True)
         atomic_files.write(folder / SWEEP_RECORD_FILE, msgspec.json.encode(record), b"\n")
+
+
+def mark_outdated(folder: Path, record: SweepRecord) -> None:
+    """Mark a run as outdated, unless another shard has replaced it since `record` was read."""
+    if read_record(folder) == record:
+        write_record(folder, msgspec.structs.replace(record, is_outdated=True))

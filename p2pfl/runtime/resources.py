@@ -1,0 +1,172 @@
+"""Reports the CPU cores and the memory that this process may use. No other module asks the system for them.
+
+Containers, systemd and job schedulers restrict a process through its CPU affinity and its control groups (cgroups).
+A limit on any ancestor of the process's group applies too.
+"""
+
+import ctypes
+import math
+import os
+import sys
+from collections.abc import Iterator
+from contextlib import suppress
+from functools import cache
+from pathlib import Path, PurePosixPath
+
+INTERPRETER_BYTES = 512 << 20  # approximate memory of a new interpreter that has imported PyTorch
+FORK_BYTES = 128 << 20  # approximate memory that a fork of such an interpreter does not share with its parent
+
+_ROOT = Path("/")  # the folder that contains proc and sys
+_UNKNOWN_BYTES = 10**12
+_UNIFIED = ""  # stands for the controller of cgroup v2, which has one hierarchy for all resources
+
+
+def machine_cores() -> int:
+    """Return the number of CPU cores of the whole machine, from which libraries derive their thread counts."""
+    return os.cpu_count() or 1
+
+
+def available_cores() -> int:
+    """Return the number of CPU cores that this process may use. A fractional quota is rounded up."""
+    counts = [len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else machine_cores()]
+    for group in _find_groups(_ROOT, "cpu"):
+        with suppress(ValueError):  # the files are missing, or the quota is "max"
+            quota, period = map(int, _read_cpu_quota(group))
+            if quota > 0 and period > 0:
+                counts.append(math.ceil(quota / period))
+    return min(counts)
+
+
+def machine_memory_bytes() -> int:
+    """Return the most memory that this process can get: the physical memory, or a lower `ulimit` or cgroup limit.
+
+    Returns 1 TB if the system reports none of these.
+    """
+    limits = []
+    with suppress(ValueError, OSError):
+        limits.append(_physical_memory_bytes())
+    if sys.platform == "linux":  # other systems do not enforce these limits
+        import resource
+
+        limits += [resource.getrlimit(kind)[0] for kind in (resource.RLIMIT_AS, resource.RLIMIT_DATA)]
+    for group in _find_groups(_ROOT, "memory"):
+        limits += _read_numbers(group, "memory.max", "memory.limit_in_bytes")
+    return min((limit for limit in limits if limit > 0), default=_UNKNOWN_BYTES)
+
+
+def free_memory_bytes() -> int:
+    """Return the memory that new processes can still use, including the page cache that the system can reclaim.
+
+    Only Linux reports this. On other systems, half of the memory counts as free.
+    """
+    available_kib = _read_table(_ROOT / "proc/meminfo").get("MemAvailable")
+    amounts = [machine_memory_bytes() // 2 if available_kib is None else available_kib << 10]
+    for group in _find_groups(_ROOT, "memory"):
+        # Above memory.high, a group is not killed, but slowed down until it hardly runs.
+        if limits := _read_numbers(group, "memory.max", "memory.high", "memory.limit_in_bytes"):
+            amounts.append(min(limits) - _used_bytes(group))
+    return max(0, min(amounts))
+
+
+def private_memory_bytes() -> int:
+    """Return the memory that this process uses apart from mapped files, or 0 if the system does not report it."""
+    return _read_table(_ROOT / "proc/self/status").get("RssAnon", 0) << 10
+
+
+def workers_fitting_memory(worker_bytes: int, reserved_bytes: int = 0) -> int:
+    """Return how many workers fit in the free memory after `reserved_bytes` more are allocated, but at least 1."""
+    return max(1, (free_memory_bytes() - reserved_bytes) // worker_bytes)
+
+
+def _read_cpu_quota(group: Path) -> list[str]:
+    """Return a group's CPU time per period, and the length of the period."""
+    if unified := _read(group / "cpu.max"):
+        return unified.split()
+    return [_read(group / "cpu.cfs_quota_us"), _read(group / "cpu.cfs_period_us")]
+
+
+def _used_bytes(group: Path) -> int:
+    """Return the memory that a group and its descendants use, without the cached content of files."""
+    usage = sum(_read_numbers(group, "memory.current", "memory.usage_in_bytes"))
+    statistics = _read_table(group / "memory.stat")
+    prefix = "total_" if "total_inactive_file" in statistics else ""  # in v1, only the totals include descendants
+    cached = statistics.get(f"{prefix}inactive_file", 0) + statistics.get(f"{prefix}active_file", 0)
+    return max(0, usage - cached)
+
+
+@cache
+def _find_groups(root: Path, controller: str) -> tuple[Path, ...]:
+    """Return the folders of this process's cgroups that may limit a resource, and those of their visible ancestors."""
+    memberships = {}
+    for line in _read(root / "proc/self/cgroup").splitlines():  # such as "4:cpu,cpuacct:/slurm/job_7"
+        controllers, _, path = line.partition(":")[2].partition(":")
+        memberships |= dict.fromkeys(controllers.split(","), path)
+    folders = []
+    for hierarchy in (_UNIFIED, controller):
+        own_group = PurePosixPath(memberships.get(hierarchy, "/"))
+        for top_group, mount_point in _list_mounts(root, hierarchy):
+            top_folder = root / mount_point.lstrip("/")
+            folders.append(top_folder)
+            if own_group.is_relative_to(top_group) and ".." not in own_group.parts:
+                below_top = own_group.relative_to(top_group)
+                folders += [top_folder / group for group in (below_top, *below_top.parents)]
+    return tuple(folder for folder in dict.fromkeys(folders) if os.path.isdir(folder))  # noqa: PTH112  # never raises
+
+
+def _list_mounts(root: Path, hierarchy: str) -> Iterator[tuple[str, str]]:
+    """Yield the topmost group and the mount point of each mount of a hierarchy. A container sees only a subtree."""
+    yield "/", f"/sys/fs/cgroup/{hierarchy}"  # the usual place, which some sandboxes do not list
+    for line in _read(root / "proc/self/mountinfo").splitlines():
+        mount, _, file_system = line.partition(" - ")
+        match mount.split(), file_system.split():
+            case [_, _, _, top_group, mount_point, *_], ["cgroup2", *_] if hierarchy == _UNIFIED:
+                yield top_group, mount_point
+            case [_, _, _, top_group, mount_point, *_], ["cgroup", *_, options] if hierarchy in options.split(","):
+                yield top_group, mount_point
+
+
+def _read(file: Path) -> str:
+    try:
+        return file.read_text(encoding="utf-8", errors="surrogateescape").strip()
+    except OSError:
+        return ""
+
+
+def _read_numbers(group: Path, *names: str) -> list[int]:
+    """Return the numbers in a group's files. A missing file and "max", which means no limit, are left out."""
+    texts = [_read(group / name) for name in names]
+    return [int(text) for text in texts if text.isdecimal()]
+
+
+def _read_table(file: Path) -> dict[str, int]:
+    """Return the numbers in a file with lines such as "inactive_file 4096" or "MemAvailable: 512 kB"."""
+    table = {}
+    for line in _read(file).splitlines():
+        match line.split():
+            case [name, number, *_] if number.isdecimal():
+                table[name.removesuffix(":")] = int(number)
+    return table
+
+
+if sys.platform == "win32":
+
+    class _MemoryStatus(ctypes.Structure):
+        """The MEMORYSTATUSEX structure of the Windows API."""
+
+        _fields_ = (
+            ("size", ctypes.c_uint32),
+            ("load", ctypes.c_uint32),
+            ("total_physical", ctypes.c_uint64),
+            ("other_counters", ctypes.c_uint64 * 6),
+        )
+
+    def _physical_memory_bytes() -> int:
+        status = _MemoryStatus(size=ctypes.sizeof(_MemoryStatus))
+        if not ctypes.windll.kernel32.GlobalMemoryStatusEx(ctypes.byref(status)):
+            raise ctypes.WinError()
+        return int(status.total_physical)
+
+else:
+
+    def _physical_memory_bytes() -> int:
+        return os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE")

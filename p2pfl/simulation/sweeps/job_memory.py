@@ -1,0 +1,76 @@
+"""Estimates the memory that the largest run of a sweep needs, which limits the number of parallel runs."""
+
+import io
+import logging
+import os
+import sys
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+from multiprocessing.connection import Connection
+
+import torch
+
+from p2pfl.runtime.processes import can_fork, start_child, stop_children, wait_for_children
+from p2pfl.runtime.resources import private_memory_bytes
+from p2pfl.runtime.signals import block_sigterm, defer_sigterm
+from p2pfl.simulation.setup.memory import estimate_run_bytes
+from p2pfl.simulation.sweeps.jobs import SweepJob, resolve_job
+
+_POLL_INTERVAL_S = 0.1  # polling interval for stop requests
+_SIZE_INPUTS = ("model", "data", "train", "clients", "dtype", "image_size")  # besides the number of peers
+
+
+def estimate_job_bytes(jobs: Sequence[SweepJob], stopped: Callable[[], bool]) -> int:
+    """Return the memory for the data and the models of the largest job, or 0 on systems that cannot fork.
+
+    The size of a model is known only after it is built for its data. A fork does that, so that the user's code can
+    neither change nor crash this process.
+    """
+    if not can_fork():
+        return 0
+    with block_sigterm():
+        probe = start_child(_send_estimates, _select_largest_jobs(jobs), method="fork")
+    largest = 0
+    try:
+        while not stopped():
+            if wait_for_children([probe], _POLL_INTERVAL_S):
+                if (message := probe.receive()) is None:
+                    break
+                largest = max(largest, int(message))
+    finally:
+        stop_children([probe], 0.0)
+    return largest
+
+
+def _select_largest_jobs(jobs: Sequence[SweepJob]) -> list[SweepJob]:
+    """Return a job with the most peers for each combination of a model and data."""
+    largest = {}
+    for job in sorted(jobs, key=_count_models):
+        inputs = tuple((job.settings.get(name), id(job.objects.get(name))) for name in _SIZE_INPUTS)
+        largest[inputs] = job
+    return list(largest.values())
+
+
+def _count_models(job: SweepJob) -> int:
+    return 1 if job.settings.get("algorithm") == "pooled" else int(job.settings.get("peers", 1))
+
+
+def _send_estimates(pipe: Connection, jobs: Sequence[SweepJob]) -> None:
+    defer_sigterm()
+    torch.set_num_threads(1)
+    logging.disable()
+    nowhere = os.open(os.devnull, os.O_WRONLY)  # the runs themselves show what the user's code prints
+    os.dup2(nowhere, 1)
+    os.dup2(nowhere, 2)
+    sys.stdout = sys.stderr = io.StringIO()  # another thread may have held the streams' locks during the fork
+    before = private_memory_bytes()
+    for job in jobs:
+        with suppress(Exception, SystemExit):  # the run reports the error
+            pipe.send_bytes(str(_estimate_bytes(job, before)).encode())
+
+
+def _estimate_bytes(job: SweepJob, before: int) -> int:
+    problem = resolve_job(job)
+    layout = problem.recipe.model_layout(problem.build())
+    loaded_bytes = max(0, private_memory_bytes() - before)
+    return loaded_bytes + estimate_run_bytes(problem, layout)
