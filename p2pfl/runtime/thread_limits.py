@@ -10,10 +10,12 @@ from contextlib import ExitStack, contextmanager
 from functools import lru_cache
 from typing import Any
 
+from p2pfl.errors import quiet_import
 from p2pfl.lazy_torch import torch
 from p2pfl.runtime.resources import available_cores, machine_cores
 
 THREADS_VARIABLE = "OMP_NUM_THREADS"  # each library reads this when it is loaded
+_DUPLICATES_VARIABLE = "KMP_DUPLICATE_LIB_OK"  # importing threadpoolctl sets this in the user's process
 
 _is_variable_ours = False
 
@@ -78,7 +80,12 @@ def limit_threads(count: int | None = None) -> Iterator[None]:
 @lru_cache(maxsize=1)
 def _find_blas_libraries(module_count: int) -> list[Any]:
     """Return a controller for each BLAS library. The search is slow, so it is only repeated after further imports."""
-    import scipy.linalg  # noqa: F401  # loads SciPy's own library, which would escape the limit if it came later
-    from threadpoolctl import ThreadpoolController
+    had_variable = _DUPLICATES_VARIABLE in os.environ
+    with quiet_import():
+        import scipy.linalg  # noqa: F401  # loads SciPy's own library, which would escape the limit if it came later
+        from threadpoolctl import ThreadpoolController
 
-    return list(ThreadpoolController().select(user_api="blas").lib_controllers)
+        libraries = ThreadpoolController().select(user_api="blas").lib_controllers
+    if not had_variable:
+        os.environ.pop(_DUPLICATES_VARIABLE, None)
+    return list(libraries)

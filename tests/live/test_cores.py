@@ -34,7 +34,7 @@ def test_peers_on_one_machine_split_cores_equally(others: list[MemberRecord], th
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("share_cores", "threads"), [(True, 2), (False, 4)])
-def test_share_cores_limits_training_threads(share_cores: bool, threads: int) -> None:
+def test_share_cores_limits_training_threads(monkeypatch: pytest.MonkeyPatch, share_cores: bool, threads: int) -> None:
     thread_counts: set[int] = set()
 
     def loss(output: torch.Tensor, target: torch.Tensor) -> torch.Tensor:
@@ -60,6 +60,7 @@ def test_share_cores_limits_training_threads(share_cores: bool, threads: int) ->
                 )
                 group.create_task(peer.run())
 
+    monkeypatch.setenv("OMP_NUM_THREADS", "4")  # overrides the limit of a container that runs the tests
     original_threads = torch.get_num_threads()
     torch.set_num_threads(4)
     try:
