@@ -45,6 +45,8 @@ def sweep(grid, out, **settings):
         ("lr", "a1 b2", True),
         ("lr", "a1 a2 b2 b3", True),
         ("lr", "a1 b1 c2 d2", True),
+        ("participation", "a1 b2", True),
+        ("participation", "a1 a2 b1 b2", False),
         ("alpha", "a1 b2", False),
         ("attack", "a1 b2", False),
     ],
@@ -65,6 +67,17 @@ def test_list_of_grids_runs_each_combination_once(tmp_path):
     assert len(list(tmp_path.glob("*/summary.json"))) == 3
     with pytest.raises(UsageError, match="dict"):
         sweep(["lr"], tmp_path)
+
+
+def test_sampled_fedavg_shares_a_panel_with_decentralized_methods(tmp_path):
+    server = {"algorithm": "fedavg", "participation": 0.5, "weighting": "examples"}
+    sweep([{"algorithm": "gossip"}, server, server | {"reset_optimizer": True}], tmp_path)
+    (groups,) = plots.compare(tmp_path).study.blocks.values()
+    assert {group.label for group in groups} == {
+        "gossip",
+        "fedavg, weighting=examples, participation=0.5",
+        "fedavg, weighting=examples, participation=0.5, reset_optimizer=True",
+    }
 
 
 def test_methods_without_test_set_are_ranked_by_suboptimality(tmp_path):

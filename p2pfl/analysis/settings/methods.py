@@ -3,13 +3,17 @@
 from collections.abc import Mapping, Sequence
 from typing import Any
 
-from p2pfl.recipe.recipe import AVERAGING_SETTINGS
+from p2pfl.recipe.recipe import AVERAGING_SETTINGS, Recipe
 
 METHOD = "method"  # the compared "setting" of a study of such bundles
 _NAMED_BY_VALUE = ("algorithm", "compressor", "robust", "topology", "mixing", "model", "optimizer")
 _TRAINING_SETTINGS = ("lr", "lr_schedule", "steps", "epochs", "batch_size", "rounds", "share", "tune", "personalize")
+# A method's label names these only if they differ from their default.
+_OPTIONS = ("weighting", "exact_average", "participation", "reset_optimizer", "max_grad_norm")
 # The other settings define the problem, such as the data or an attack, and always get separate panels.
-_METHOD_SETTINGS = tuple(dict.fromkeys((*_NAMED_BY_VALUE, *AVERAGING_SETTINGS, *_TRAINING_SETTINGS, "buffers")))
+_METHOD_SETTINGS = tuple(
+    dict.fromkeys((*_NAMED_BY_VALUE, *AVERAGING_SETTINGS, *_TRAINING_SETTINGS, "buffers", *_OPTIONS))
+)
 
 
 def find_bundle(settings: Sequence[Mapping[str, Any]], compared: str, others: Sequence[str]) -> list[str]:
@@ -34,9 +38,10 @@ def _is_tied(settings: Sequence[Mapping[str, Any]], bundle: Sequence[str], name:
 
 def method_label(method: Mapping[str, Any], names: Mapping[str, str]) -> str:
     """Return a label such as "choco, sign, lr=0.3". `names` has the display names of custom functions."""
+    defaults = Recipe()
     parts = []
     for setting, value in method.items():
-        if value == "" or (setting, value) == ("compressor", "none"):
+        if value == "" or (setting in ("compressor", *_OPTIONS) and value == getattr(defaults, setting)):
             continue
         name = names.get(value, value)
         parts.append(name if setting in _NAMED_BY_VALUE else f"{setting}={name}")
