@@ -156,7 +156,8 @@ def _slice_local_result(local: LocalResult, rows: slice, columns: slice) -> Loca
     if (rows.stop - rows.start, columns.stop - columns.start) == local.before.shape:
         return local
     steps = local.steps if isinstance(local.steps, int) else local.steps[rows]
-    return replace(local, before=local.before[rows, columns], after=local.after[rows, columns], steps=steps)
+    before, after = local.before[rows, columns], local.after[rows, columns]
+    return replace(local, before=before, after=after, steps=steps, seats=local.seats[rows])
 
 
 def _slice_memory(memory: Memory, rows: slice, columns: slice, size: int) -> dict[str, Tensor]:

@@ -2,16 +2,18 @@
 
 from collections.abc import Callable, Mapping
 from dataclasses import replace
+from functools import wraps
 from typing import Any, NoReturn
 
 import torch
 
-from p2pfl.averaging.algorithms.algorithm import Algorithm, LocalResult, Shares
+from p2pfl.averaging.algorithms.algorithm import Algorithm, LocalResult, Shares, send_trained_model, use_mixed_model
 from p2pfl.averaging.compression.compressor import Compressor
 from p2pfl.averaging.robust.apply import aggregate_vectors
 from p2pfl.averaging.robust.rule import Rule
 from p2pfl.errors import P2pflError, RecipeError
 from p2pfl.lazy_torch import Tensor
+from p2pfl.specs.calling import call_and_notice_draws, describe_unknown_inputs, required_parameters, seeded
 from p2pfl.specs.plugins import error_location, function_location
 
 _PEERS, _SIZE = 3, 6  # shape of the test models, distinct from all other axis lengths
@@ -23,6 +25,27 @@ def validate_algorithm(algorithm: Algorithm) -> Algorithm:
     Raises:
         RecipeError: If one of its functions raises or returns a value of the wrong type, shape or dtype.
     """
+    asks_for_inputs = required_parameters(algorithm.send, 2) or required_parameters(algorithm.update, 4)
+    per_peer = replace(
+        algorithm,
+        send=_with_inputs(algorithm, "send", 2),
+        update=_with_inputs(algorithm, "update", 4),
+        elementwise=False,
+    )
+    if asks_for_inputs:
+        _check_rounds(per_peer)
+        return per_peer
+    is_elementwise, is_random = call_and_notice_draws(lambda: _check_rounds(algorithm))
+    return algorithm if is_elementwise and algorithm.elementwise and not is_random else per_peer
+
+
+def run_trial_round(algorithm: Algorithm) -> None:
+    """Call each function of an algorithm once, or raise `RecipeError`."""
+    _run_round(algorithm, _random_models(torch.float32, 1)[:1], _random_models(torch.float32, 2)[:1])
+
+
+def _check_rounds(algorithm: Algorithm) -> bool:
+    """Run test rounds, and return whether the algorithm is elementwise."""
     for dtype in (torch.float64, torch.float32):
         before, after = _random_models(dtype, 1), _random_models(dtype, 2)
         for trained in (before, after):  # also test an unchanged model, as for a peer without data
@@ -33,11 +56,33 @@ def validate_algorithm(algorithm: Algorithm) -> Algorithm:
     halves = [
         _run_round(algorithm, before[:, part], trained[:, part]) for part in (slice(midpoint), slice(midpoint, None))
     ]
-    is_elementwise = all(map(_is_close, batched, per_peer)) and all(
+    return all(map(_is_close, batched, per_peer)) and all(
         _is_close(expected, torch.cat(parts, 1) if expected.shape[1] == _SIZE else parts[0])
         for expected, *parts in zip(batched, *halves, strict=True)
     )
-    return algorithm if is_elementwise else replace(algorithm, elementwise=False)
+
+
+def _with_inputs(algorithm: Algorithm, name: str, skipped: int) -> Callable[..., Any]:
+    """Return the function `send` or `update`, seeded for the peer and the round, and with the inputs that it asks for.
+
+    Args:
+        skipped: The number of its positional arguments.
+    """
+    function: Callable[..., Any] = getattr(algorithm, name)
+    if function in (send_trained_model, use_mixed_model):
+        return function
+    wanted = required_parameters(function, skipped)
+    if problem := describe_unknown_inputs(wanted, ("round", "peer")):
+        _raise_invalid_result(algorithm, name, function, problem)
+
+    @wraps(function)
+    def call(local: LocalResult, *arguments: object) -> Any:
+        seat = local.seats[0] if local.seats else "0"
+        inputs = {"round": local.round, "peer": int(seat) if seat.isdecimal() else seat}
+        with seeded(name, seat, local.round):
+            return function(local, *arguments, **{key: inputs[key] for key in wanted})
+
+    return call
 
 
 def _is_close(first: Tensor, second: Tensor) -> bool:

@@ -30,7 +30,12 @@ class PeerAlgorithm:
     """
 
     def __init__(
-        self, algorithm: Algorithm, shared: SharedTensors, lr: float | Callable[[int], float], multiplier: int
+        self,
+        algorithm: Algorithm,
+        shared: SharedTensors,
+        lr: float | Callable[[int], float],
+        multiplier: int,
+        seat: str = "0",
     ) -> None:
         """Set up the algorithm, deferring creation of its state to the first round.
 
@@ -40,6 +45,7 @@ class PeerAlgorithm:
         """
         self._algorithm = algorithm
         self._shared = shared
+        self._seat = seat
         self._lr_at: Callable[[int], float] = lr if callable(lr) else lambda round: lr
         self._rescales = callable(lr) and algorithm.rescale is not None
         self._multiplier = multiplier
@@ -67,7 +73,11 @@ class PeerAlgorithm:
         self._prepare_memory(before, round)
         store_velocity(*self._velocities, self._shared)
         self.local_result = LocalResult(
-            self._shared.extract(before), self._shared.extract(after), max(1, steps), round % self._algorithm.mixes
+            self._shared.extract(before),
+            self._shared.extract(after),
+            max(1, steps),
+            round % self._algorithm.mixes,
+            round=round,
         )
         return self.local_result
 
@@ -78,7 +88,7 @@ class PeerAlgorithm:
 
     def update(self, round_shares: CollectedShares, mixed: Vector, model: Vector, parameter_count: int) -> None:
         """Run the algorithm's update function on the averaged shares to compute the next model and algorithm state."""
-        local = self._batched_result()
+        local = replace(self._batched_result(), round=round_shares.round)  # checkpoints do not store it
         if self._algorithm.spectral and round_shares.topology is not None:
             # Imported here, because most algorithms do not need SciPy.
             from p2pfl.graphs.spectra import second_eigenvalue_modulus
@@ -118,7 +128,7 @@ class PeerAlgorithm:
     def _batched_result(self) -> LocalResult:
         local = self.local_result
         assert local is not None  # set by `record_training`
-        return replace(local, before=local.before[None], after=local.after[None])
+        return replace(local, before=local.before[None], after=local.after[None], seats=(self._seat,))
 
     def _batched_memory(self) -> Memory:
         assert self.memory is not None  # set by `record_training`

@@ -104,7 +104,7 @@ class PeerAverager:
             self._codec = ShareCodec(self._compressor, method.algorithm.own_as_sent, seed)
         self._seat = seat
         self._prox = prox
-        self._algorithm = PeerAlgorithm(method.algorithm, self.shared, lr, examples if method.multiplied else 1)
+        self._algorithm = PeerAlgorithm(method.algorithm, self.shared, lr, examples if method.multiplied else 1, seat)
         self._compressor_memory: Memory | None = None  # compressor state
         self._tree_sums = TreeSumState() if method.algorithm.exchange == "relay" else None
         self._replicas: Replicas | None = None

@@ -9,6 +9,7 @@ import inspect
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import replace
 from difflib import get_close_matches
+from functools import partial
 from typing import TYPE_CHECKING, Any, TypeVar
 
 from p2pfl.errors import RecipeError, TopologyError
@@ -19,6 +20,7 @@ from p2pfl.graphs.topology import Topology, check_node_limit
 from p2pfl.old_names import renamed_getattr
 from p2pfl.printable import shell_quote
 from p2pfl.specs import convert_options, create_from_spec, parse, parse_name, plugins, spec_has_name
+from p2pfl.specs.calling import seeded
 from p2pfl.wording import worded
 
 _TopologyOrSchedule = TypeVar("_TopologyOrSchedule", Topology, Schedule)
@@ -55,8 +57,9 @@ _BUILDERS: Mapping[str, Callable[..., Topology | Schedule]] = {
 NAMES = tuple(_BUILDERS)
 _DESIGNS: Mapping[str, Callable[..., Topology]] = {"stl-fw": stl_fw}  # their first parameter is `label_counts`
 DESIGN_NAMES = tuple(_DESIGNS)
-CLIENT_INPUTS = ("names", "sizes", "label_counts")  # what a topology function can ask for in a simulation
-ROUND_INPUTS = ("round", "models", "vectors", "losses")  # these make it adaptive
+CLIENT_INPUTS = ("names", "sizes", "label_counts", "train")  # what a topology function can ask for in a simulation
+ROUND_INPUTS = ("round", "models", "vectors", "losses", "memory")  # these make it adaptive
+_SIZE_INPUTS = ("peers", "nodes", "n")  # the names of the number of peers
 
 
 def build(spec: str | Topology | Schedule, nodes: int, round: int = 0, seed: int = 0) -> Topology:
@@ -88,7 +91,10 @@ def _build_schedule(spec: str, nodes: int, seed: int, revision: int = 0) -> Sche
     check_node_limit(nodes)
     check_needs_no_clients(spec)
     if is_custom(spec):
-        result = _build_custom_schedule(spec, nodes, nodes=nodes, seed=seed)
+        parameters = plugins.function_parameters(spec)
+        sizes = [name for name in _SIZE_INPUTS if parameters.get(name)] if "nodes" not in parameters else []
+        arguments = {**dict.fromkeys(sizes[:1] or ["nodes"], nodes), "seed": seed}
+        result = _build_custom_schedule(spec, nodes, seed, 0, arguments)
         if result.origin is not None:
             return result
         return replace(result, origin=(schedule, (spec, nodes, seed)), revision=revision)
@@ -131,20 +137,35 @@ def check_needs_no_clients(spec: str) -> None:
         )
 
 
-def schedule_for_clients(spec: str, nodes: int, seed: int, inputs: Mapping[str, Any]) -> Schedule:
+def schedule_for_clients(spec: str, nodes: int, seed: int, inputs: Mapping[str, Any], round: int = 0) -> Schedule:
     """Build a topology that has `requested_inputs`, given their values. Raises `TopologyError` as `schedule` does."""
     if not is_custom(spec):
         design = _DESIGNS[parse_name(spec)]
         return Schedule.from_topology(design(**inputs, **{"seed": seed, **parse_topology_options(spec)}))
     parameters = plugins.function_parameters(spec)
-    usual = {"nodes": nodes, "peers": nodes, "n": nodes, "seed": seed}
-    return _build_custom_schedule(spec, nodes, **inputs, **{name: usual[name] for name in parameters if name in usual})
+    usual = {**dict.fromkeys(_SIZE_INPUTS, nodes), "seed": seed}
+    arguments = {**inputs, **{name: usual[name] for name in parameters if name in usual}}
+    return _build_custom_schedule(spec, nodes, seed, round, arguments)
 
 
-def _build_custom_schedule(spec: str, count: int, /, **arguments: Any) -> Schedule:
+def with_seeded_draws(schedule: Schedule, seed: int) -> Schedule:
+    """Return a custom schedule whose graph for a round depends on the global generators only through `seed`."""
+    if schedule.origin is not None:  # built by p2pfl
+        return schedule
+    return replace(schedule, draw=partial(_draw_seeded, schedule.draw, seed))
+
+
+def _draw_seeded(draw: Callable[[int], Topology], seed: int, round: int) -> Topology:
+    with seeded("graph", round, seed=seed):
+        return draw(round)
+
+
+def _build_custom_schedule(spec: str, count: int, seed: int, round: int, arguments: Mapping[str, Any]) -> Schedule:
     """Call a user-defined topology function, and convert its result to a `Schedule` with `count` nodes."""
+    offered = ("peers", "seed", *CLIENT_INPUTS, *ROUND_INPUTS)
+    seeding = seeded("topology", round, seed=seed)
     try:
-        built: Any = create_from_spec("topology", spec, {}, **arguments)
+        built: Any = create_from_spec("topology", spec, {}, seeding=seeding, offered=offered, **arguments)
     except RecipeError as error:
         raise TopologyError(str(error)) from error
     if not isinstance(built, Topology | Schedule):
@@ -153,7 +174,9 @@ def _build_custom_schedule(spec: str, count: int, /, **arguments: Any) -> Schedu
         except TopologyError as error:
             message = str(error)
             raise TopologyError(message if spec in message else f"topology {spec}: {message}") from error
-    return check_node_count(Schedule.from_topology(built) if isinstance(built, Topology) else built, count)
+    if isinstance(built, Topology):
+        return check_node_count(Schedule.from_topology(built), count)
+    return check_node_count(with_seeded_draws(built, seed), count)
 
 
 def _to_topology(built: Any, spec: str, nodes: int) -> Topology:

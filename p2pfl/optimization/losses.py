@@ -7,6 +7,7 @@ and targets and returns the mean loss.
 
 import re
 from collections.abc import Callable, Mapping
+from contextlib import nullcontext
 from dataclasses import dataclass
 from functools import partial
 from typing import Any, TypeAlias
@@ -153,7 +154,7 @@ def _resolve_loss(spec: str) -> LossFunction:
 
     def loss_function(outputs: Tensor, targets: Tensor) -> Tensor:
         arguments: dict[str, Any] = {parameters[0]: outputs, parameters[1]: targets}
-        value: Tensor = create_from_spec("loss", spec, {}, **arguments)
+        value: Tensor = create_from_spec("loss", spec, {}, seeding=nullcontext(), **arguments)  # the step is seeded
         return value
 
     return loss_function

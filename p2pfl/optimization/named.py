@@ -19,6 +19,7 @@ from p2pfl.optimization import schedules
 from p2pfl.optimization.optimizer import Optimizer, adam, adamw, sgd
 from p2pfl.optimization.schedules import LrSchedule
 from p2pfl.specs import create_from_spec, parse_name, plugins
+from p2pfl.specs.calling import seeded
 from p2pfl.specs.signatures import read_signature
 
 OPTIMIZERS: Mapping[str, Callable[..., Optimizer]] = {"sgd": sgd, "adam": adam, "adamw": adamw}
@@ -98,7 +99,7 @@ def make_lr_schedule(spec: str) -> LrSchedule:
 
     def factor(round: int, rounds: int) -> float:
         arguments: dict[str, Any] = {"rounds": rounds, parameters[0]: round}
-        result: object = create_from_spec(_SCHEDULE_LABEL, spec, {}, **arguments)
+        result: object = create_from_spec(_SCHEDULE_LABEL, spec, {}, seeding=seeded("schedule", round), **arguments)
         try:
             multiplier = float(result)  # type: ignore[arg-type]  # also accepts NumPy and PyTorch scalars
         except (TypeError, ValueError):

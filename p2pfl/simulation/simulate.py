@@ -32,6 +32,7 @@ from p2pfl.recipe.read_options import read_options
 from p2pfl.recipe.recipe import Recipe
 from p2pfl.recipe.toml import read_recipe
 from p2pfl.recipe.topology_files import TopologyLike, as_topology, with_peer_count
+from p2pfl.recipe.user_code.fresh_state import StateMark, isolated, seeded_run, watch
 from p2pfl.recipe.user_code.loading import register_custom_functions, unload_modified_files
 from p2pfl.recipe.user_code.objects import register_object
 from p2pfl.runtime.signals import handle_interrupts
@@ -61,6 +62,7 @@ _STOPPING_MESSAGE = "stopping after this round and saving progress (press Ctrl-C
 _BASELINE_LABELS = {"alone": "each peer alone", "pooled": "all data in one place", "fedavg": "exact average (FedAvg)"}
 
 
+@isolated()
 def simulate(
     recipe: Recipe | Mapping[str, Setting | CustomComponent] | str | Path | None = None,
     *,
@@ -140,6 +142,8 @@ def simulate(
     if unknown:
         raise UsageError(f"unknown baseline {unknown[0]!r} in references. Choose from: {', '.join(BASELINE_NAMES)}.")
     folder = Path(out) if out is not None else None
+    watch([model, train, test, clients, loss, topology, metrics, schedule, settings])
+    watch(recipe if isinstance(recipe, Mapping) else None)
     settings, samples = with_named_data(settings, train, test)
     settings, clients = with_clients(recipe, settings, clients)
     if callable(topology):
@@ -161,48 +165,56 @@ def simulate(
         warn_unused("save_models", "there is no output folder. Pass one as out")
     given = {"train": samples, "test": test, "clients": clients, "schedule": schedule, **arguments}
     objects = {key: value for key, value in given.items() if value is not None and not isinstance(value, str)}
-    with limit_threads():
-        problem = resolve_with_objects(full_recipe, objects, folder if resume else None)
-    metric_functions = (
-        *load_custom_metrics(full_recipe.metrics),
-        *load_custom_metrics(None if isinstance(metrics, str) else metrics),
-    )
-    problem = replace(problem, metrics=metric_functions, scheduler=schedule, identity=identify(full_recipe, objects))
-    _check_scheduler(problem)
-    if full_recipe.classes and set(split_names(full_recipe.classes)) != set(problem.data.labels):
-        warn_unused("classes", "a simulation takes the classes from the data")
-    warnings = WarningOutput(say)
-    if say is not None:
-        _report_setup(full_recipe, problem, say)
-    else:
-        for note in problem.data.notes:
-            warnings.show(note)
-    options = SimulationOptions(
-        folder, resume, None, say, save_models, stopped, None if isinstance(engine, str) else engine, address
-    )
-    records: list[SimulationRecorder] = []
-    # A caller that passes `stopped` handles Ctrl-C itself. Without a folder, Ctrl-C must raise, or a script would
-    # mistake a partial run for a complete one.
-    interrupt_handler = (
-        nullcontext()
-        if stopped is not None or folder is None
-        else handle_interrupts(partial(_stop_runs, records), say, _STOPPING_MESSAGE)
-    )
-    with lock_run_folder(folder), limit_threads(), ExitStack() as on_exit:
-        on_exit.callback(stop_loader_workers, problem.data.train, problem.data.test)
-        if folder is not None and not resume and (folder / EVENTS_FILE).exists():
-            raise UsageError(
-                f"{folder} already contains a run. Choose another output folder with --out, or add --resume to "
-                "continue that run (in Python, pass out=FOLDER or resume=True)."
-            )
-        options = replace(options, warnings=warnings, tracker=None if track is None else resolve_tracker(track))
-        with interrupt_handler, _progress_callback(progress, problem.peers) as on_round:
-            options = replace(options, progress=on_round)
-            run = load_run_missing_baselines(problem, options, records, references) or run_problem(
-                problem, options, records
-            )
-            baselines = {} if records[0].stopped else _run_baselines(problem, references, options, records, run.summary)
-        return attach_baselines(run, baselines)
+    with seeded_run(full_recipe.seed, full_recipe.seed_for("data")):
+        with limit_threads():
+            problem = resolve_with_objects(full_recipe, objects, folder if resume else None)
+        metric_functions = (
+            *load_custom_metrics(full_recipe.metrics),
+            *load_custom_metrics(None if isinstance(metrics, str) else metrics),
+        )
+        problem = replace(
+            problem, metrics=metric_functions, scheduler=schedule, identity=identify(full_recipe, objects)
+        )
+        _check_scheduler(problem)
+        if full_recipe.classes and set(split_names(full_recipe.classes)) != set(problem.data.labels):
+            warn_unused("classes", "a simulation takes the classes from the data")
+        warnings = WarningOutput(say)
+        if say is not None:
+            _report_setup(full_recipe, problem, say)
+        else:
+            for note in problem.data.notes:
+                warnings.show(note)
+        options = SimulationOptions(
+            folder, resume, None, say, save_models, stopped, None if isinstance(engine, str) else engine, address
+        )
+        records: list[SimulationRecorder] = []
+        # A caller that passes `stopped` handles Ctrl-C itself. Without a folder, Ctrl-C must raise, or a script would
+        # mistake a partial run for a complete one.
+        interrupt_handler = (
+            nullcontext()
+            if stopped is not None or folder is None
+            else handle_interrupts(partial(_stop_runs, records), say, _STOPPING_MESSAGE)
+        )
+        with lock_run_folder(folder), limit_threads(), ExitStack() as on_exit:
+            on_exit.callback(stop_loader_workers, problem.data.train, problem.data.test)
+            if folder is not None and not resume and (folder / EVENTS_FILE).exists():
+                raise UsageError(
+                    f"{folder} already contains a run. Choose another output folder with --out, or add --resume to "
+                    "continue that run (in Python, pass out=FOLDER or resume=True)."
+                )
+            options = replace(options, warnings=warnings, tracker=None if track is None else resolve_tracker(track))
+            with interrupt_handler, _progress_callback(progress, problem.peers) as on_round:
+                options = replace(options, progress=on_round)
+                after_setup = StateMark()
+                run = load_run_missing_baselines(problem, options, records, references) or run_problem(
+                    problem, options, records
+                )
+                baselines = (
+                    {}
+                    if records[0].stopped
+                    else _run_baselines(problem, references, options, records, run.summary, after_setup)
+                )
+            return attach_baselines(run, baselines)
 
 
 def with_clients(recipe: object, settings: Mapping[str, Any], clients: Any) -> tuple[dict[str, Any], Any]:
@@ -282,11 +294,11 @@ def resolve_with_objects(recipe: Recipe, objects: Mapping[str, Any], resumed: Pa
 def _check_unused(recipe: Recipe, settings: Mapping[str, Any], train: object, address: str | None) -> None:
     """Warn about arguments that other arguments leave without effect, or raise `DataError` if that is harmful."""
     if address is not None and recipe.engine != "ray":
-        warn_unused("address", "the engine setting is not ray")
+        warn_unused("address", "the engine setting is not ray", depth=1)
     if train is None:
         return
     if settings.get("data", OWN) not in (OWN, getattr(train, "name", OWN)):
-        warn_unused("data", "train replaces it")
+        warn_unused("data", "train replaces it", depth=1)
     check_read_options(train, read_options(msgspec.structs.asdict(recipe)))
 
 
@@ -341,6 +353,7 @@ def _run_baselines(
     options: SimulationOptions,
     records: list[SimulationRecorder],
     summary: Mapping[str, Any],
+    after_setup: StateMark,
 ) -> dict[str, SimulatedRun]:
     runs: dict[str, SimulatedRun] = {}
     for name in names:
@@ -351,6 +364,7 @@ def _run_baselines(
         with lock_run_folder(folder):
             if folder is not None:
                 RunFolder(folder).clear()
+            after_setup.restore()
             run = run_problem(build_baseline_problem(problem, name), baseline_options, records)
         if run.summary["stopped"]:
             if options.log is not None and options.folder is not None:

@@ -25,6 +25,7 @@ from p2pfl.printable import pluralize
 from p2pfl.recipe.from_settings import build_recorded_recipe
 from p2pfl.recipe.recipe import learning_rate_increase_warning
 from p2pfl.recipe.saved_rounds import parse_keep_setting
+from p2pfl.recipe.user_code.fresh_state import StateMark, watched_iterators
 from p2pfl.simulation.baselines import drop_incomplete_baselines
 from p2pfl.simulation.early_stopping import run_supervised
 from p2pfl.simulation.engines import describe_engine_reason, is_built_in_engine, select_engine
@@ -45,7 +46,9 @@ from p2pfl.simulation.setup.pooled import with_pooled_steps
 from p2pfl.simulation.setup.problem import Problem
 from p2pfl.simulation.setup.round_topologies import is_adaptive
 from p2pfl.simulation.state import checkpoints
+from p2pfl.simulation.state.function_memory import unpack_memories, unsaved_state, without_memories
 from p2pfl.simulation.state.resuming import churn_resume_error, emitted_event_count, read_replay_position
+from p2pfl.simulation.training.state_trial import HiddenState, find_hidden_state
 from p2pfl.specs import parse_name
 from p2pfl.storage.models.model_files import constant_buffers, read_checkpoint_metadata
 from p2pfl.storage.models.training_records import TrainingRecord
@@ -93,10 +96,12 @@ def run_problem(problem: Problem, options: SimulationOptions, records: list[Simu
     """
     if options.resume and options.folder is not None:
         problem = replace(problem, fast_path_mismatch=checkpoints.read_mismatch(options.folder))
+    start = StateMark()
     try:
         return _run_once(problem, options, records)
     except FastPathMismatch as mismatch:
         problem = replace(problem, fast_path_mismatch=f"the run was restarted, because {mismatch}")
+    start.restore()
     if records.pop().stopped:
         options = replace(options, stopped=lambda: True)
     if options.folder is not None:
@@ -130,7 +135,13 @@ def _run_once(problem: Problem, options: SimulationOptions, records: list[Simula
     if begin.round:
         problem = _with_frozen_parameters(problem, layout)
     problem, record_warnings = _with_training_record(problem, options)
+    hidden = find_hidden_state(problem)
+    problem = replace(problem, memories=unpack_memories(begin.memory), shared_state=hidden.shared)
+    if not options.baseline:
+        record_warnings += _state_warnings(problem, hidden, unsaved_state(begin.memory))
+    begin = replace(begin, memory=without_memories(begin.memory))
     record = _create_recorder(problem, options, layout)
+    record.unsaved_state = hidden.in_model
     for warning in record_warnings:
         record.warn(warning)
     if begin.round and options.folder is not None:
@@ -238,6 +249,34 @@ def _run_once(problem: Problem, options: SimulationOptions, records: list[Simula
     # Save the checkpoint last, so that a run with a final checkpoint always has a summary, even if it is killed.
     record.save(ending.round, ending.vectors, ending.memory)
     return run
+
+
+def _state_warnings(problem: Problem, hidden: HiddenState, unsaved: str) -> list[str]:
+    """Return a warning for each way in which the state of the user's code makes the results differ from a plain run."""
+    warnings = []
+    if hidden.in_model:
+        warnings.append(
+            f"training changes {hidden.in_model}, which is not in the model's state_dict, so evaluation and the saved "
+            "models can have its initial value. Store it in a persistent buffer, with register_buffer."
+        )
+    is_on_ray = problem.recipe.engine == "ray"
+    if hidden.shared and (problem.recipe.workers > 1 or is_on_ray):
+        effect = "the results depend on the number of workers" if is_on_ray else "one worker trains them"
+        warnings.append(
+            f"training changes {hidden.shared}, which all peers share, so {effect}. Keep such state in the model's "
+            "buffers or the algorithm's memory, and draw from the global generators."
+        )
+    if iterators := watched_iterators():
+        warnings.append(
+            f"{iterators[0]} is an iterator, whose state carries over from one run to the next. Use the parameters "
+            "round or memory, or create the iterator inside the function."
+        )
+    if unsaved:
+        warnings.append(
+            f"{unsaved}, so this run can differ from an uninterrupted one. Keep state in the parameter memory, or in "
+            "the model's buffers."
+        )
+    return warnings
 
 
 def load_run_missing_baselines(

@@ -6,6 +6,7 @@ import inspect
 import math
 import re
 from collections.abc import Callable, Iterable, Mapping
+from contextlib import AbstractContextManager
 from dataclasses import dataclass
 from difflib import get_close_matches
 from typing import Any, TypeVar
@@ -14,6 +15,7 @@ import msgspec
 
 from p2pfl.errors import P2pflError, RecipeError, UsageError
 from p2pfl.specs import plugins
+from p2pfl.specs.calling import COMMON_INPUTS, seeded
 from p2pfl.specs.signatures import read_signature
 
 _NAME = re.compile(r"[A-Za-z0-9_][A-Za-z0-9_.\-]*")
@@ -145,6 +147,8 @@ def create_from_spec(
     factories: Mapping[str, Callable[..., _T]],
     *,
     disabled_name: str | None = None,
+    seeding: AbstractContextManager[None] | None = None,
+    offered: Iterable[str] = (),
     **fixed_arguments: object,
 ) -> _T:
     """Create a component by calling the built-in or custom factory named in a spec string with its options.
@@ -154,6 +158,8 @@ def create_from_spec(
         factories: Built-in factories by name. Their parameters must be annotated, and those not in `fixed_arguments`
             must have defaults.
         disabled_name: Name that disables this kind of component, for error messages.
+        seeding: The block in which a custom factory runs. By default, the generators are seeded from the run's seed.
+        offered: The further inputs that a custom factory could have asked for, for error messages.
         fixed_arguments: Arguments that the caller passes to the factory and that cannot be set as options.
 
     Raises:
@@ -162,7 +168,8 @@ def create_from_spec(
     """
     custom = plugins.split_function_spec(spec) if parse_name(spec) not in factories else None
     if custom is not None:
-        result: _T = _call_custom_factory(component_kind, *custom, fixed_arguments)
+        with seeding or seeded(component_kind):
+            result: _T = _call_custom_factory(component_kind, *custom, fixed_arguments, offered)
         return result
     parsed = parse(spec)
     if parsed.name not in factories:
@@ -189,7 +196,9 @@ def create_from_spec(
     return factory(**values, **fixed_arguments)
 
 
-def _call_custom_factory(component_kind: str, name: str, options: str, fixed_arguments: Mapping[str, object]) -> Any:
+def _call_custom_factory(
+    component_kind: str, name: str, options: str, fixed_arguments: Mapping[str, object], offered: Iterable[str]
+) -> Any:
     """Call a user-defined factory function with the parsed options and the provided arguments that it accepts."""
     factory = plugins.get_function(component_kind, name)
     try:
@@ -211,7 +220,7 @@ def _call_custom_factory(component_kind: str, name: str, options: str, fixed_arg
         if parameter.default is parameter.empty and parameter.kind in _KEYWORD_KINDS
     ]
     unmatched_values = [value for key, value in fixed_arguments.items() if key not in parameters]
-    unnamed = [key for key in required if key not in parsed.options]
+    unnamed = [key for key in required if key not in parsed.options and key not in COMMON_INPUTS]
     values |= dict(zip(unnamed, unmatched_values, strict=False))  # bind by position if the user chose other names
     values |= convert_options(
         component_kind,
@@ -222,9 +231,11 @@ def _call_custom_factory(component_kind: str, name: str, options: str, fixed_arg
     missing = [key for key in required if key not in values]
     if missing:
         example_options = ",".join(f"{key}=…" for key in (*parsed.options, *missing))
+        inputs = ", ".join(dict.fromkeys([*fixed_arguments, *offered]))
+        alternative = f", or name the parameter one of: {inputs}" if inputs else ""
         raise RecipeError(
             f"{component_kind} {name!r} requires a value for {' and '.join(missing)}. Use {name}:{example_options} "
-            "instead."
+            f"instead{alternative}."
         )
     try:
         return factory(**values)

@@ -58,6 +58,8 @@ class LocalResult:
             differs between peers.
         phase: Number of averaging rounds since the peer last trained.
         radius: Second-largest eigenvalue modulus of the mixing matrix. Set only if `Algorithm.spectral` is true.
+        round: The zero-based round.
+        seats: The seat of the peer in each row.
     """
 
     before: Tensor
@@ -65,6 +67,8 @@ class LocalResult:
     steps: Tensor | int
     phase: int = 0
     radius: float = 0.0
+    round: int = 0
+    seats: tuple[str, ...] = ()
 
 
 @dataclass(frozen=True)

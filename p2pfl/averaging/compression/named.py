@@ -3,8 +3,14 @@
 The compressors in `registry` are imported only if a recipe names one.
 """
 
+from collections.abc import Callable
+from dataclasses import replace
+from functools import wraps
+from typing import Any
+
 from p2pfl.averaging.compression.compressor import Compressor
-from p2pfl.specs import create_from_spec
+from p2pfl.specs import create_from_spec, parse_name
+from p2pfl.specs.calling import seeded
 from p2pfl.vectors.layout import ModelLayout
 
 NO_COMPRESSION = "none"  # spec that disables compression
@@ -21,4 +27,16 @@ def make_compressor(spec: str, layout: ModelLayout) -> Compressor | None:
         return None
     from p2pfl.averaging.compression.registry import COMPRESSORS
 
-    return create_from_spec("compressor", spec, COMPRESSORS, disabled_name=NO_COMPRESSION, layout=layout)
+    compressor = create_from_spec("compressor", spec, COMPRESSORS, disabled_name=NO_COMPRESSION, layout=layout)
+    if parse_name(spec) in COMPRESSORS or not isinstance(compressor, Compressor):
+        return compressor
+    return replace(compressor, encode=_seeded_by_key(compressor.encode))
+
+
+def _seeded_by_key(encode: Callable[..., Any]) -> Callable[..., Any]:
+    @wraps(encode)
+    def call(values: object, memory: object, key: int, common: int) -> Any:
+        with seeded("encode", key):  # the key differs between peers and rounds
+            return encode(values, memory, key, common)
+
+    return call

@@ -38,6 +38,7 @@ from p2pfl.recipe.auto import is_auto, suggest_auto
 from p2pfl.recipe.baseline_notes import describe_unequal_costs
 from p2pfl.recipe.read_options import read_options
 from p2pfl.recipe.settings import OUTPUT, SIMULATOR
+from p2pfl.recipe.user_code.fresh_state import isolated
 from p2pfl.storage.run_layout import RECIPE_FILE
 from p2pfl.telemetry.run_folder.outcome import Outcome
 from p2pfl.telemetry.run_folder.summary import TOGETHER, SimulationSummary, comparison_table
@@ -66,6 +67,7 @@ _MAX_TEXT_WIDTH = 107  # maximum width of a progress line in characters, excludi
 
 
 @with_settings("simulate")
+@isolated()  # checking the settings already calls the user's code
 def command(
     *,
     recipe: options.Recipe = None,

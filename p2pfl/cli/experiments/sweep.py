@@ -29,6 +29,7 @@ from p2pfl.recipe.baseline_notes import describe_unequal_costs
 from p2pfl.recipe.folds import expand_folds
 from p2pfl.recipe.read_options import READ_SETTINGS, read_options
 from p2pfl.recipe.settings import OUTPUT, SETTINGS
+from p2pfl.recipe.user_code.fresh_state import isolated
 from p2pfl.storage.run_layout import SWEEP_RESULTS_FILE
 from p2pfl.telemetry.run_folder.folder import RunFolder
 from p2pfl.telemetry.run_folder.roster import Roster, is_repetition_setting, read_roster
@@ -62,6 +63,7 @@ _MAX_TABLES_DESCRIBED = 3  # maximum number of tabular datasets whose columns ar
 
 
 @with_settings("sweep")
+@isolated()  # checking the settings already calls the user's code
 def command(
     *,
     file: Annotated[

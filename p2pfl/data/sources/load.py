@@ -7,7 +7,7 @@ import difflib
 import importlib.resources
 import importlib.util
 import zipfile
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, TypeAlias, get_args
@@ -29,9 +29,10 @@ from p2pfl.recipe.auto import is_auto
 from p2pfl.recipe.from_settings import dependent_defaults
 from p2pfl.recipe.read_options import Entries, ReadOptions, read_options
 from p2pfl.recipe.size_limits import parse_image_size, peek_settings
-from p2pfl.recipe.user_code.loading import import_user_function, unload_modified_files
+from p2pfl.recipe.user_code.loading import continue_import_draws, import_user_function, unload_modified_files
 from p2pfl.seeds import derive_seed
 from p2pfl.specs import ParsedSpec, is_function_reference, parse, spec_has_name
+from p2pfl.specs.calling import SEEDING, describe_unknown_inputs, required_parameters, seeded
 from p2pfl.specs.dataset_names import CHATS, HEART, QUADRATIC, SPOKEN_DIGITS, TORCHVISION_NAMES
 from p2pfl.storage.run_layout import RECIPE_FILE
 from p2pfl.types import Missing
@@ -515,9 +516,25 @@ def npz_split(x: Any, y: Any, whole: bool = False) -> tuple[Indices, Indices]:
     return hold_back((x[i].tobytes() + y[i].tobytes().rstrip(b"\0") for i in range(len(x))), whole=whole)
 
 
+def data_function_arguments(spec: str, function: Callable[..., object], seed: int) -> dict[str, Any]:
+    """Return the arguments that a data function asks for, or raise `DataError` if one is unknown."""
+    inputs: dict[str, Any] = {"seed": seed, "memory": {}}
+    required = required_parameters(function)
+    if problem := describe_unknown_inputs(required, inputs):
+        raise DataError(f"the data function {spec}: {problem}")
+    return {name: inputs[name] for name in required}
+
+
 def _load_from_function(spec: str) -> Data:
+    seeding = SEEDING.get()
+    seed = 0 if seeding is None else seeding.data_seed
     try:
-        result = import_user_function(spec)()
+        function = import_user_function(spec)
+        with seeded("data", seed=seed):
+            continue_import_draws(spec)
+            result = function(**data_function_arguments(spec, function, seed))
+    except DataError:
+        raise
     except UsageError as error:
         raise DataError(str(error)) from error
     if isinstance(result, Data):

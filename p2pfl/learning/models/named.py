@@ -4,8 +4,9 @@ import difflib
 import inspect
 import math
 from collections.abc import Callable, Mapping, Sequence
+from contextlib import nullcontext
 from functools import partial
-from typing import TypeAlias
+from typing import Any, TypeAlias
 
 import torch
 from torch import nn
@@ -26,6 +27,7 @@ from p2pfl.recipe.size_limits import check_model_size, parse_model_width, requir
 from p2pfl.recipe.user_code.loading import import_user_function
 from p2pfl.seeds import derive_seed
 from p2pfl.specs import is_function_reference, parse
+from p2pfl.specs.calling import describe_unknown_inputs, required_parameters, seeded
 from p2pfl.specs.signatures import read_signature
 
 Builder: TypeAlias = Callable[..., nn.Module]  # (input_shape, outputs) or () -> module
@@ -76,11 +78,15 @@ def build_model(
         )
 
     def build(device: torch.device) -> nn.Module:
-        with fork_default_rng(device, derive_seed(seed, "model")):
+        is_builtin = isinstance(spec, str) and (spec.partition(":")[0] in _BUILDERS or not is_function_reference(spec))
+        with (
+            nullcontext() if is_builtin else seeded("model", seed=seed),
+            fork_default_rng(device, derive_seed(seed, "model")),
+        ):
             if not isinstance(spec, str):
-                return _call_builder(spec, getattr(spec, "__name__", "the model function"), shape, outputs)
-            if spec.partition(":")[0] not in _BUILDERS and is_function_reference(spec):
-                return _call_builder(_import_builder(spec), spec, shape, outputs)
+                return _call_builder(spec, getattr(spec, "__name__", "the model function"), shape, outputs, seed)
+            if not is_builtin:
+                return _call_builder(_import_builder(spec), spec, shape, outputs, seed)
             return _build_builtin(spec, shape, outputs, downloads)
 
     model = build(torch.device("cpu"))
@@ -208,9 +214,18 @@ def _import_builder(spec: str) -> Builder:
         raise ModelError(str(error)) from error
 
 
-def _call_builder(function: Builder, spec: str, shape: tuple[int, ...], outputs: int) -> nn.Module:
+def _call_builder(function: Builder, spec: str, shape: tuple[int, ...], outputs: int, seed: int) -> nn.Module:
     signature = read_signature(function)
-    if _accepts_arguments(signature, shape, outputs):
+    inputs: dict[str, Any] = {"input_shape": shape, "outputs": outputs, "seed": seed, "memory": {}}
+    required = required_parameters(function)
+    named = {name: inputs[name] for name in required if name in inputs}
+    unnamed = [name for name in required if name not in inputs]
+    asks_by_name = bool(named.keys() & {"seed", "memory"}) or not _accepts_arguments(signature, shape, outputs)
+    if asks_by_name and required and not unnamed:
+        model = function(**named)
+    elif asks_by_name and len(required) > 2 and {*required[2:]} <= {"seed", "memory"}:
+        model = function(shape, outputs, **{name: inputs[name] for name in required[2:]})
+    elif not asks_by_name:
         try:
             model = function(shape, outputs)
         except Exception:  # the parameters may be other options with defaults, such as (classes=3, hidden=16)
@@ -222,7 +237,7 @@ def _call_builder(function: Builder, spec: str, shape: tuple[int, ...], outputs:
         model = function()
     else:
         raise ModelError(
-            f"{spec} has the unsupported signature {signature}. It must accept (input_shape, outputs) or no arguments."
+            f"{spec} has the unsupported signature {signature}: {describe_unknown_inputs(required, inputs)}"
         )
     if not isinstance(model, nn.Module):
         raise ModelError(f"{spec} returned a {type(model).__name__}, but it must return a torch.nn.Module")

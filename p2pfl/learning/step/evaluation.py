@@ -85,7 +85,8 @@ class Evaluator:
         predicts_words = False
         kept = []
         # With a fixed seed, the same weights give the same results even if the model or the dataset is random.
-        with nullcontext() if self._is_predictable else preserve_rng_state(self._step.device, seed=0), torch.no_grad():
+        runs_no_user_code = self._is_predictable and self._step.loss is None
+        with nullcontext() if runs_no_user_code else preserve_rng_state(self._step.device, seed=0), torch.no_grad():
             for part in self._joined_batches():
                 loss = float(self._step.compute(*part[:3]) if part.loss is None else part.loss)
                 classes = score_classes(self._step, part.outputs, part.targets, loss)

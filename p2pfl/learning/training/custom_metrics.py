@@ -14,6 +14,7 @@ from p2pfl.errors import P2pflError, UsageError, suppress_warnings
 from p2pfl.learning.modules import copy_module, preserve_rng_state
 from p2pfl.recipe.user_code.loading import error_location_in_folder, import_user_function
 from p2pfl.specs import did_you_mean_suffix, is_function_reference, split_names
+from p2pfl.specs.calling import describe_unknown_inputs, required_parameters, seeded
 from p2pfl.specs.signatures import read_signature
 
 MetricFunction: TypeAlias = Callable[..., Any]
@@ -30,6 +31,7 @@ FIRST_PARAMETERS: Mapping[str, str] = {
     "outputs": "each peer's model outputs on the test set",
 }
 EXTRA_PARAMETERS = ("targets", "test", "train", "round")  # additional parameters (`targets` requires `outputs`)
+_SIMULATION_PARAMETERS = ("rounds", "peer", "peers", "seed", "memory")  # passed only if they have no default
 SINGLE_PEER_KINDS = ("model", "outputs")  # first parameters that a single peer can provide
 SINGLE_PEER_HINT = "but a live peer has only its local model. Use 'p2pfl simulate' to compute this metric."
 _OUTPUT_PARAMETERS = ("outputs", "targets")
@@ -43,6 +45,7 @@ class CustomMetric:
         name: The name of the metric's column, unless the function returns a dict of named values.
         gets: The kind of the function's first argument, which is a key of `FIRST_PARAMETERS`.
         parameters: The names of the arguments, in the order in which they are passed.
+        keywords: The names of the further arguments, which are passed by name.
         plain: Whether the function was provided in a mapping and takes (outputs, targets) under other names.
     """
 
@@ -51,9 +54,13 @@ class CustomMetric:
     parameters: tuple[str, ...]
     function: MetricFunction
     plain: bool = False
+    keywords: tuple[str, ...] = ()
 
-    def measure(self, given: ArgumentProviders) -> dict[str, float]:
+    def measure(self, given: ArgumentProviders, call: tuple[object, ...] = ()) -> dict[str, float]:
         """Call the metric function with gradients enabled, and restore the random generator states afterwards.
+
+        Args:
+            call: The round and the peer, from which a simulation seeds the global generators.
 
         Returns:
             The metric values by column name. A result of None becomes NaN.
@@ -62,12 +69,16 @@ class CustomMetric:
             UsageError: The function did not return a number, or it raised an exception. The message of an exception
                 includes the file and line.
         """
+        if problem := describe_unknown_inputs((*self.parameters, *self.keywords), given):
+            raise UsageError(f"metric {self.name}: {problem}")
         conversion_warning_filter = suppress_warnings(
             "Converting a tensor with requires_grad"
         )  # emitted by float(norm), for example
-        with preserve_rng_state(torch.device("cpu")), torch.enable_grad(), conversion_warning_filter:
+        seeding = seeded("metric", self.name, *call)
+        with preserve_rng_state(torch.device("cpu")), seeding, torch.enable_grad(), conversion_warning_filter:
             try:
-                result = self.function(*(given[name]() for name in self.parameters))
+                arguments = [given[name]() for name in self.parameters]
+                result = self.function(*arguments, **{name: given[name]() for name in self.keywords})
             except P2pflError as error:
                 raise UsageError(f"metric {self.name}: {error}") from error
             except Exception as error:  # a custom function can raise any exception
@@ -175,7 +186,11 @@ def _metric_from_signature(name: str, function: MetricFunction, allow_any_names:
         if parameter.kind in (parameter.POSITIONAL_ONLY, parameter.POSITIONAL_OR_KEYWORD)
     ]
     first_name = positional[0].name if positional else ""
+    required = required_parameters(function)
     if first_name not in FIRST_PARAMETERS:
+        kind = next((name for name in required if name in FIRST_PARAMETERS), None)
+        if kind is not None and not describe_unknown_inputs(required, _available_inputs(kind)):
+            return CustomMetric(name, kind, (), function, keywords=tuple(required))
         if allow_any_names:
             return CustomMetric(name, "outputs", _OUTPUT_PARAMETERS, function, plain=True)
         problem = (
@@ -189,23 +204,27 @@ def _metric_from_signature(name: str, function: MetricFunction, allow_any_names:
             f"metric {name}: {problem}{suggestion or '.'} The name of the first parameter selects the function's "
             f"input and must be one of: {choices}."
         )
+    available = _available_inputs(first_name)
+    if problem := describe_unknown_inputs(required, available):
+        raise UsageError(f"metric {name}: {problem}")
     argument_names = [first_name]
     for parameter in positional[1:]:
-        if parameter.name in EXTRA_PARAMETERS and (parameter.name != "targets" or first_name == "outputs"):
-            argument_names.append(parameter.name)
-        elif parameter.default is parameter.empty:
-            valid_names = [extra for extra in EXTRA_PARAMETERS if extra != "targets" or first_name == "outputs"]
-            raise UsageError(
-                f"metric {name}: parameter {parameter.name!r} is not supported. Additional parameters must be named "
-                f"{_join_with_or(valid_names)}."
-            )
-        else:
-            break  # arguments are positional, and all later parameters also have defaults
-    return CustomMetric(name, first_name, tuple(argument_names), function)
+        is_usual = parameter.name in EXTRA_PARAMETERS and parameter.name in available
+        if not is_usual and parameter.name not in required:
+            break  # all later positional parameters also have defaults
+        argument_names.append(parameter.name)
+    keywords = tuple(each for each in required if each not in argument_names)
+    return CustomMetric(name, first_name, tuple(argument_names), function, keywords=keywords)
 
 
-def _join_with_or(names: Sequence[str]) -> str:
-    return f"{', '.join(names[:-1])} or {names[-1]}"
+def _available_inputs(kind: str) -> list[str]:
+    """Return the parameters that a metric can have, given the one of `FIRST_PARAMETERS` that it has."""
+    names = [kind, *EXTRA_PARAMETERS, *_SIMULATION_PARAMETERS]
+    if kind != "outputs":
+        names.remove("targets")
+    if kind not in SINGLE_PEER_KINDS:
+        names.remove("peer")
+    return names
 
 
 def _error_location(function: MetricFunction, error: BaseException) -> str:

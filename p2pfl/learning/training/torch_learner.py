@@ -404,7 +404,8 @@ class TorchLearner:
         self.model.train()
         key = derive_seed(self._seed, "training", self._seat, round)
         # On a live peer, a public seed would reveal noise that the user's code draws from NumPy.
-        simulates_user_code = self.noise_seed is not None and runs_user_code(self.model, self._loss.loss)
+        has_user_code = self._optimizer.torch_optimizer is not None or runs_user_code(self.model, self._loss.loss)
+        simulates_user_code = self.noise_seed is not None and has_user_code
         may_use_any_rng = isinstance(self._train, LazyExamples) or simulates_user_code
         fork_rngs = preserve_rng_state if may_use_any_rng else fork_default_rng
         correction_context = step_corrector(self._step_correction, self._flat.vector, self.model, self.layout.frozen)

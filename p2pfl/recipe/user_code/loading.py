@@ -13,7 +13,7 @@ import os
 import sys
 import traceback
 from collections.abc import Callable, Iterator, Mapping
-from contextlib import AbstractContextManager, contextmanager, nullcontext
+from contextlib import ExitStack, contextmanager, nullcontext
 from importlib.machinery import ModuleSpec, SourceFileLoader
 from pathlib import Path
 from types import CodeType, ModuleType
@@ -21,8 +21,10 @@ from typing import Any
 
 from p2pfl.errors import P2pflError, UsageError
 from p2pfl.recipe.user_code import objects
+from p2pfl.recipe.user_code.fresh_state import watch
 from p2pfl.runtime.opened_files import OpenedFiles, records_imports
 from p2pfl.specs import is_file_function_reference, load_function, parse_name, plugins
+from p2pfl.specs.calling import SEEDING, seeded
 
 # Settings that may name a custom function. `model` is handled separately.
 PLUGIN_SETTINGS = ("algorithm", "compressor", "robust", "optimizer", "lr_schedule", "loss", "topology")
@@ -34,6 +36,7 @@ _modified_ns: dict[str, int] = {}  # latest modification time of the code in eac
 _added_search_paths: list[str] = []  # folder of the most recently imported file
 _imported_modules: set[str] = set()  # modules that were first imported by the user's files
 _import_reads: dict[Path | str, OpenedFiles] = {}  # the files that an import has read, by code file or module name
+_import_draws: dict[Path | str, list[Callable[[], None]]] = {}  # likewise, the generators that it has used
 
 
 class _UncachedLoader(SourceFileLoader):
@@ -85,12 +88,16 @@ def register_function(key: str, value: object) -> object:
     if key == "topology" and not callable(value) and not isinstance(value, str):
         return value  # graphs and matrices are serialized elsewhere
     if not isinstance(value, str):
+        watch(value)
         built_in = [
             name for name, make in _built_in_implementations(key).items() if getattr(make, "make", make) is value
         ]
         return built_in[0] if built_in else objects.register_object(value)
     parsed = plugins.split_function_spec(value)
-    if parsed is None or parse_name(value) in _built_in_implementations(key) or objects.is_received(parsed[0]):
+    if parsed is None or parse_name(value) in _built_in_implementations(key):
+        return value
+    if objects.is_received(parsed[0]):
+        watch(plugins.get_function(key, parsed[0]))
         return value
     if objects.is_in_memory_name(value):
         if not plugins.was_passed_as_object(parsed[0]):
@@ -98,9 +105,11 @@ def register_function(key: str, value: object) -> object:
                 f"{key} {value} refers to a Python object that existed only in the program that wrote this recipe. "
                 f"Pass the object again as {key}=."
             )
+        watch(plugins.get_function(key, parsed[0]))
         return value
     script_function = objects.find_in_main_script(parsed[0])
     if script_function is not None:  # importing the script would run it a second time
+        watch(script_function)
         objects.register_script_function(parsed[0], script_function)
         return value
     function = import_user_function(parsed[0])
@@ -144,10 +153,11 @@ def import_user_function(text: str) -> Callable[..., Any]:
     """
     if not is_file_function_reference(text):
         try:
-            if (module_name := text.rpartition(":")[0]) in sys.modules:
-                return load_function(text)
-            with _record_import(module_name):
-                return load_function(text)
+            module_name = text.rpartition(":")[0]
+            with nullcontext() if module_name in sys.modules else _record_import(module_name):
+                loaded = load_function(text)
+            watch(loaded)
+            return loaded
         except P2pflError:
             raise
         except SystemExit as error:
@@ -162,6 +172,7 @@ def import_user_function(text: str) -> Callable[..., Any]:
     function = getattr(module, function_name, None)
     if not callable(function):
         raise UsageError(f"{file} does not define a function {function_name!r}{_list_definitions(module)}")
+    watch(function)
 
     @functools.wraps(function, updated=())  # do not copy `__dict__`, which holds a class's methods
     def wrapper(*arguments: Any, **options: Any) -> Any:
@@ -171,15 +182,39 @@ def import_user_function(text: str) -> Callable[..., Any]:
     return wrapper
 
 
-def _record_import(key: Path | str) -> AbstractContextManager[None]:
-    return _import_reads.setdefault(key, OpenedFiles()).record() if records_imports() else nullcontext()
+@contextmanager
+def _record_import(key: Path | str) -> Iterator[None]:
+    """Record the files and generators that an import uses. All runs share the import, so its seed is constant."""
+    draws = _import_draws[key] = []
+    with ExitStack() as stack:
+        if SEEDING.get() is not None:
+            from p2pfl.runtime.random_state import record_rng_use  # imports PyTorch
+
+            stack.enter_context(seeded("import", seed=0))
+            stack.enter_context(record_rng_use(draws))
+        if records_imports():
+            stack.enter_context(_import_reads.setdefault(key, OpenedFiles()).record())
+        yield
+
+
+def _import_key(reference: str) -> Path | str:
+    location = reference.rpartition(":")[0]
+    return Path(location).expanduser().resolve() if location.endswith(".py") else location
+
+
+def continue_import_draws(reference: str) -> None:
+    """In a simulation, give each global generator that a function's file has seeded the state after the import.
+
+    The function then returns the same data as on a live peer, which calls it right after the import.
+    """
+    if SEEDING.get() is not None:
+        for set_state in _import_draws.get(_import_key(reference), ()):
+            set_state()
 
 
 def files_read_on_import(reference: str) -> list[Path]:
     """Return the files that the user's code has read while `import_user_function` imported a function."""
-    location = reference.rpartition(":")[0]
-    key = Path(location).expanduser().resolve() if location.endswith(".py") else location
-    return list(_import_reads.get(key, OpenedFiles()).states)
+    return list(_import_reads.get(_import_key(reference), OpenedFiles()).states)
 
 
 def unload_modified_files() -> None:

@@ -2,10 +2,8 @@
 
 import copy
 import gc
-import random
 import warnings
 from collections.abc import Callable, Iterator, Mapping
-from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass
 from itertools import islice
 from os import PathLike, fspath
@@ -20,6 +18,7 @@ from torch.utils.data import DataLoader, IterableDataset, Subset, TensorDataset
 from p2pfl.data.clients.forms import Client
 from p2pfl.data.examples import Data, Examples
 from p2pfl.data.lazy_examples import LazyExamples
+from p2pfl.recipe.user_code.fresh_state import isolated, without_traces
 from p2pfl.runtime.opened_files import FileState, OpenedFiles, watch_calls
 from p2pfl.runtime.random_state import fork_global_rngs
 from p2pfl.simulation.identity.code import ObjectHasher, Unidentifiable
@@ -70,7 +69,8 @@ def read_data(source: DataSource) -> DataReading:
     hasher = _SampleHasher()
     try:
         with (
-            restore_generators(source.origin),
+            isolated(source.origin),
+            without_traces(),
             opened.record(),
             fork_global_rngs(seed=0),
             warnings.catch_warnings(action="ignore"),
@@ -100,33 +100,6 @@ def _entries(collection: Any) -> list[Any]:
     if isinstance(collection, Mapping):
         return list(collection.values())
     return list(collection) if isinstance(collection, list | tuple) else []
-
-
-def _reachable_objects(origin: object) -> list[object]:
-    """Return the mutable objects that a function or object refers to. Hashing it visits them; the hash is unused."""
-    hasher = ObjectHasher(FileHasher(), reads_tensors=False)
-    with suppress(Exception):  # inspecting an object runs the user's code
-        unwrapped = getattr(origin, "__wrapped__", origin)
-        hasher(unwrapped)
-    return hasher.visited
-
-
-@contextmanager
-def restore_generators(origin: object) -> Iterator[None]:
-    """Restore, at the end of the block, the states of all random generators that `origin` refers to.
-
-    Reading data inside the block then does not change the data of the runs.
-    """
-    with ExitStack() as on_exit:
-        for item in _reachable_objects(origin):
-            if isinstance(item, np.random.Generator):
-                on_exit.callback(setattr, item.bit_generator, "state", item.bit_generator.state)
-            elif isinstance(item, np.random.RandomState | torch.Generator):
-                generator: Any = item  # their states have different types
-                on_exit.callback(generator.set_state, generator.get_state())
-            elif type(item) is random.Random:
-                on_exit.callback(item.setstate, item.getstate())
-        yield
 
 
 class _SampleHasher:

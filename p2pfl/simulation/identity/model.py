@@ -9,11 +9,11 @@ from torch import nn
 from torch.utils.hooks import RemovableHandle
 
 from p2pfl.learning.models.named import Builder, build_model
+from p2pfl.recipe.user_code.fresh_state import isolated, without_traces
 from p2pfl.runtime.opened_files import watch_calls
 from p2pfl.runtime.random_state import fork_global_rngs
 from p2pfl.runtime.worker_pool import single_threaded
 from p2pfl.simulation.identity.code import ObjectHasher
-from p2pfl.simulation.identity.data import restore_generators
 from p2pfl.simulation.identity.files import FileHasher, hash_parts
 
 
@@ -33,13 +33,13 @@ class ModelCall:
 
 def hash_model(function: Builder, call: ModelCall) -> str:
     """Return the hash of the layers, weights and attributes that a function builds, or "" if it fails."""
-    with restore_generators(function):
+    with isolated(function), without_traces():
         return _build_and_hash(function, call)
 
 
 def is_repeatable(function: Builder, call: ModelCall) -> bool:
     """Return whether two calls in a row build the same model."""
-    with restore_generators(function):
+    with isolated(function), without_traces():
         return _build_and_hash(function, call) == _build_and_hash(function, call)
 
 

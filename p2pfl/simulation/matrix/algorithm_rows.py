@@ -87,6 +87,7 @@ class AlgorithmRows(ModelRows):
         self._has_all_peers = problem.whole
         self._steps = torch.from_numpy(steps).to(models).unsqueeze(1)
         self._radius = problem.radius if algorithm.spectral else 0.0
+        self._seats = problem.seats
         self._lr_at = recipe.lr_at
         self._prox = recipe.proximal_step_weight
         initial_memory = algorithm.begin(torch.zeros_like(self._models[:1]))
@@ -427,6 +428,8 @@ class AlgorithmRows(ModelRows):
             select_rows(self._steps, rows),
             phase,
             self._radius,
+            round,
+            self._seats[rows],
         )
         return local, {name: select_rows(array, rows) for name, array in self._memory.items()}
 

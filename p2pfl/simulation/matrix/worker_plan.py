@@ -37,7 +37,7 @@ def plan_workers(problem: Problem, path: str, layout: ModelLayout, device: torch
     """Plan the requested number of workers, or as many as fit in memory and repay their start in `rounds`."""
     requested = problem.recipe.workers
     count = min(requested or available_cores(), problem.peers, MAX_WORKERS)
-    if count <= 1 or device.type != "cpu":
+    if count <= 1 or device.type != "cpu" or problem.shared_state:
         return WorkerPlan()
     is_forked = can_fork() if path in _HANDWRITTEN_PATHS else can_train_in_fork()
     if requested:

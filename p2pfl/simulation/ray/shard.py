@@ -24,6 +24,7 @@ from p2pfl.graphs.topology import Topology
 from p2pfl.learning.learner import Loss, ScheduleFactory
 from p2pfl.learning.modules import copy_module
 from p2pfl.recipe.recipe import Recipe
+from p2pfl.recipe.user_code.fresh_state import seed_worker
 from p2pfl.simulation.matrix.algorithm_rows import AlgorithmRows
 from p2pfl.simulation.matrix.rounds import needs_algorithm_state
 from p2pfl.simulation.matrix.rows import (
@@ -104,6 +105,7 @@ class Shard:
         """
         torch.set_num_threads(1)
         recipe = spec.recipe
+        seed_worker(recipe.seed, recipe.seed_for("data"))
         portable, loss, scheduler = spec.model_and_loss.value
         peers = len(spec.parts)
         placeholder_schedule = Schedule.from_topology(Topology("shard", 1, ()))

@@ -1,6 +1,8 @@
 """Computes the optional metrics of a simulation: user-defined metrics and validation scores."""
 
+import copy
 from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import cached_property, partial
 from typing import Any
@@ -20,7 +22,7 @@ from p2pfl.printable import without_period
 from p2pfl.runtime.worker_pool import single_threaded
 from p2pfl.seeds import derive_seed
 from p2pfl.simulation.setup.engine_interface import PeerFloats, RoundReport
-from p2pfl.simulation.setup.problem import Problem
+from p2pfl.simulation.setup.problem import FunctionMemories, Problem
 from p2pfl.storage.run_layout import VALIDATION_COLUMNS
 from p2pfl.telemetry.run_folder.tables import METRICS_COLUMNS, ROUNDS_COLUMNS
 from p2pfl.vectors.layout import ModelLayout, load_vector_into_module, module_to_vector
@@ -59,6 +61,7 @@ class CustomMetricEvaluator:
         self._problem = problem
         self._layout = layout
         self._warn = warn
+        self._last_round = 0  # the latest round in which metrics have changed their memory
         self._model_metrics = [metric for metric in problem.metrics if metric.gets == "model"]
         self._network_metrics = [metric for metric in problem.metrics if metric.gets not in SINGLE_PEER_KINDS]
         self._output_metrics = [metric for metric in problem.metrics if metric.gets == "outputs"]
@@ -96,7 +99,15 @@ class CustomMetricEvaluator:
             vectors: The flat parameter vectors of all peers, with shape [peers, size].
             honest: The non-Byzantine peers among `present`, for which per-peer metrics are computed.
         """
-        return self._measure(round, present, vectors, honest, self._measure_or_warn)
+        # Where a run stops or ends must not change the memory with which it resumes.
+        is_regular = round % self._problem.recipe.evaluate_every == 0 and round > self._last_round
+        memories = self._problem.memories
+        if is_regular:
+            self._last_round = round
+        else:
+            with suppress(Exception):  # copying runs the user's code
+                memories = copy.deepcopy(memories)
+        return self._measure(round, present, vectors, honest, self._measure_or_warn, memories)
 
     def validate(
         self, vectors: torch.Tensor, peers: Sequence[int], on_own_data: bool = False
@@ -124,7 +135,7 @@ class CustomMetricEvaluator:
         generator = torch.Generator().manual_seed(derive_seed(0, "models to try metrics on"))
         noise = torch.randn((peers, self._layout.size), generator=generator, dtype=initial.dtype)
         vectors = initial + noise * (_TRIAL_NOISE_SCALE * float(initial.std(correction=0)) + 1e-6)
-        values = self._measure(0, range(peers), vectors, (0,), lambda metric, providers: metric.measure(providers))
+        values = self._measure(0, range(peers), vectors, (0,), CustomMetric.measure, {})
         validation_columns = VALIDATION_COLUMNS if self._problem.validation is not None else ()
         self.peer_columns, self.network_columns = (
             tuple(values.per_peer),
@@ -137,9 +148,11 @@ class CustomMetricEvaluator:
                 f"metric {duplicates[0]} has the same name as another column of the results. Rename the metric."
             )
 
-    def _measure_or_warn(self, metric: CustomMetric, providers: ArgumentProviders) -> dict[str, float]:
+    def _measure_or_warn(
+        self, metric: CustomMetric, providers: ArgumentProviders, call: tuple[object, ...]
+    ) -> dict[str, float]:
         try:
-            return metric.measure(providers)
+            return metric.measure(providers, call)
         except UsageError as error:
             self._warn(f"{without_period(error)}. The run continues without this metric.")
             return {}
@@ -150,7 +163,8 @@ class CustomMetricEvaluator:
         present: Sequence[int],
         vectors: torch.Tensor,
         honest: Sequence[int],
-        measure: Callable[[CustomMetric, ArgumentProviders], dict[str, float]],
+        call_metric: Callable[[CustomMetric, ArgumentProviders, tuple[object, ...]], dict[str, float]],
+        memories: FunctionMemories,
     ) -> CustomMetricValues:
         per_peer: dict[str, PeerFloats] = {}
         network: dict[str, float] = {}
@@ -159,7 +173,19 @@ class CustomMetricEvaluator:
             for name, value in values.items():
                 per_peer.setdefault(name, np.full(self._problem.peers, np.nan))[peer] = value
 
-        common_providers: dict[str, Callable[[], Any]] = {"round": lambda: round, "test": self._test_data}
+        def measure(metric: CustomMetric, providers: ArgumentProviders, peer: int | None = None) -> dict[str, float]:
+            def memory() -> dict[Any, Any]:
+                return memories.setdefault((f"metric {metric.name}", peer), {})
+
+            return call_metric(metric, {**providers, "peer": lambda: peer, "memory": memory}, (round, peer))
+
+        common_providers: dict[str, Callable[[], Any]] = {
+            "round": lambda: round,
+            "rounds": lambda: self._problem.recipe.rounds,
+            "peers": lambda: self._problem.peers,
+            "seed": lambda: self._problem.recipe.seed,
+            "test": self._test_data,
+        }
         validates = self._problem.validation is not None and not self._problem.recipe.stops_early
         with single_threaded():
             for peer in honest:
@@ -169,7 +195,7 @@ class CustomMetricEvaluator:
                     **common_providers,
                 }
                 for metric in self._model_metrics:
-                    store(peer, measure(metric, providers))
+                    store(peer, measure(metric, providers, peer))
                 if validates:
                     store(peer, self._validation_scores(vectors[peer]))
                 if self._output_metrics:
@@ -179,7 +205,7 @@ class CustomMetricEvaluator:
                         for name, values in (("outputs", outputs), ("targets", targets))
                     }
                     for metric in self._output_metrics:
-                        store(peer, measure(metric, providers))
+                        store(peer, measure(metric, providers, peer))
             if self._network_metrics:
                 providers = {
                     "models": lambda: [self._model_from_vector(vectors[peer]) for peer in present],

@@ -16,6 +16,7 @@ from p2pfl.graphs import named
 from p2pfl.learning.decision import class_counts, rare_classes
 from p2pfl.recipe.saved_rounds import BestRound, Row
 from p2pfl.recipe.topology_writing import topology_to_toml
+from p2pfl.recipe.user_code.fresh_state import StateMark
 from p2pfl.simulation.results.csv_rows import (
     ColumnValues,
     columns_to_rows,
@@ -35,6 +36,7 @@ from p2pfl.simulation.setup.data_split import partition_class_counts
 from p2pfl.simulation.setup.engine_interface import PeerCounts, PeerFloats, RoundReport, RoundSpan, StateTensors
 from p2pfl.simulation.setup.problem import Problem
 from p2pfl.simulation.state import checkpoints
+from p2pfl.simulation.state.function_memory import pack_memories
 from p2pfl.specs import parse_name
 from p2pfl.storage.files import atomic_files
 from p2pfl.storage.run_layout import (
@@ -147,6 +149,7 @@ class SimulationRecorder:
         self.has_converged = False  # whether the run has ended because of `stop_after`
         self.has_replaced_models = False  # whether the run ends with other models than those of its last round
         self.models_saved = True  # False if saving the models failed
+        self.unsaved_state = ""  # the name of a variable of the user's code that checkpoints lack
         self._stop_requested = False
         self._should_stop = stopped
         self._layout = layout
@@ -169,6 +172,7 @@ class SimulationRecorder:
             select_byzantine_peers(problem.peers, recipe.attackers, recipe.seed) if recipe.attack else None
         )
         self.own = CustomMetricEvaluator(problem, layout, self.warn)
+        self._user_state = StateMark()  # after the trial of the metrics
         self.own_tests = OwnTestEvaluator(problem, layout)
         self.best: BestRound | None = None  # the round with the best validation score
         self._has_rare_class = bool(rare_classes(class_counts(problem.data.train)))
@@ -363,7 +367,9 @@ class SimulationRecorder:
                 checkpoints.write_digests(self.folder, checkpoints.input_digests(self.problem))
                 atomic_files.sync_folder(self.folder)  # persist the directory entries of these files
                 self._contents_written = True
-            checkpoints.write(self.folder, self.problem.recipe, self._layout, round, vectors, memory or {})
+            self.unsaved_state = self.unsaved_state or self._user_state.first_change()
+            memory = {**(memory or {}), **pack_memories(self.problem.memories, self.unsaved_state)}
+            checkpoints.write(self.folder, self.problem.recipe, self._layout, round, vectors, memory)
         except OSError as error:
             self.warn(f"could not save the checkpoint of round {round}: {error}. The run continues.")
         self._last_save_time = time.monotonic()

@@ -8,9 +8,15 @@ from typing import Any
 from p2pfl.errors import UnusedInput, UsageError
 
 
-def warn_unused(name: str, reason: str) -> None:
-    """Warn the caller of `simulate` or `sweep` about a harmless argument that has no effect."""
-    warnings.warn(f"{name} has no effect, because {reason}.", UnusedInput, stacklevel=3)
+def warn_unused(name: str, reason: str, depth: int = 0) -> None:
+    """Warn the caller of `simulate` or `sweep` about an argument that has no effect.
+
+    Args:
+        depth: The number of calls between that function and this one.
+    """
+    warnings.warn(
+        f"{name} has no effect, because {reason}.", UnusedInput, stacklevel=4 + depth
+    )  # `isolated` adds a call
 
 
 def with_named_data(settings: Mapping[str, Any], train: Any, test: object) -> tuple[dict[str, Any], Any]:

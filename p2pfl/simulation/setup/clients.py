@@ -1,6 +1,6 @@
 """Resolves the `clients` setting, in any of its forms, into a dataset with one named partition per peer."""
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import cached_property, partial
 from typing import Any
@@ -25,6 +25,7 @@ from p2pfl.simulation.setup.data_split import client_key
 from p2pfl.simulation.setup.dataset import data_in, resolve_data
 from p2pfl.simulation.setup.problem import OWN
 from p2pfl.specs import create_from_spec, join_names, plugins, split_names
+from p2pfl.specs.calling import describe_unknown_inputs, seeded
 
 _POOLED_NAME = "the clients' data"
 _FOLD_MESSAGE = (
@@ -158,17 +159,10 @@ def _divide_by_function(source: _Source) -> ClientData:
         "labels": lambda: source.data.train.targets.numpy().copy(),
         "test_labels": lambda: source.data.test.targets.numpy().copy(),
         "train": lambda: source.data.train if source.train is None or recipe.fold else source.train,
-        "peers": lambda: recipe.peers,
-        "seed": lambda: recipe.seed_for("data"),
     }
-    parameters = plugins.function_parameters(spec)
-    if unknown := [name for name, is_required in parameters.items() if is_required and name not in providers]:
-        raise RecipeError(
-            f"the clients function has the parameter {unknown[0]!r}, for which there is no value. Give it a "
-            f"default, or name it one of: {', '.join(providers)}."
-        )
-    arguments = {name: providers[name]() for name in parameters if name in providers}
-    given: Any = create_from_spec("clients", spec, {}, **arguments)
+    arguments = partition_arguments(recipe, spec, providers)
+    seeding = seeded("clients", seed=recipe.seed_for("data"))
+    given: Any = create_from_spec("clients", spec, {}, seeding=seeding, **arguments)
     if not arguments.keys() & {"labels", "train"}:
         return _divide(source, given)
     if _are_client_ids(given):
@@ -178,6 +172,17 @@ def _divide_by_function(source: _Source) -> ClientData:
         return divide_by_indices(source.data, clients, train, source.test, in_test_set="test_labels" in arguments)
     has_test_set = source.test is None and len(source.data.test) > 0
     return _pool(replace(source, test=source.data.test) if has_test_set else source, clients)
+
+
+def partition_arguments(recipe: Recipe, spec: str, data_providers: Mapping[str, Callable[[], Any]]) -> dict[str, Any]:
+    """Return the arguments that a partitioning function asks for, or raise `RecipeError` if one is unknown."""
+    providers = {**data_providers, "peers": lambda: recipe.peers, "seed": lambda: recipe.seed_for("data")}
+    parameters = plugins.function_parameters(spec)
+    required = [name for name, is_required in parameters.items() if is_required]
+    if problem := describe_unknown_inputs(required, [*providers, "memory"]):
+        raise RecipeError(f"the clients function {spec}: {problem}")
+    arguments = {name: providers[name]() for name in parameters if name in providers}
+    return {**arguments, "memory": {}} if "memory" in required else arguments
 
 
 def _are_client_ids(given: Any) -> bool:

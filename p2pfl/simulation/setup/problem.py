@@ -4,6 +4,7 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from functools import cached_property
 from pathlib import Path
+from typing import Any, TypeAlias
 
 import msgspec
 import numpy as np
@@ -34,6 +35,8 @@ from p2pfl.storage.models.model_files import save_model
 from p2pfl.storage.models.model_metadata import SIMULATED
 from p2pfl.storage.models.training_records import TrainingRecord
 from p2pfl.vectors.layout import ModelLayout
+
+FunctionMemories: TypeAlias = dict[tuple[str, int | None], dict[Any, Any]]  # by function, and by peer if it has one
 
 OWN = "own"  # the name in a recipe for a model, dataset or clients that were passed as Python objects
 
@@ -76,6 +79,8 @@ class Problem:
             `build` always returns a module on the CPU.
         fast_path_mismatch: How a fast path differed from the reference step, if the run has restarted for that reason.
         pooled_steps: The steps per round of a pooled model with `fair_baselines`, or else 0.
+        memories: The `memory` of each of the user's functions in the current run.
+        shared_state: The name of a variable that training changes for all peers, which then need a single process.
     """
 
     recipe: Recipe
@@ -104,6 +109,8 @@ class Problem:
     fast_path_mismatch: str = ""
     legacy_codes: bool = False
     pooled_steps: int = 0
+    memories: FunctionMemories = field(default_factory=dict, repr=False, compare=False)
+    shared_state: str = ""
     _tried_devices: dict[str, DeviceChoice] = field(default_factory=dict, repr=False, compare=False)
 
     def try_device(self) -> DeviceChoice:

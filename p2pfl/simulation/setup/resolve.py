@@ -57,6 +57,7 @@ from p2pfl.recipe.from_settings import DP_SGD_DEFAULTS, build_run_recipe, recipe
 from p2pfl.recipe.recipe import Recipe
 from p2pfl.recipe.size_limits import check_simulation_size
 from p2pfl.recipe.topology_files import TopologyLike, load_schedule, load_topology
+from p2pfl.recipe.user_code.fresh_state import StateMark
 from p2pfl.seeds import derive_seed
 from p2pfl.simulation.setup.clients import resolve_clients
 from p2pfl.simulation.setup.data_split import (
@@ -414,7 +415,9 @@ def _make_model_builder(
         if model is not None or is_function_reference(recipe.model):
             first = build()
             device = module_device(first)
-            if is_gpu(device) or not {*first.parameters()}.isdisjoint(build().parameters()):  # as in `lambda: module`
+            after_first = StateMark()
+            is_reused = is_gpu(device) or not {*first.parameters()}.isdisjoint(build().parameters())  # `lambda: module`
+            if is_reused or after_first.first_change():  # a function with state may build another model each time
                 build = partial(copy_module, module_on_cpu(first))
     if dtype == torch.float64 != widest_float_dtype(device):
         device = torch.device("cpu")

@@ -25,6 +25,7 @@ from p2pfl.seeds import derive_seed
 from p2pfl.simulation.setup.engine_interface import PeerFloats
 from p2pfl.simulation.setup.problem import Problem
 from p2pfl.simulation.setup.topology import client_inputs, with_nodes_named
+from p2pfl.specs import plugins
 from p2pfl.vectors.layout import load_vector_into_module
 
 # Chooses the graph of a round from the trained models [peers, size] and the training losses of that round.
@@ -151,13 +152,16 @@ def _choose_graph(problem: Problem, round: int, trained: torch.Tensor, losses: P
 
     providers: dict[str, Callable[[], Any]] = {
         "round": lambda: round,
+        "memory": lambda: problem.memories.setdefault(("topology", None), {}),
         "losses": losses.copy,
         "vectors": lambda: trained[:, : parameter_element_count(layout)].to("cpu", copy=True),
         "models": lambda: list(map(to_module, trained)),
     }
     inputs = {name: providers[name]() for name in named.requested_inputs(spec) if name in providers}
     inputs |= client_inputs(spec, problem.data, problem.parts, problem.names)
-    schedule = named.schedule_for_clients(spec, problem.peers, recipe.seed_for("topology"), inputs)
+    if plugins.function_parameters(spec).get("rounds"):
+        inputs["rounds"] = recipe.rounds
+    schedule = named.schedule_for_clients(spec, problem.peers, recipe.seed_for("topology"), inputs, round)
     schedule = with_nodes_named(schedule, problem.names, named.requested_inputs(spec))
     graph = apply_mixing_method(schedule, recipe.mixing).at(round)
     if error := topology_incompatibility(recipe.method, Schedule(spec, problem.peers, None, lambda _: graph)):

@@ -5,6 +5,7 @@ from dataclasses import replace
 from typing import Any
 
 import numpy as np
+import torch
 
 from p2pfl.data.examples import Data
 from p2pfl.data.partition import Indices
@@ -32,6 +33,8 @@ def client_inputs(spec: str, data: Data, parts: Sequence[Indices], names: Sequen
         )
     counts = count_classes(data, parts)[1] if wanted else np.zeros((0, 0))
     facts = {"names": list(names), "sizes": counts.sum(axis=1), "label_counts": counts}
+    if "train" in wanted:
+        facts["train"] = [data.train.batch(torch.from_numpy(part)) for part in parts]
     return {name: facts[name] for name in wanted}
 
 
@@ -51,6 +54,8 @@ def unweighted_schedule(
     seed = recipe.seed_for("topology")
     if topology is not None:
         schedule = load_schedule(topology)
+        if schedule.origin is None:  # `at` keeps the graphs that the run's identity has already drawn
+            schedule = named.with_seeded_draws(replace(schedule, draw=schedule.at), seed)
     elif named.is_adaptive(spec):
         schedule = Schedule(spec, peers, None, lambda _: Topology(spec, peers, ()))
     elif named.requested_inputs(spec):
@@ -87,7 +92,7 @@ def with_nodes_named(schedule: Schedule, names: Sequence[str], inputs: Sequence[
         TopologyError: The nodes and the clients have different names, or the nodes could be either rows or names.
     """
     position = {name: index for index, name in enumerate(names)}
-    has_rows = any(name != "round" for name in inputs)
+    has_rows = any(name not in ("round", "memory") for name in inputs)
 
     def reorder(topology: Topology) -> Topology:
         labels = respell(topology.labels, names)

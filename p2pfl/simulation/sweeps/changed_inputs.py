@@ -1,13 +1,14 @@
 """Reads the user's data once per sweep, and sets aside the runs whose data, model or opened files have changed."""
 
 from collections.abc import Callable, Iterator, Sequence
+from contextlib import nullcontext
 from functools import cache, partial
 from itertools import count
 from pathlib import Path
-from typing import Any
 
 import msgspec
 
+from p2pfl.data.sources.load import data_function_arguments
 from p2pfl.errors import P2pflError, UsageError
 from p2pfl.learning.models.named import Builder
 from p2pfl.printable import format_names, pluralize
@@ -20,6 +21,7 @@ from p2pfl.simulation.identity.files import MAX_READ_BYTES
 from p2pfl.simulation.identity.model import ModelCall, hash_model, is_repeatable
 from p2pfl.simulation.identity.observed import ObservedInputs, read_inputs, write_inputs
 from p2pfl.simulation.identity.run import DATA_ARGUMENTS
+from p2pfl.simulation.setup.clients import partition_arguments
 from p2pfl.simulation.sweeps.earlier_runs import recorded_folders
 from p2pfl.simulation.sweeps.jobs import SweepJob, model_function
 from p2pfl.specs import create_from_spec, is_function_reference, plugins
@@ -199,20 +201,19 @@ def _data_sources(job: SweepJob) -> Iterator[DataSource]:
             yield DataSource(f"{key} {job.identity[key]}", partial(job.objects.get, key), job.objects[key])
     if is_function_reference(recipe.data) and "train" not in job.objects:
         function = import_user_function(recipe.data)
-        yield DataSource(f"data {recipe.data}", function, function)
+        inputs = data_function_arguments(recipe.data, function, recipe.seed_for("data"))
+        yield DataSource(f"data {recipe.data} {inputs or ''}".strip(), partial(function, **inputs), function)
     clients = job.objects.get("clients", recipe.clients)
     if "clients" in job.identity and (callable(clients) or plugins.split_function_spec(recipe.clients)):
         spec = str(register_function("clients", clients))
         parameters = plugins.function_parameters(spec)
         if not parameters.keys() & {"labels", "test_labels", "train"}:  # otherwise, it divides other data
-            offered = {"peers": recipe.peers, "seed": recipe.seed_for("data")}
-            arguments: dict[str, Any] = {name: value for name, value in offered.items() if name in parameters}
+            arguments = dict(sorted(partition_arguments(recipe, spec, {}).items()))
             source = f"clients {recipe.clients} {job.identity['clients']} {arguments}"
             reference, _ = plugins.split_function_spec(spec) or (spec, "")
             function = plugins.get_function("clients", reference)
-            yield DataSource(
-                source, lambda: create_from_spec("clients", spec, {}, **arguments), function, has_clients=True
-            )
+            load = partial(create_from_spec, "clients", spec, {}, seeding=nullcontext(), **arguments)
+            yield DataSource(source, load, function, has_clients=True)
 
 
 def set_aside(folder: Path, record: SweepRecord) -> None:

@@ -18,6 +18,7 @@ from p2pfl.recipe.auto import is_auto
 from p2pfl.recipe.from_settings import baseline_overrides, build_run_recipe, recipe_to_settings
 from p2pfl.recipe.recipe import Recipe
 from p2pfl.recipe.relative_paths import PATH_SETTINGS
+from p2pfl.recipe.user_code.fresh_state import isolated, seeded_run, without_traces
 from p2pfl.recipe.user_code.loading import PLUGIN_SETTINGS, import_user_function, register_custom_functions
 from p2pfl.recipe.user_code.objects import collect_custom_functions
 from p2pfl.runtime.opened_files import watch_calls
@@ -33,8 +34,9 @@ from p2pfl.simulation.ray.ship_code import ValueWithCode
 from p2pfl.simulation.results.warning_output import collect_warnings
 from p2pfl.simulation.setup.problem import Problem
 from p2pfl.simulation.state import checkpoints
+from p2pfl.simulation.state.function_memory import unsaved_state
 from p2pfl.specs import is_function_reference, plugins, split_names
-from p2pfl.storage.models.model_files import read_checkpoint_metadata
+from p2pfl.storage.models.model_files import read_checkpoint_metadata, read_extra_tensors
 from p2pfl.storage.run_layout import BASELINES_DIR, CHECKPOINTS_DIR
 from p2pfl.storage.run_lock import lock_run_folder
 from p2pfl.telemetry.json_values import to_json
@@ -157,7 +159,10 @@ def resolve_job(job: SweepJob) -> Problem:
     """Load the data and the model of a job, without running it."""
     from p2pfl.simulation.simulate import resolve_with_objects
 
-    return resolve_with_objects(build_run_recipe(register_custom_functions(job.settings)), job.objects, resumed=None)
+    with isolated([value for name, value in job.objects.items() if name not in ("engine", "track")]), without_traces():
+        recipe = build_run_recipe(register_custom_functions(job.settings))
+        with seeded_run(recipe.seed, recipe.seed_for("data")):
+            return resolve_with_objects(recipe, job.objects, resumed=None)
 
 
 def load_finished_result(job: SweepJob) -> Row | None:
@@ -190,6 +195,7 @@ def _has_same_inputs(job: SweepJob, summary: Mapping[str, Any]) -> bool:
 
 
 @limit_threads(1)  # runs execute in parallel, and their results must not depend on the number of workers
+@isolated()
 def run_job(job: SweepJob, stopped: Callable[[], bool] | None = None) -> Row:
     """Run or resume a sweep job and return its result row. Exceptions are reported in the row's "error" entry.
 
@@ -209,6 +215,9 @@ def run_job(job: SweepJob, stopped: Callable[[], bool] | None = None) -> Row:
         register_custom_functions(job.settings)
         recipe = build_run_recipe(job.settings)
         resume = _can_resume(job, recipe)
+        if resume and (unsaved := unsaved_state(read_extra_tensors(checkpoints.checkpoint_path(folder.path)))):
+            warnings.append(f"{unsaved}, so the run starts again. To resume runs, keep state in the parameter memory.")
+            resume = False
         if folder.path.exists() and not resume:
             with lock_run_folder(folder.path):  # ensure that no other process is using the folder
                 shutil.rmtree(folder.path)  # discard an attempt that cannot be resumed

@@ -21,6 +21,7 @@ from p2pfl.recipe.size_limits import MAX_RUNS, check_grid_size
 from p2pfl.recipe.toml import Sweep, normalize_axis, read_sweep
 from p2pfl.recipe.topology_files import as_topology, with_peer_count
 from p2pfl.recipe.topology_writing import portable_topology, save_topology
+from p2pfl.recipe.user_code.fresh_state import rewind, watch
 from p2pfl.recipe.user_code.loading import PLUGIN_SETTINGS, register_custom_functions, unload_modified_files
 from p2pfl.recipe.user_code.objects import readable_name
 from p2pfl.simulation.baselines import BASELINE_NAMES
@@ -88,6 +89,7 @@ class Plan:
                 recipe, references = build_run_recipe(settings), self.sweep.references
             except RecipeError:
                 recipe, references = convert_types(settings, Recipe), ()
+            rewind()  # checking the settings has called the user's code, whose state is part of a run's identity
             inputs = {key: value for key, value in objects.items() if key != "engine"}
             baselines = {
                 name: create_job(baseline_recipe(recipe, name), out, inputs, names, known, hasher)
@@ -143,6 +145,7 @@ def build_plan(
     plugins.forget_components()
     start, common = (base, overrides) if isinstance(base, Sweep) else (Sweep({}), {**(base or {}), **overrides})
     common = {key: value for key, value in common.items() if value is not None and key not in grid}
+    watch([value for key, value in [*common.items(), *grid.items()] if key not in ("engine", "track")])
     if isinstance(common.get("train"), str | Path) and "data" in grid:
         raise UsageError(f"train is {common['train']}, but the grid varies data. Specify only one of them.")
     common, train = with_named_data(common, common.get("train"), common.get("test"))

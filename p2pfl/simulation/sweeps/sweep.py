@@ -16,6 +16,7 @@ from p2pfl.errors import UsageError
 from p2pfl.recipe.folds import expand_folds
 from p2pfl.recipe.recipe import Recipe
 from p2pfl.recipe.toml import Sweep
+from p2pfl.recipe.user_code.fresh_state import isolated, rewind
 from p2pfl.runtime.signals import handle_interrupts
 from p2pfl.simulation.identity.digests import WEIGHTS
 from p2pfl.simulation.ray.ship_code import ValueWithCode
@@ -67,6 +68,7 @@ class Step:
     left_s: float | None
 
 
+@isolated()
 def sweep(
     base: Sweep | Recipe | Mapping[str, Any] | str | Path | None = None,
     grid: Mapping[str, Any] | Sequence[Mapping[str, Any]] | None = None,
@@ -161,6 +163,7 @@ def sweep(
         note = partial(_show_note, say)
         table, jobs = _prepare(plans, folder, slice(index - 1, None, count), note)
         jobs = [msgspec.structs.replace(job, track=track) if isinstance(track, str) else job for job in jobs]
+        rewind()  # workers receive the user's code as it is now
         return _run_jobs(jobs, table, workers, on, address, progress, say, note)
 
 

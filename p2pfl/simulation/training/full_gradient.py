@@ -32,7 +32,7 @@ class FullGradient:
         recipe = problem.recipe
         self._device = problem.choose_device()
         self._dtype = torch.float64 if recipe.dtype == "float64" else torch.float32
-        with preserve_rng_state(self._device):
+        with preserve_rng_state(self._device, seed=0):
             self._module = problem.build_as(self._dtype).to(self._device).eval()
         for layer in self._module.modules():
             if isinstance(layer, torch.nn.RNNBase):  # cuDNN computes their gradients only in training mode

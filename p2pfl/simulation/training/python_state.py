@@ -2,14 +2,13 @@
 
 import itertools
 import random
-import sys
 import zlib
 from argparse import Namespace
 from collections import deque
 from collections.abc import Container, Iterator, Mapping
 from contextlib import suppress
 from functools import partial
-from types import BuiltinMethodType, CodeType, FunctionType, MethodType, ModuleType, SimpleNamespace
+from types import BuiltinMethodType, FunctionType, MethodType, ModuleType, SimpleNamespace
 from typing import Any
 
 import numpy as np
@@ -18,11 +17,11 @@ from torch import nn
 
 from p2pfl.learning.step.loss import FixedDeviceLoss
 from p2pfl.optimization.losses import NamedLoss
+from p2pfl.recipe.user_code.variables import is_known_package, is_user_module, names_in
 
 _MAX_DEPTH = 8  # references that are followed from a layer or a loss
 _MAX_ITEMS = 1000  # items that are read from a container, which may be a whole dataset
 _MAX_ARRAY_BYTES = 1 << 24
-_KNOWN_PACKAGES = frozenset({"torch", "numpy", "p2pfl", *sys.stdlib_module_names}) - {"__main__"}
 _CONTAINERS = (list, tuple, deque, set, dict)
 
 
@@ -32,6 +31,7 @@ class StateSnapshot:
     def __init__(self, roots: Mapping[str, object], ignored_ids: Container[int], *, follows_code: bool) -> None:
         """Record the state. `follows_code` adds the class attributes, closures and globals of the user's code."""
         self._states: dict[str, object] = {}
+        self._numbers: list[str] = []  # the paths of the Python numbers
         self._visited: dict[int, object] = {}  # keeps the values alive, so that no other value gets their address
         self._storages: list[torch.Tensor] = []  # the same for memory that an assignment to `.data` would free
         pending = deque((name, value, 0) for name, value in roots.items())
@@ -40,6 +40,8 @@ class StateSnapshot:
             if id(value) in ignored_ids:
                 continue
             self._states[path] = _state_of(value)
+            if isinstance(value, int | float):
+                self._numbers.append(path)
             if isinstance(value, torch.Tensor):
                 self._storages.append(value.detach())
             if id(value) in self._visited or depth == _MAX_DEPTH:
@@ -54,6 +56,11 @@ class StateSnapshot:
     def first_change(self, earlier: "StateSnapshot") -> str:
         """Return the path of a value that differs from an earlier snapshot, or an empty string."""
         return next((path for path, state in self._states.items() if earlier._states.get(path) != state), "")
+
+    def first_changed_number(self, earlier: "StateSnapshot") -> str:
+        """Return the path of a number, such as a counter, that has another value in an earlier snapshot, or ""."""
+        common = [path for path in self._numbers if path in earlier._states]
+        return next((path for path in common if earlier._states[path] != self._states[path]), "")
 
 
 def _state_of(value: Any) -> object:
@@ -87,7 +94,7 @@ def _members(value: Any) -> Iterator[tuple[object, object]]:
         yield from value.bit_generator.state.items()
     elif isinstance(value, np.random.RandomState):
         yield from value.get_state(legacy=False).items()
-    elif isinstance(value, SimpleNamespace | Namespace) or not _is_known_package(type(value).__module__):
+    elif isinstance(value, SimpleNamespace | Namespace) or not is_known_package(type(value).__module__):
         yield from getattr(value, "__dict__", {}).items()
 
 
@@ -103,11 +110,11 @@ def _code_references(value: Any) -> Iterator[tuple[object, object]]:
         yield "function", value.loss
     elif isinstance(value, FunctionType):
         yield "__wrapped__", getattr(value, "__wrapped__", None)
-        if _is_user_module(value.__globals__.get("__name__")):
+        if is_user_module(value.__globals__.get("__name__")):
             yield from _function_variables(value)
     else:
         for base in (value if isinstance(value, type) else type(value)).__mro__:
-            if _is_user_module(base.__module__):
+            if is_user_module(base.__module__):
                 yield from ((f"{base.__name__}.{name}", member) for name, member in vars(base).items())
 
 
@@ -118,25 +125,9 @@ def _function_variables(function: FunctionType) -> Iterator[tuple[object, object
     for name, cell in zip(function.__code__.co_freevars, function.__closure__ or (), strict=True):
         with suppress(ValueError):  # the variable has no value yet
             yield name, cell.cell_contents
-    names = sorted(_names_in(function.__code__))
+    names = sorted(names_in(function.__code__))
     for name in names:
         value = function.__globals__.get(name)
         yield name, value
-        if isinstance(value, ModuleType) and _is_user_module(value.__name__):
+        if isinstance(value, ModuleType) and is_user_module(value.__name__):
             yield from ((f"{name}.{attribute}", vars(value).get(attribute)) for attribute in names)
-
-
-def _names_in(code: CodeType) -> set[str]:
-    return set(code.co_names).union(*(_names_in(inner) for inner in code.co_consts if isinstance(inner, CodeType)))
-
-
-def _is_known_package(module_name: str | None) -> bool:
-    return str(module_name).partition(".")[0] in _KNOWN_PACKAGES
-
-
-def _is_user_module(name: str | None) -> bool:
-    """Return whether a Python module is not an installed library, whose globals are caches and registries."""
-    if _is_known_package(name):
-        return False
-    file = str(getattr(sys.modules.get(str(name)), "__file__", ""))
-    return "site-packages" not in file and "dist-packages" not in file

@@ -10,6 +10,7 @@ import numpy as np
 import torch
 
 from p2pfl.recipe.user_code.objects import register_received
+from p2pfl.specs.calling import SEEDING, Seeding
 
 _MKLDNN: Any = torch.backends.mkldnn  # its settings have no annotations
 
@@ -31,11 +32,13 @@ class ProcessState:
     torch_rng: torch.Tensor = field(default_factory=torch.get_rng_state)
     numpy_rng: Any = field(default_factory=np.random.get_state)
     python_rng: Any = field(default_factory=random.getstate)
+    seeding: Seeding | None = field(default_factory=SEEDING.get)
     warning_filters: list[Any] = field(default_factory=_builtin_warning_filters)
 
     def apply(self) -> None:
         """Give the current process this state."""
         register_received(self.functions)
+        SEEDING.set(self.seeding)
         torch.set_default_dtype(self.default_dtype)
         torch.set_deterministic_debug_mode(self.deterministic_mode)
         _MKLDNN.enabled = self.uses_mkldnn

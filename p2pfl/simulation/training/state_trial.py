@@ -1,0 +1,112 @@
+"""Finds the state that training keeps outside a model's `state_dict`, which peers neither exchange nor save."""
+
+from dataclasses import dataclass
+
+import torch
+from torch import nn
+
+from p2pfl.averaging.contract_checks import run_trial_round
+from p2pfl.data.lazy_examples import LazyExamples
+from p2pfl.data.nested import tensors_in
+from p2pfl.errors import suppress_warnings
+from p2pfl.learning.modules import has_only_known_layers, preserve_rng_state
+from p2pfl.learning.step.dry_run import trial_batch
+from p2pfl.recipe.user_code.fresh_state import StateMark, has_watched_code, watched_iterators, without_traces
+from p2pfl.runtime.worker_pool import single_threaded
+from p2pfl.simulation.setup.problem import Problem
+from p2pfl.simulation.training.python_state import StateSnapshot
+from p2pfl.specs import plugins
+
+_TRIAL_SAMPLES = 8
+
+
+@dataclass(frozen=True)
+class HiddenState:
+    """The names of variables that training changes, each "" if there is none.
+
+    Attributes:
+        in_model: An attribute or an unsaved buffer of each peer's model, other than a cache.
+        shared: A variable that all peers of a process share, other than a cache.
+    """
+
+    in_model: str = ""
+    shared: str = ""
+
+
+def find_hidden_state(problem: Problem) -> HiddenState:
+    """Run the user's training code twice on one batch. A cache changes only the first time, and changes no output."""
+    if not has_watched_code():
+        return HiddenState()
+    with without_traces(), single_threaded(), suppress_warnings(".*"):
+        try:
+            return _run_trial(problem)
+        except Exception:  # the run reports the errors of the user's code
+            return HiddenState()
+
+
+def _run_trial(problem: Problem) -> HiddenState:
+    train = problem.data.train
+    if isinstance(train, LazyExamples) and train.is_stream and watched_iterators():
+        return HiddenState()  # the run would lose the samples that are read here
+    module = problem.build().to(problem.scoring_device)
+    start = _snapshot(module)
+    _run_training_code(problem, module)
+    after_first = _snapshot(module)
+    mark = StateMark()
+    _run_training_code(problem, module)
+    shared = mark.first_change()
+    after_second = _snapshot(module)
+    if counter := after_second.first_changed_number(after_first):
+        return HiddenState(counter, shared)
+    changed = after_second.first_change(after_first) or after_first.first_change(start)
+    if changed and not _evaluates_alike(problem, module):
+        return HiddenState(changed, shared)
+    return HiddenState(shared=shared)
+
+
+def _run_training_code(problem: Problem, module: nn.Module) -> None:
+    recipe = problem.recipe
+    with preserve_rng_state(problem.scoring_device, seed=0), torch.enable_grad():
+        if plugins.split_function_spec(recipe.algorithm):
+            run_trial_round(recipe.method.algorithm)
+        step = problem.batch_loss(module.train())
+        batch = trial_batch(problem.data.train, min(_TRIAL_SAMPLES, recipe.batch_size))
+        if problem.loss is not None or not has_only_known_layers(module):
+            step(*step.prepare(*batch))
+
+
+def _exchanged_tensors(module: nn.Module) -> dict[str, torch.Tensor]:
+    """Return the parameters and buffers that evaluation receives, which include all integer buffers."""
+    saved = module.state_dict().keys()
+    buffers = {name: each for name, each in module.named_buffers() if name in saved or not each.is_floating_point()}
+    return {**dict(module.named_parameters()), **buffers}
+
+
+def _snapshot(module: nn.Module) -> StateSnapshot:
+    ignored_ids = set(map(id, _exchanged_tensors(module).values()))
+    return StateSnapshot({"model": module}, ignored_ids, follows_code=False)
+
+
+def _evaluates_alike(problem: Problem, trained: nn.Module) -> bool:
+    """Return whether a new module computes the outputs of the trained one after it has received its tensors."""
+    untrained = problem.build().to(problem.scoring_device)
+    values = _exchanged_tensors(trained)
+    for name, tensor in _exchanged_tensors(untrained).items():
+        tensor.data = values[name].detach().clone()
+    outputs = []
+    for module in (trained, untrained):
+        step = problem.batch_loss(module.eval())
+        with without_traces(), preserve_rng_state(problem.scoring_device, seed=0), torch.no_grad():
+            inputs, targets = step.prepare(
+                *trial_batch(problem.data.train, min(_TRIAL_SAMPLES, problem.recipe.batch_size))
+            )
+            try:
+                outputs.append(list(tensors_in(step.forward(inputs, targets))))
+            except Exception:  # the module may need an attribute that only training creates
+                outputs.append([])
+    first, second = outputs
+    return len(first) == len(second) and all(map(_is_close, first, second))
+
+
+def _is_close(first: torch.Tensor, second: torch.Tensor) -> bool:
+    return first.shape == second.shape and torch.allclose(first, second, rtol=1e-6, atol=1e-9, equal_nan=True)
