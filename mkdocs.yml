@@ -172,6 +172,7 @@ nav:
           - reference/training.md
           - reference/unequal_loops.md
           - reference/loop_optimizers.md
+          - reference/user_code.md
           - reference/algorithm_interface.md
           - reference/simulation.md
           - reference/diagnosis.md

@@ -14,9 +14,8 @@ def warn_unused(name: str, reason: str, depth: int = 0) -> None:
     Args:
         depth: The number of calls between that function and this one.
     """
-    warnings.warn(
-        f"{name} has no effect, because {reason}.", UnusedInput, stacklevel=4 + depth
-    )  # `isolated` adds a call
+    # `isolated` adds a call around these functions.
+    warnings.warn(f"{name} has no effect, because {reason}.", UnusedInput, stacklevel=4 + depth)
 
 
 def with_named_data(settings: Mapping[str, Any], train: Any, test: object) -> tuple[dict[str, Any], Any]:

@@ -55,12 +55,15 @@ class StateSnapshot:
 
     def first_change(self, earlier: "StateSnapshot") -> str:
         """Return the path of a value that differs from an earlier snapshot, or an empty string."""
-        return next((path for path, state in self._states.items() if earlier._states.get(path) != state), "")
+        return next(iter(self.changes(earlier)), "")
 
-    def first_changed_number(self, earlier: "StateSnapshot") -> str:
-        """Return the path of a number, such as a counter, that has another value in an earlier snapshot, or ""."""
-        common = [path for path in self._numbers if path in earlier._states]
-        return next((path for path in common if earlier._states[path] != self._states[path]), "")
+    def changes(self, earlier: "StateSnapshot") -> list[str]:
+        """Return the paths of all values that differ from an earlier snapshot."""
+        return [path for path, state in self._states.items() if earlier._states.get(path) != state]
+
+    def changed_numbers(self, earlier: "StateSnapshot") -> list[str]:
+        """Return the paths of the numbers, such as counters, that have another value in an earlier snapshot."""
+        return [path for path in self._numbers if earlier._states.get(path, self._states[path]) != self._states[path]]
 
 
 def _state_of(value: Any) -> object:

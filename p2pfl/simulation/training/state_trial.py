@@ -1,6 +1,7 @@
 """Finds the state that training keeps outside a model's `state_dict`, which peers neither exchange nor save."""
 
 from dataclasses import dataclass
+from functools import partial
 
 import torch
 from torch import nn
@@ -49,19 +50,17 @@ def _run_trial(problem: Problem) -> HiddenState:
     if isinstance(train, LazyExamples) and train.is_stream and watched_iterators():
         return HiddenState()  # the run would lose the samples that are read here
     module = problem.build().to(problem.scoring_device)
-    start = _snapshot(module)
+    start = _snapshot(module.train())
     _run_training_code(problem, module)
     after_first = _snapshot(module)
     mark = StateMark()
     _run_training_code(problem, module)
     shared = mark.first_change()
     after_second = _snapshot(module)
-    if counter := after_second.first_changed_number(after_first):
-        return HiddenState(counter, shared)
-    changed = after_second.first_change(after_first) or after_first.first_change(start)
-    if changed and not _evaluates_alike(problem, module):
-        return HiddenState(changed, shared)
-    return HiddenState(shared=shared)
+    if counters := after_second.changed_numbers(after_first):
+        return HiddenState(counters[0], shared)
+    changed = [*after_second.changes(after_first), *after_first.changes(start)]
+    return HiddenState(_find_missing_state(problem, module, changed) if changed else "", shared)
 
 
 def _run_training_code(problem: Problem, module: nn.Module) -> None:
@@ -87,26 +86,37 @@ def _snapshot(module: nn.Module) -> StateSnapshot:
     return StateSnapshot({"model": module}, ignored_ids, follows_code=False)
 
 
-def _evaluates_alike(problem: Problem, trained: nn.Module) -> bool:
-    """Return whether a new module computes the outputs of the trained one after it has received its tensors."""
+def _find_missing_state(problem: Problem, trained: nn.Module, changed: list[str]) -> str:
+    """Return a changed path without which a new module computes other outputs from the trained tensors, or ""."""
     untrained = problem.build().to(problem.scoring_device)
     values = _exchanged_tensors(trained)
     for name, tensor in _exchanged_tensors(untrained).items():
         tensor.data = values[name].detach().clone()
-    outputs = []
-    for module in (trained, untrained):
-        step = problem.batch_loss(module.eval())
-        with without_traces(), preserve_rng_state(problem.scoring_device, seed=0), torch.no_grad():
-            inputs, targets = step.prepare(
-                *trial_batch(problem.data.train, min(_TRIAL_SAMPLES, problem.recipe.batch_size))
-            )
-            try:
-                outputs.append(list(tensors_in(step.forward(inputs, targets))))
-            except Exception:  # the module may need an attribute that only training creates
-                outputs.append([])
-    first, second = outputs
-    return len(first) == len(second) and all(map(_is_close, first, second))
+    plain_outputs = _evaluate(problem, untrained)
+    if _are_close(plain_outputs, _evaluate(problem, trained)):
+        return ""
+    layers = dict(untrained.named_modules(prefix="model"))
+    for layer_name, layer in trained.named_modules(prefix="model"):
+        for path in changed:
+            if path.rpartition(".")[0] == layer_name:
+                attribute = path.rpartition(".")[2]
+                setattr(layers[layer_name], attribute, getattr(layer, attribute))
+                if not _are_close(plain_outputs, _evaluate(problem, untrained)):
+                    return path
+    return changed[0]
 
 
-def _is_close(first: torch.Tensor, second: torch.Tensor) -> bool:
-    return first.shape == second.shape and torch.allclose(first, second, rtol=1e-6, atol=1e-9, equal_nan=True)
+def _evaluate(problem: Problem, module: nn.Module) -> list[torch.Tensor]:
+    step = problem.batch_loss(module.eval())
+    with without_traces(), preserve_rng_state(problem.scoring_device, seed=0), torch.no_grad():
+        batch = step.prepare(*trial_batch(problem.data.train, min(_TRIAL_SAMPLES, problem.recipe.batch_size)))
+        try:
+            return tensors_in(step.forward(*batch))
+        except Exception:  # the module may need an attribute that only training creates
+            return []
+
+
+def _are_close(first: list[torch.Tensor], second: list[torch.Tensor]) -> bool:
+    if [tensor.shape for tensor in first] != [tensor.shape for tensor in second]:
+        return False
+    return all(map(partial(torch.allclose, rtol=1e-6, atol=1e-9, equal_nan=True), first, second))
