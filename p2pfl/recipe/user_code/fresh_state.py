@@ -104,6 +104,7 @@ def seeded_run(seed: int, data_seed: int) -> Iterator[None]:
     """Seed the user's code from a run's seeds inside the block, and restore the global generators at its end."""
     from p2pfl.runtime.random_state import seed_global_rngs  # imports PyTorch
 
+    rewind()  # checking the settings has called the user's code
     plugins.forget_components()  # they were created without these seeds
     seeding = Seeding(_fork_global_rngs, _global_rng_states, seed, data_seed)
     with use_seeding(seeding), seed_global_rngs(derive_seed(seed, "user code")):

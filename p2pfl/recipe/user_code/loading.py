@@ -139,11 +139,14 @@ def _built_in_implementations(key: str) -> Mapping[str, object]:
     return names.get(key, {})
 
 
-def import_user_function(text: str) -> Callable[..., Any]:
+def import_user_function(text: str, *, keeps_state: bool = False) -> Callable[..., Any]:
     """Import a user-defined function given as `package.module:function` or `folder/file.py:function`.
 
     Each file is imported under a unique module name, so files named `model.py` in two folders do not shadow each other
     or an installed module. A file can import modules from its folder, which is searched last.
+
+    Args:
+        keeps_state: Whether the function's state outlives a run, because it cannot affect results. See `fresh_state`.
 
     Returns:
         The function. Exceptions that it raises are converted to `UsageError` with the file and line.
@@ -156,7 +159,7 @@ def import_user_function(text: str) -> Callable[..., Any]:
             module_name = text.rpartition(":")[0]
             with nullcontext() if module_name in sys.modules else _record_import(module_name):
                 loaded = load_function(text)
-            watch(loaded)
+            watch(None if keeps_state else loaded)
             return loaded
         except P2pflError:
             raise
@@ -172,7 +175,7 @@ def import_user_function(text: str) -> Callable[..., Any]:
     function = getattr(module, function_name, None)
     if not callable(function):
         raise UsageError(f"{file} does not define a function {function_name!r}{_list_definitions(module)}")
-    watch(function)
+    watch(None if keeps_state else function)
 
     @functools.wraps(function, updated=())  # do not copy `__dict__`, which holds a class's methods
     def wrapper(*arguments: Any, **options: Any) -> Any:

@@ -26,7 +26,7 @@ def resolve_tracker(spec: str | Tracker) -> Tracker:
     reason = "it is not the name of a tracker or a function"
     if is_function_reference(spec):
         try:
-            return import_user_function(spec)
+            return import_user_function(spec, keeps_state=True)
         except UsageError as error:
             reason = str(error)
     raise UsageError(
