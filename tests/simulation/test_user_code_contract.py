@@ -227,8 +227,8 @@ def test_resume_names_the_state_that_it_lacks(tmp_path):
         turns[0] += 1
         return nx.cycle_graph(peers)
 
-    simulate(topology=turning, out=tmp_path, **stop_after(1))
-    assert warnings_about(simulate(topology=turning, out=tmp_path, resume=True), "turns")
+    simulate(topology=turning, rounds=4, out=tmp_path, **stop_after(1))
+    assert warnings_about(simulate(topology=turning, rounds=4, out=tmp_path, resume=True), "turns")
 
 
 def test_memory_is_stored_with_its_types():

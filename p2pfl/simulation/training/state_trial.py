@@ -109,7 +109,9 @@ def _find_missing_state(problem: Problem, trained: nn.Module, changed: list[str]
 def _evaluate(problem: Problem, module: nn.Module) -> list[torch.Tensor]:
     step = problem.batch_loss(module.eval())
     with without_traces(), preserve_rng_state(problem.scoring_device, seed=0), torch.no_grad():
-        batch = step.prepare(*trial_batch(problem.data.train, min(_TRIAL_SAMPLES, problem.recipe.batch_size)))
+        # Other samples than in training, because a layer may initialize itself from its first batch.
+        indices = torch.arange(len(problem.data.train))[1:][: min(_TRIAL_SAMPLES, problem.recipe.batch_size)]
+        batch = step.prepare(*problem.data.train.batch(indices))
         try:
             return tensors_in(step.forward(*batch))
         except Exception:  # the module may need an attribute that only training creates
