@@ -31,16 +31,25 @@ class BatchLayout:
     """The place of each batch of a block in its peer's shuffled samples, which is the same in every round.
 
     Attributes:
-        steps: The number of steps [peers].
+        steps: The number of steps of each peer.
         sizes: The batch sizes [steps, peers], which are 0 after a peer's last step.
         epochs: The epoch [steps, peers] of each batch.
         positions: The positions [steps, peers, width] in the epoch's order. A smaller batch repeats its last one.
     """
 
-    steps: _Integers
+    steps: list[int]
     sizes: _Integers
     epochs: _Integers
     positions: _Integers
+
+    @cached_property
+    def active(self) -> list[list[int]]:
+        """The positions within the block of the peers that take each step."""
+        return [np.flatnonzero(sizes).tolist() for sizes in self.sizes]
+
+    def mean_losses(self, totals: Sequence[float]) -> list[float]:
+        """Return each peer's mean loss, given the sum over its steps."""
+        return [total / steps for total, steps in zip(totals, self.steps, strict=True)]
 
     @cached_property
     def groups(self) -> list[list[BatchGroup]]:
@@ -95,10 +104,10 @@ class BatchPlan:
         step_numbers = np.arange(max(steps)).reshape(-1, 1)
         epochs, batch_numbers = np.divmod(step_numbers, batches_per_epoch)
         starts = batch_numbers * recipe.batch_size
-        sizes = np.where(step_numbers < steps, np.minimum(recipe.batch_size, counts - starts), 0)
+        sizes = np.where(step_numbers < np.array(steps), np.minimum(recipe.batch_size, counts - starts), 0)
         width = min(recipe.batch_size, counts.max())
         positions = np.minimum(starts[:, :, None] + np.arange(width), counts[:, None] - 1)
-        return BatchLayout(np.array(steps), sizes, epochs, positions)
+        return BatchLayout(list(steps), sizes, epochs, positions)
 
     def _rounds_to_plan(self, first: int, layout: BatchLayout) -> range:
         steps, _, width = layout.positions.shape

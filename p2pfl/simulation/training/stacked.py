@@ -263,8 +263,7 @@ class StackedTrainer:
             stack.store(rows)
             if stack.optimizer_state is not None:
                 stack.optimizer_state.store(peers)
-        losses: list[float] = (np.array(totals.tolist()) / layout.steps).tolist()
-        return losses
+        return layout.mean_losses(totals.tolist())
 
     def _take_steps(
         self,

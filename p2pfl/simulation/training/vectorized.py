@@ -188,8 +188,7 @@ class VectorizedTrainer:
         self._stack.store(rows)
         if self._optimizer_state is not None:
             self._optimizer_state.store(peers)
-        losses: list[float] = (np.array(totals.tolist()) / layout.steps).tolist()
-        return losses
+        return layout.mean_losses(totals.tolist())
 
     def _take_steps(
         self,
@@ -206,7 +205,7 @@ class VectorizedTrainer:
                 self._step_group(tensors, group, indices[step], totals)
                 self._count_batches(peers, group.members)
             if apply_correction is not None:
-                apply_correction(np.flatnonzero(layout.sizes[step]).tolist())
+                apply_correction(layout.active[step])
         return totals
 
     def _count_batches(self, peers: Sequence[int], selected: Sequence[int]) -> None:
