@@ -35,6 +35,7 @@ from p2pfl.printable import without_period
 from p2pfl.recipe.size_limits import check_topology_size, max_table_bytes
 from p2pfl.recipe.text_files import InvalidTomlError, TextDecodeError, has_bom, parse_toml, read_text, toml_hint
 from p2pfl.recipe.user_code.loading import register_custom_functions
+from p2pfl.runtime.input_paths import input_path
 from p2pfl.specs import parse
 from p2pfl.types import seat_order
 
@@ -196,7 +197,7 @@ def _is_built_in(spec: str) -> bool:
 
 def _load_file(spec: str, nodes: int | None, connected: bool = True) -> Topology:
     """Load a topology from a file path or from the name of a bundled file."""
-    path, bundled = Path(spec).expanduser(), _bundled_files()
+    path, bundled = input_path(spec), _bundled_files()
     if path.suffix.lower() in _SUFFIXES:
         return _read_topology(path, nodes, connected)
     if "/" in spec or "\\" in spec or (spec not in bundled and path.exists()):

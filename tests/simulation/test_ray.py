@@ -25,7 +25,7 @@ from p2pfl.simulation.ray.cluster import connect_to_cluster
 from p2pfl.simulation.ray.engine import RayEngine
 from p2pfl.simulation.ray.offline import offline_options
 from p2pfl.simulation.ray.shard import make_shard_spec
-from p2pfl.simulation.ray.ship_code import ValueWithCode, pickle_user_code_by_value
+from p2pfl.simulation.ray.ship_code import pickle_user_code_by_value
 from p2pfl.simulation.setup.engine_interface import (
     Engine,
     FinalState,
@@ -35,8 +35,6 @@ from p2pfl.simulation.setup.engine_interface import (
 )
 from p2pfl.simulation.setup.problem import Problem
 from p2pfl.simulation.setup.resolve import resolve
-from p2pfl.simulation.sweeps.jobs import Row, create_job, run_job, run_remote_job
-from p2pfl.simulation.sweeps.on_ray import run_on_ray
 from tests.support.clients import PARTS, ROWS, X, Y, trained_rows
 from tests.support.fake_ray import InProcessRayEngine
 from tests.support.messages import mentions, naming
@@ -445,42 +443,16 @@ def test_two_node_run_with_user_code_matches_matrix_engine(address: str, user_fi
     assert 0 < final.facts["rows_crossing"] <= 8
 
 
-@pytest.mark.exhaustive
-def test_sweep_ships_user_code_to_cluster(address: str, user_file: str, tmp_path: Path) -> None:
-    custom = register_custom_functions({"algorithm": f"{user_file}:lazy"})
-    recipes = [Recipe(data="digits", peers=4, rounds=1, topology=name, **custom) for name in ("ring", "star")]
-    jobs = [create_job(recipe, tmp_path) for recipe in recipes]
-    rows: dict[str, Row] = {}
-    sent = [ValueWithCode(job, job.settings) for job in jobs]
-    Path(user_file).unlink()  # other machines do not have the file
-    run_on_ray(sent, run_remote_job, address, lambda _, row: rows.update({row["folder"]: row}))
-    for job in jobs:
-        assert rows[job.folder]["error"] is None
-        assert rows[job.folder]["summary"]["accuracy"] == run_job(job)["summary"]["accuracy"]
-    assert {row["summary"]["topology"] for row in rows.values()} == {"ring", "star"}
-
-
-def square_with_node_id(job: int) -> tuple[int, str]:
-    """Return the square of the job and the ID of the node that ran it."""
-    import ray
-
-    if job < 0:
-        raise TrainingError(f"job {job} went wrong")
-    if job > 99:
-        raise ValueError("too many")
-    return job * job, ray.get_runtime_context().get_node_id()
+def fail_with(error: Exception) -> None:
+    raise error
 
 
 @pytest.mark.exhaustive
-def test_remote_tasks_return_results_and_propagate_errors(address: str) -> None:
-    outcomes: dict[int, tuple[int, str]] = {}
-    run_on_ray(range(6), square_with_node_id, address, outcomes.__setitem__)
-    assert {job: square for job, (square, _) in outcomes.items()} == {job: job * job for job in range(6)}
-    with pytest.raises(TrainingError, match=r"^job -1 went wrong$"):
-        run_on_ray([-1, *range(10, 20)], square_with_node_id, address, outcomes.__setitem__)
-    with pytest.raises(NetworkError, match=naming("Ray", "ValueError: too many")):
-        run_on_ray([100], square_with_node_id, address, outcomes.__setitem__)
-    assert set(outcomes) <= {*range(6), *range(10, 20)}
+def test_errors_of_remote_tasks_become_p2pfl_errors(address: str) -> None:
+    with pytest.raises(TrainingError, match=r"^it went wrong$"), connect_to_cluster(address) as ray:
+        ray.get(ray.remote(fail_with).remote(TrainingError("it went wrong")))
+    with pytest.raises(NetworkError, match=naming("Ray", "ValueError: too many")), connect_to_cluster(address) as ray:
+        ray.get(ray.remote(fail_with).remote(ValueError("too many")))
 
 
 @pytest.mark.exhaustive

@@ -11,6 +11,7 @@ from p2pfl.data.examples import Data
 from p2pfl.data.schema.convert import renumber_classes
 from p2pfl.errors import DataError
 from p2pfl.printable import format_names
+from p2pfl.runtime.input_paths import input_path
 from p2pfl.types import seat_order
 
 _NON_DATA_PREFIXES = (".", "~$", "__", "readme")  # of file names; "~$" marks a lock file of Excel
@@ -26,7 +27,7 @@ def find_clients(entries: Sequence[str]) -> list[Client]:
     Raises:
         DataError: The folder contains test data that belongs to no client.
     """
-    paths = [Path(entry).expanduser() for entry in entries]
+    paths = [input_path(entry) for entry in entries]
     if len(paths) > 1 or not paths[0].is_dir():
         return _without_tests(paths)
     folder = paths[0]
@@ -53,9 +54,9 @@ def find_clients(entries: Sequence[str]) -> list[Client]:
 
 def with_files_of_folder(client: Client) -> Client:
     """Return the client with the two files of its folder, if these are named like train.csv and test.csv."""
-    if client.test is not None or not Path(client.train).expanduser().is_dir():
+    if client.test is not None or not input_path(client.train).is_dir():
         return client
-    train, test = _find_train_and_test(_list_data(Path(client.train).expanduser()))
+    train, test = _find_train_and_test(_list_data(input_path(client.train)))
     if train is None or test is None or train.is_dir() or train.suffix == ".txt":  # the folder is one dataset
         return client
     return Client(client.name, train, test)

@@ -15,6 +15,7 @@ from p2pfl.data.partition import Indices
 from p2pfl.errors import DataError
 from p2pfl.lazy_torch import on_cpu
 from p2pfl.printable import printable
+from p2pfl.runtime.input_paths import input_path
 from p2pfl.storage.run_layout import MEAN_MODEL
 
 _RESERVED_NAMES = ("", "*", MEAN_MODEL)
@@ -164,7 +165,7 @@ def _is_mask_or_distinct_indices(array: Any) -> bool:
 
 def file_names(paths: Sequence[Any]) -> list[str]:
     """Return the files' names without suffixes or, if two of those are equal, the names of their parent folders."""
-    names = [name_without_suffix(Path(path)) for path in paths]
+    names = [name_without_suffix(input_path(path)) for path in paths]
     if len(set(names)) == len(names):
         return names
     return [Path(path).absolute().parent.name for path in paths]

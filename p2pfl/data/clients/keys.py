@@ -5,7 +5,6 @@ A key is the name of a column or field, such as `writer_id`. Its value for a sam
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
-from pathlib import Path
 from typing import Any
 
 import numpy as np
@@ -18,6 +17,7 @@ from p2pfl.data.sources.fields import sample_fields
 from p2pfl.data.sources.load import npz_split
 from p2pfl.errors import DataError
 from p2pfl.printable import format_names, pluralize
+from p2pfl.runtime.input_paths import input_path
 from p2pfl.specs.matching import find_name, match_key
 from p2pfl.types import seat_order
 
@@ -66,7 +66,7 @@ def read_client_ids(data: Data, source: str, key: str) -> ClientIds:
     if data.train.rows is not None:
         known_keys.extend(data.train.rows.table.columns)
     elif source.lower().endswith(".npz") and not data.fold:  # a cross-validation fold has another split than the file
-        with np.load(Path(source).expanduser(), allow_pickle=False) as arrays:
+        with np.load(input_path(source), allow_pickle=False) as arrays:
             ids = _ids_in_npz(arrays, key)
             if ids is not None:
                 return ids

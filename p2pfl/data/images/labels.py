@@ -35,6 +35,7 @@ from p2pfl.data.tables.splitting.split import group_keys, is_test_group
 from p2pfl.errors import DataError
 from p2pfl.printable import format_names, pluralize, printable, shell_quote
 from p2pfl.recipe.read_options import ReadOptions
+from p2pfl.runtime.input_paths import find_copy
 from p2pfl.specs.matching import find_name, match_key
 
 _EXTENSION = re.compile(r"\.(jpe?g|jfif|png|tiff?|bmp|gif|webp|avif|heic|jp2|p[bgp]m)\b", re.IGNORECASE)
@@ -240,8 +241,10 @@ def _match_files(path: Path, options: ReadOptions, private: bool, *, is_expected
 
     def find(cell: str) -> list[Path]:
         cell = cell.replace("\\", "/")
-        if _EXTENSION.search(cell) and os.path.isfile(path.parent / cell):  # noqa: PTH113  # false if too long
-            return [Path(os.path.normpath(path.parent / cell))]
+        if _EXTENSION.search(cell):
+            named = find_copy(path.parent / cell)
+            if os.path.isfile(named):  # noqa: PTH113  # false if too long
+                return [Path(os.path.normpath(named))]
         *folders, name = match_key(cell).split("/")
         files = index.get(name, [])
         ranks = [

@@ -30,6 +30,7 @@ from p2pfl.recipe.from_settings import dependent_defaults
 from p2pfl.recipe.read_options import Entries, ReadOptions, read_options
 from p2pfl.recipe.size_limits import parse_image_size, peek_settings
 from p2pfl.recipe.user_code.loading import continue_import_draws, import_user_function, unload_modified_files
+from p2pfl.runtime.input_paths import input_path
 from p2pfl.seeds import derive_seed
 from p2pfl.specs import ParsedSpec, is_function_reference, parse, spec_has_name
 from p2pfl.specs.calling import SEEDING, describe_unknown_inputs, required_parameters, seeded
@@ -218,7 +219,7 @@ def _load_images(
     from p2pfl.data.images.loading import load_images
 
     declared = encoding or resolve_preparation(options.get("preparation"))
-    kind, path = (declared or {}).get("kind"), Path(name).expanduser()
+    kind, path = (declared or {}).get("kind"), input_path(name)
     if images.classes:
         _reject_table_options(name, {**options, "preparation": None if kind in _TENSOR_KINDS else declared})
     settings = declared if declared and kind == "image" else {}
@@ -265,7 +266,7 @@ def image_source(name: str | Path, options: ReadOptions, private: bool = False) 
     """List the images of a dataset without opening them, or return None if it does not consist of image files."""
     if isinstance(name, str) and (_is_builtin(name) or is_function_reference(name)):
         return None
-    if not (path := Path(name).expanduser()).exists():
+    if not (path := input_path(name)).exists():
         return None
     from p2pfl.data.images.labels import find_images
 
@@ -394,7 +395,7 @@ def _is_builtin(spec: str) -> bool:
     # These names were not built in as of release 0.1.0, so a file, folder or module with the same name takes
     # precedence. Project and run folders do not, because they are often named after their dataset.
     if any(spec_has_name(spec, name) for name in _NATURALLY_PARTITIONED):
-        return not spec.endswith(":") and (not Path(spec).exists() or Path(spec, RECIPE_FILE).exists())
+        return not spec.endswith(":") and (not input_path(spec).exists() or Path(spec, RECIPE_FILE).exists())
     return spec in NAMES
 
 
@@ -431,7 +432,7 @@ def _with_origin(path: Path, data: Data) -> Data:
 
 
 def _resolve_existing_path(name: str | Path) -> Path:
-    path = Path(name).expanduser()
+    path = input_path(name)
     if path.exists():
         return path
     if isinstance(name, Path) or len(path.parts) > 1 or path.suffix:

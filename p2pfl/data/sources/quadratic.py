@@ -6,7 +6,6 @@ compared with theory. For Hessians other than the identity, the `hessians` modul
 
 from collections.abc import Callable, Mapping
 from dataclasses import asdict, dataclass
-from pathlib import Path
 
 import numpy as np
 import numpy.typing as npt
@@ -18,6 +17,7 @@ from p2pfl.data.sources.hessians import read_quadratics as read_functions
 from p2pfl.data.sources.quadratic_objective import Objective
 from p2pfl.errors import DataError
 from p2pfl.recipe.size_limits import check_quadratic_size
+from p2pfl.runtime.input_paths import input_path
 from p2pfl.seeds import derive_seed
 from p2pfl.specs import ParsedSpec, parse
 from p2pfl.specs.dataset_names import QUADRATIC
@@ -185,7 +185,7 @@ def _has_hessians(options: QuadraticOptions) -> bool:
 
 def _build_quadratics(options: QuadraticOptions) -> PeerQuadratics:
     if options.file:
-        path = Path(options.file).expanduser()
+        path = input_path(options.file)
         functions = read_functions(path)
         if options.groups not in (0, len(functions.minima)):
             raise DataError(

@@ -13,6 +13,7 @@ from p2pfl.data.tables.parsing.files import read_table
 from p2pfl.data.tables.parsing.notes import plain_notes
 from p2pfl.errors import DataError
 from p2pfl.printable import format_names, pluralize
+from p2pfl.runtime.input_paths import input_path
 from p2pfl.specs import did_you_mean_suffix
 
 PredictOption: TypeAlias = Literal["words", "classes"]
@@ -158,7 +159,7 @@ def read_texts(source: TextSource) -> TextCorpus:
 def _existing_path(name: str | Path) -> Path | None:
     """Return the path of the existing file or folder `name`, or None if it does not exist or is not a valid path."""
     try:
-        path = Path(name).expanduser()
+        path = input_path(name)
         return path if path.exists() else None
     except (OSError, RuntimeError):  # the name is too long, or ~ is followed by an unknown user
         return None

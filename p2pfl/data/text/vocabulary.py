@@ -14,6 +14,7 @@ from pathlib import Path
 
 from p2pfl.errors import DataError
 from p2pfl.recipe.text_files import TextDecodeError, decode
+from p2pfl.runtime.input_paths import input_path
 
 PADDING, UNKNOWN = 0, 1
 """The IDs of the padding token and of the token for out-of-vocabulary words."""
@@ -93,7 +94,7 @@ class Vocabulary:
         Raises:
             DataError: If the file cannot be read or a line contains several words.
         """
-        file = Path(path).expanduser()
+        file = input_path(path)
         try:
             if file.stat().st_size > _MAX_FILE_BYTES:
                 raise DataError(

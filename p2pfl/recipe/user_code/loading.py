@@ -22,6 +22,7 @@ from typing import Any
 from p2pfl.errors import P2pflError, UsageError
 from p2pfl.recipe.user_code import objects
 from p2pfl.recipe.user_code.fresh_state import watch
+from p2pfl.runtime.input_paths import input_path
 from p2pfl.runtime.opened_files import OpenedFiles, records_imports
 from p2pfl.specs import is_file_function_reference, load_function, parse_name, plugins
 from p2pfl.specs.calling import SEEDING, seeded
@@ -202,7 +203,7 @@ def _record_import(key: Path | str) -> Iterator[None]:
 
 def _import_key(reference: str) -> Path | str:
     location = reference.rpartition(":")[0]
-    return Path(location).expanduser().resolve() if location.endswith(".py") else location
+    return input_path(location).resolve() if location.endswith(".py") else location
 
 
 def continue_import_draws(reference: str) -> None:
@@ -234,6 +235,11 @@ def unload_modified_files() -> None:
             _unload_folder_modules(path.parent)
 
 
+def added_search_paths() -> tuple[str, ...]:
+    """Return the entries of `sys.path` that were added so that a user's file can import the modules beside it."""
+    return tuple(_added_search_paths)
+
+
 def loaded_user_modules() -> list[ModuleType]:
     """Return the modules loaded from the user's files, including the local modules that those files import."""
     modules = [sys.modules[name] for name in (*_loaded_files, *_imported_modules) if name in sys.modules]
@@ -256,7 +262,7 @@ def error_location_in_folder(folder: Path, error: BaseException) -> str:
 
 
 def _require_file(name: str) -> Path:
-    file = Path(name).expanduser()
+    file = input_path(name)
     if not file.is_file():
         raise UsageError(f"the file {file.absolute()} does not exist. Check the path.")
     return file

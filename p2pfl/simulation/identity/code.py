@@ -5,7 +5,6 @@ import dis
 import hashlib
 import importlib
 import importlib.util
-import os
 import sys
 from argparse import Namespace
 from collections import defaultdict
@@ -260,7 +259,7 @@ def _hash_outside_inputs(names: set[str], constants: Iterable[object], files: Fi
     texts = [constant for constant in constants if isinstance(constant, str)]
     environment_values = []
     if names & _ENVIRONMENT:
-        environment_values = [os.environ.get(text, "") for text in texts]
+        environment_values = [files.read_variable(text) for text in texts]
     file_hashes = [files.hash_named_by_constant(text) for text in (*texts, *environment_values)]
     return [hash_parts(environment_values), *file_hashes]
 

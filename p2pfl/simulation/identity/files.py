@@ -7,6 +7,7 @@ from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
 from pathlib import Path
 
+from p2pfl.runtime.input_paths import input_path
 from p2pfl.storage.run_layout import EVENTS_FILE, SWEEP_PLAN_FILE
 
 MAX_READ_BYTES = 1 << 30  # beyond this total, files are identified by their size and modification time
@@ -62,6 +63,10 @@ class FileHasher:
         """
         return ""
 
+    def read_variable(self, name: str) -> str:
+        """Return the value of an environment variable that the code may read, or "" if it is not set."""
+        return os.environ.get(name, "")
+
     def _hash_matches(self, text: str, find: Callable[[Path, str], list[Path]]) -> str:
         """Return the distinct hashes, concatenated, of the paths that `find` returns for `text` in each known folder.
 
@@ -87,10 +92,15 @@ class FileHasher:
 
 def existing_paths(folder: Path, text: str) -> list[Path]:
     """Return `[folder / text]` if that file or folder exists, and is neither `folder` nor a parent. Else return []."""
-    path = folder / Path(text).expanduser()
+    path = input_path(text) if is_absolute(text) else folder / text
     if folder.is_relative_to(path):  # the path covers the whole project, and so names no particular input
         return []
     return [path] if path.is_file() or path.is_dir() else []
+
+
+def is_absolute(text: str) -> bool:
+    """Return whether a path is independent of the working directory."""
+    return text.startswith("~") or Path(text).is_absolute()
 
 
 def is_output_folder(folder: Path) -> bool:

@@ -7,7 +7,8 @@ from pathlib import Path
 from msgspec.structs import replace
 
 from p2pfl.learning.models.named import Builder
-from p2pfl.runtime.opened_files import OpenedFiles
+from p2pfl.runtime.input_paths import find_copy, original_path
+from p2pfl.runtime.opened_files import FileState, OpenedFiles
 from p2pfl.simulation.identity.files import MAX_READ_BYTES
 from p2pfl.simulation.identity.model import ModelCall, hash_model
 from p2pfl.simulation.identity.observed import ObservedInputs, read_inputs, write_inputs
@@ -21,7 +22,7 @@ class InputRecorder:
         self._known = known
         self._inputs = read_inputs(folder) or known
         self._opened = OpenedFiles(MAX_READ_BYTES)
-        self._opened.states.update((Path(name), state) for name, state in self._inputs.files.items())
+        self._opened.states.update((find_copy(Path(name)), state) for name, state in self._inputs.files.items())
         self._saved_count: int | None = None
 
     @contextmanager
@@ -50,7 +51,7 @@ class InputRecorder:
         model_files = OpenedFiles()
         with model_files.record():
             digest = hash_model(function, call)
-        data_files = self._inputs.data_files - set(map(str, model_files.states))
+        data_files = self._inputs.data_files - {str(original_path(path)) for path in model_files.states}
         self._inputs = replace(self._inputs, model_call=call, model=digest, data_files=data_files)
 
     def save_new_files(self) -> None:
@@ -62,4 +63,7 @@ class InputRecorder:
         """Write the inputs to the run's folder, with the files that have been opened so far."""
         self._saved_count = len(self._opened.states)
         without_files = replace(self._inputs, files={})  # `_opened` also has those earlier files that are still inputs
-        write_inputs(self._folder, without_files.with_files(self._opened.states))
+        states: dict[Path, FileState] = {}
+        for path, state in dict(self._opened.states).items():
+            states.setdefault(original_path(path), state)
+        write_inputs(self._folder, without_files.with_files(states))

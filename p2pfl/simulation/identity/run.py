@@ -26,6 +26,7 @@ from p2pfl.recipe.relative_paths import FOLDER_SETTINGS, PATH_SETTINGS
 from p2pfl.recipe.settings import SETTINGS
 from p2pfl.recipe.topology_files import TopologyLike, list_files, load_schedule
 from p2pfl.recipe.user_code.loading import import_user_function
+from p2pfl.runtime.input_paths import find_copy, input_path
 from p2pfl.runtime.opened_files import watch_calls
 from p2pfl.simulation.identity.code import ObjectHasher, Unidentifiable, hash_source
 from p2pfl.simulation.identity.digests import FILE, GRAPH, OBJECT, UNKNOWN, WEIGHTS, Identity
@@ -157,7 +158,7 @@ def _identify_setting(key: str, text: str, recipe: Recipe, hasher: Callable[[], 
             hashes.append(_hash_function(function, files))
         for path in _possible_paths(key, entry, options, is_function=bool(function)):
             hashes.append(files.hash_named(path))
-        is_data_file = key in FOLDER_SETTINGS and not function and Path(entry).is_file()
+        is_data_file = key in FOLDER_SETTINGS and not function and find_copy(Path(entry)).is_file()
         if is_data_file:  # it may be a table with the paths of images
             hashes.extend(_hash_listed_images(entry, recipe, files))
     found = [each for each in hashes if each]
@@ -209,7 +210,7 @@ def _hash_function(reference: str, files: FileHasher) -> str:
         return ""  # the run reports the error
     file: str | None
     if location.endswith(".py"):
-        file = str(Path(location).expanduser().resolve())
+        file = str(input_path(location).resolve())
     else:
         file = getattr(sys.modules[location], "__file__", None)
     if file is None:  # there is no source code, as in a notebook

@@ -1,7 +1,6 @@
 """Reads and writes network files, which list the speed and the limits of each peer and the capacities they share."""
 
 import json
-from pathlib import Path
 from typing import Annotated, TypeAlias, TypeVar
 
 import msgspec
@@ -9,6 +8,7 @@ from msgspec import Meta, Struct
 
 from p2pfl.errors import RecipeError
 from p2pfl.recipe.text_files import InvalidTomlError, TextDecodeError, parse_toml, read_text, toml_hint
+from p2pfl.runtime.input_paths import input_path
 
 EVERY_PEER = "*"
 _T = TypeVar("_T", bound=Struct)
@@ -76,7 +76,7 @@ def read_network_file(path: str) -> NetworkFile:
     """Read a network file, or return an empty one if `path` is empty. Raise `RecipeError` if it is invalid."""
     text = ""
     try:
-        text = read_text(Path(path)) if path else ""
+        text = read_text(input_path(path)) if path else ""
         table = parse_toml(text)
         if path and not table:
             raise RecipeError(f"network_file: {path} is empty. Add the peers' limits, or remove the setting.")

@@ -65,20 +65,34 @@ def connect_to_cluster(address: str | None = None, cpus: int = 0) -> Iterator["M
     with _preserve_process_settings(), _preserve_signal_handlers():
         try:
             with _convert_errors(ray), pickle_user_code_by_value(ray):
-                _connect(ray, address, cpus)
+                with _preserve_signal_handlers():  # the caller may stop gracefully on SIGTERM
+                    _connect(ray, address, cpus)
                 yield ray
         finally:
             ray.shutdown()
 
 
-def _connect(ray: Any, address: str | None, cpus: int) -> None:
-    # Let the workers import the user's modules from the script's folder and the working directory.
-    paths = os.pathsep.join((*_user_module_paths(), "${PYTHONPATH}"))  # Ray expands this on the worker's machine
-    runtime_env = {"env_vars": {"PYTHONPATH": paths}}
-    options = {"log_to_driver": False, "logging_level": "error", "runtime_env": runtime_env}
+def starts_local_cluster(address: str | None) -> bool:
+    """Return whether `connect_to_cluster` would start a cluster, whose workers then see this machine's files."""
+    ray = sys.modules.get("ray")
+    is_connected = ray is not None and ray.is_initialized()
+    return not is_connected and _existing_cluster(address) is None
+
+
+def _existing_cluster(address: str | None) -> str | None:
+    """Return the address of the cluster to connect to, or None if a new one must be started."""
     if address == "auto":
         address = os.environ.get("RAY_ADDRESS") or address
-    if address is not None and address != "local":  # for Ray, "local" means a new cluster
+    return None if address == "local" else address  # for Ray, "local" means a new cluster
+
+
+def _connect(ray: Any, address: str | None, cpus: int) -> None:
+    # Let the workers import the user's modules from the script's folder and the working directory.
+    paths = os.pathsep.join((*user_module_paths(), "${PYTHONPATH}"))  # Ray expands this on the worker's machine
+    runtime_env = {"env_vars": {"PYTHONPATH": paths}}
+    options = {"log_to_driver": False, "logging_level": "error", "runtime_env": runtime_env}
+    address = _existing_cluster(address)
+    if address is not None:
         try:
             _probe_address(address)
             ray.init(address, **options)
@@ -108,7 +122,7 @@ def _probe_address(address: str) -> None:
         socket.create_connection((host.strip("[]"), int(port)), _PROBE_TIMEOUT_S).close()
 
 
-def _user_module_paths() -> list[str]:
+def user_module_paths() -> list[str]:
     """Return the directories on `sys.path` that are outside the Python installation and its environment."""
     search_paths = dict.fromkeys(Path(path).absolute() for path in sys.path)  # "" is the working directory
     installed = (sys.prefix, sys.base_prefix)

@@ -22,6 +22,7 @@ from p2pfl.errors import DataError, RecipeError
 from p2pfl.printable import format_names, pluralize, shell_quote
 from p2pfl.recipe.folds import parse_fold
 from p2pfl.recipe.recipe import Recipe
+from p2pfl.runtime.input_paths import input_path
 from p2pfl.seeds import derive_seed
 from p2pfl.simulation.setup.problem import OWN, Problem
 from p2pfl.specs import ParsedSpec, did_you_mean_suffix, parse, plugins, split_names
@@ -192,7 +193,7 @@ def client_key(recipe: Recipe) -> str:
     if not recipe.clients:
         return parse(recipe.split).options.get("name", "")
     first, *others = split_names(recipe.clients)
-    is_path = bool(others) or len(Path(first).parts) > 1 or Path(first).expanduser().exists() or is_table(first)
+    is_path = bool(others) or len(Path(first).parts) > 1 or input_path(first).exists() or is_table(first)
     return "" if is_path or recipe.clients == OWN or plugins.split_function_spec(recipe.clients) else first
 
 

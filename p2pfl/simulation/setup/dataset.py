@@ -1,7 +1,6 @@
 """Loads the dataset of a simulation from its recipe or from Python objects."""
 
 from collections.abc import Mapping
-from pathlib import Path
 
 import msgspec
 
@@ -17,6 +16,7 @@ from p2pfl.learning.learner import DatasetLike
 from p2pfl.recipe.auto import implies_encoding, needs_classes
 from p2pfl.recipe.read_options import option_entries, read_options
 from p2pfl.recipe.recipe import Recipe
+from p2pfl.runtime.input_paths import input_path
 from p2pfl.simulation.setup.data_split import client_key, fold_of, is_quadratic
 from p2pfl.simulation.setup.problem import OWN
 from p2pfl.specs import ParsedSpec, join_names, parse
@@ -64,7 +64,7 @@ def resolve_data(
         recipe = msgspec.structs.replace(recipe, data=str(ParsedSpec(spec.name, options)))
     elif (
         recipe.target
-        and not (is_table(recipe.data, recipe.target) or Path(recipe.data).expanduser().is_dir())
+        and not (is_table(recipe.data, recipe.target) or input_path(recipe.data).is_dir())
         and parse_text_source(recipe.data) is None
     ):
         raise RecipeError(

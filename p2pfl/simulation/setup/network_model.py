@@ -16,6 +16,7 @@ from p2pfl.recipe.recipe import Recipe
 from p2pfl.recipe.settings import SETTINGS
 from p2pfl.recipe.size_limits import max_table_bytes
 from p2pfl.recipe.text_files import TextDecodeError, read_text
+from p2pfl.runtime.input_paths import input_path
 from p2pfl.seeds import derive_seed
 from p2pfl.simulation.network.distributions import Distribution, parse_distribution
 from p2pfl.simulation.network.limits import BYTES_PER_MB, NetworkLimits
@@ -146,7 +147,7 @@ def _read_edge_table(
     index[_WILDCARD] = None
     table: dict[tuple[int | None, int | None], float] = {}
     try:
-        lines = read_text(path, max_table_bytes()).splitlines()
+        lines = read_text(input_path(path), max_table_bytes()).splitlines()
     except (OSError, TextDecodeError) as error:
         reason = error.strerror if isinstance(error, OSError) else error
         raise RecipeError(f"{setting}: cannot read {path}: {reason}") from error

@@ -30,7 +30,6 @@ from p2pfl.simulation.identity.model import ModelCall
 from p2pfl.simulation.identity.observed import ObservedInputs
 from p2pfl.simulation.identity.recorder import InputRecorder
 from p2pfl.simulation.identity.run import identify, is_stored
-from p2pfl.simulation.ray.ship_code import ValueWithCode
 from p2pfl.simulation.results.warning_output import collect_warnings
 from p2pfl.simulation.setup.problem import Problem
 from p2pfl.simulation.state import checkpoints
@@ -229,7 +228,7 @@ def run_job(job: SweepJob, stopped: Callable[[], bool] | None = None) -> Row:
         if plugins.split_function_spec(recipe.algorithm):  # the analysis must not import the function to learn its name
             summary["algorithm_name"] = make_algorithm(recipe.algorithm).name
     except FolderInUse as in_use:
-        return {"folder": job.folder, "error": str(in_use), "summary": None, "is_busy": True}
+        return {**failed_row(job, str(in_use)), "is_busy": True}
     except P2pflError as failure:
         error = str(failure)
     except (Exception, SystemExit) as failure:  # an error, for example in user code, fails only this run
@@ -286,9 +285,9 @@ def _has_unhashed_results(job: SweepJob) -> bool:
     return bool(functions) or any(objects) or callable(job.objects.get("clients"))
 
 
-def run_remote_job(job: ValueWithCode[SweepJob]) -> Row:
-    """Run a job that was sent to another machine together with the custom functions that it needs."""
-    return run_job(job.value)
+def failed_row(job: SweepJob, error: str) -> Row:
+    """Return the row of a job that has no result."""
+    return {"folder": job.folder, "error": error, "summary": None}
 
 
 def _can_resume(job: SweepJob, recipe: Recipe) -> bool:

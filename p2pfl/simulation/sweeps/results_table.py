@@ -106,6 +106,11 @@ class ResultsTable:
         self._earlier_axes = read_plan(out).grid
         add_call(out, _describe_call(cells, out), axes)
 
+    @property
+    def folder(self) -> Path:
+        """The sweep's folder."""
+        return self._out
+
     def add(self, job: SweepJob, row: Row) -> None:
         """Record the result of a job."""
         folder = Path(job.folder)

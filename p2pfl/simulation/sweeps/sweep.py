@@ -4,7 +4,7 @@ import re
 import time
 import warnings
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from contextlib import closing, suppress
+from contextlib import closing
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
@@ -19,18 +19,13 @@ from p2pfl.recipe.toml import Sweep
 from p2pfl.recipe.user_code.fresh_state import isolated, rewind
 from p2pfl.runtime.signals import handle_interrupts
 from p2pfl.simulation.identity.digests import WEIGHTS
-from p2pfl.simulation.ray.ship_code import ValueWithCode
 from p2pfl.simulation.results.warning_output import WarningOutput
 from p2pfl.simulation.setup.arguments import warn_unused
 from p2pfl.simulation.sweeps.changed_inputs import check_observed_inputs
 from p2pfl.simulation.sweeps.corrected_runs import set_aside_wrong_runs
 from p2pfl.simulation.sweeps.earlier_runs import find_earlier_runs, mark_outdated_runs
-from p2pfl.simulation.sweeps.jobs import (
-    Row,
-    SweepJob,
-    load_finished_result,
-    run_remote_job,
-)
+from p2pfl.simulation.sweeps.jobs import Row, SweepJob, load_finished_result
+from p2pfl.simulation.sweeps.on_ray import run_on_ray
 from p2pfl.simulation.sweeps.plan import Cell, Plan, as_grids, build_plan, check_total_size
 from p2pfl.simulation.sweeps.processes import ORPHAN_GRACE_S, run_in_processes
 from p2pfl.simulation.sweeps.released_keys import update_released_keys
@@ -106,7 +101,7 @@ def sweep(
         out: The folder for the runs and results.csv.
         workers: The number of concurrent runs, each on one core. Use 0 for as many as the available cores and memory
             allow, or 1 to run in this process.
-        on: "cores" to run on this machine, or "ray" to run on a Ray cluster, whose machines must all share `out`.
+        on: "cores" to run on this machine, or "ray" to run on a Ray cluster. Its nodes need no shared disk.
         address: The address of the Ray cluster. By default, a local cluster is started.
         track: A tracker that receives each run's per-round metrics: tensorboard:DIR, or a function such as
             mine.py:tracker.
@@ -149,7 +144,7 @@ def sweep(
         warn_unused("address", "the sweep does not run on ray")
     if track is not None:
         resolve_tracker(track)  # fail early if the tracker is invalid
-    folder = Path(out).resolve() if on == "ray" else Path(out)  # Ray workers have other working directories
+    folder = Path(out)
     index, count = _parse_shard(shard)
     if folds:
         grids = [{**each, "fold": expand_folds(folds)} for each in grids]
@@ -255,37 +250,15 @@ def _run_jobs(
         try:
             reporter.report(None)
             if on == "ray" and pending:
-                _run_jobs_on_ray(pending, workers, address, on_result, lambda: stopped)
+                results = run_on_ray(pending, table.folder, workers, address, lambda: stopped, log)
             else:
                 results = run_in_processes(pending, workers, lambda: stopped, warn)
-                with closing(results):
-                    for row in results:
-                        on_result(row)
+            with closing(results):
+                for row in results:
+                    on_result(row)
         finally:
             frame = table.write()
     return frame
-
-
-class _StopRequested(Exception):
-    """Raised in the result callback to end a sweep on Ray after a stop request."""
-
-
-def _run_jobs_on_ray(
-    jobs: Sequence[SweepJob],
-    workers: int,
-    address: str | None,
-    on_result: Callable[[Row], None],
-    stopped: Callable[[], bool],
-) -> None:
-    from p2pfl.simulation.sweeps.on_ray import run_on_ray
-
-    def on_job_done(job: ValueWithCode[SweepJob], row: Row) -> None:
-        on_result(row)
-        if stopped():
-            raise _StopRequested
-
-    with suppress(_StopRequested):
-        run_on_ray([ValueWithCode(job, job.settings) for job in jobs], run_remote_job, address, on_job_done, workers)
 
 
 class _ProgressReporter:

@@ -20,9 +20,8 @@ def resolve_tracker(spec: str | Tracker) -> Tracker:
     """
     if not isinstance(spec, str):
         return spec
-    name, _, folder = spec.partition(":")
-    if name.strip().lower() == _TENSORBOARD:
-        return tensorboard_tracker(Path(folder).expanduser() if folder else None)
+    if _names_tensorboard(spec):
+        return tensorboard_tracker(tensorboard_folder(spec))
     reason = "it is not the name of a tracker or a function"
     if is_function_reference(spec):
         try:
@@ -33,6 +32,16 @@ def resolve_tracker(spec: str | Tracker) -> Tracker:
         f"cannot load the tracker {spec!r}: {reason.removesuffix('.')}. Use tensorboard:DIR, or a custom function such "
         "as mine.py:tracker."
     )
+
+
+def _names_tensorboard(spec: str) -> bool:
+    return spec.partition(":")[0].strip().lower() == _TENSORBOARD
+
+
+def tensorboard_folder(spec: str) -> Path | None:
+    """Return the folder of the tracker `tensorboard:DIR`, or None for any other tracker."""
+    folder = spec.partition(":")[2]
+    return Path(folder).expanduser() if folder and _names_tensorboard(spec) else None
 
 
 def tensorboard_tracker(folder: Path | None) -> Tracker:

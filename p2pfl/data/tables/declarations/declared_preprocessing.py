@@ -9,6 +9,7 @@ from p2pfl.data.tables.declarations.column import Column, ColumnDeclaration
 from p2pfl.errors import DataError
 from p2pfl.printable import shell_quote
 from p2pfl.recipe.text_files import InvalidTomlError, parse_toml, read_text, toml_hint
+from p2pfl.runtime.input_paths import input_path
 from p2pfl.types import JSON
 
 
@@ -86,7 +87,7 @@ def read_preprocessing_file(file: Path) -> Mapping[str, JSON]:
 def resolve_preparation(preparation: Mapping[str, JSON] | Path | str | None) -> Mapping[str, JSON] | None:
     """Return the value of the `preparation` option as a mapping, reading it from a file if it is a path."""
     if isinstance(preparation, Path | str):
-        return read_preprocessing_file(Path(preparation).expanduser())
+        return read_preprocessing_file(input_path(preparation))
     return preparation and _with_kind(preparation)
 
 

@@ -19,6 +19,7 @@ from xml.etree import ElementTree
 from p2pfl.data.tables.parsing.notes import OptionHint
 from p2pfl.errors import DataError, suppress_warnings
 from p2pfl.printable import format_names, without_period
+from p2pfl.runtime.input_paths import input_path
 from p2pfl.specs.matching import find_name, match_key, unused_name
 
 if TYPE_CHECKING:
@@ -96,7 +97,7 @@ def is_table(name: str | Path, target: object = None) -> bool:
     others = (".txt", ".txt.gz", ".xlsm", *(suffix for _, suffixes, _ in _OTHER_FORMATS for suffix in suffixes))
     text = str(name).lower()
     if text.endswith((*_PLAIN_EXTENSIONS, *(others if target else ()))):
-        return not (re.search(r":\w+=", text) or Path(name).expanduser().is_dir())  # such as :vocabulary=words.txt
+        return not (re.search(r":\w+=", text) or input_path(name).is_dir())  # such as :vocabulary=words.txt
     return text.endswith(TABLE_EXTENSIONS)
 
 
