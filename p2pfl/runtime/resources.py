@@ -97,7 +97,7 @@ def _used_bytes(group: Path) -> int:
 @cache
 def _find_groups(root: Path, controller: str) -> tuple[Path, ...]:
     """Return the folders of this process's cgroups that may limit a resource, and those of their visible ancestors."""
-    memberships = {}
+    memberships: dict[str, str] = {}
     for line in _read(root / "proc/self/cgroup").splitlines():  # such as "4:cpu,cpuacct:/slurm/job_7"
         controllers, _, path = line.partition(":")[2].partition(":")
         memberships |= dict.fromkeys(controllers.split(","), path)
