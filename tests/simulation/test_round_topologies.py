@@ -108,6 +108,14 @@ def test_reported_epsilon_is_that_of_the_peer_with_the_most_rounds(settings, tmp
     assert epsilon == every_round.summary["metrics"]["epsilon"]
 
 
+@pytest.mark.exhaustive
+def test_tracker_gets_the_largest_epsilon():
+    logged = {}
+    private = {"noise": 2.0, "dp_unit": "peer", "test": CLIENTS["c8"], "participation": 0.5}
+    run = p2pfl.simulate(**SETTINGS | private, track=lambda run: logged.__setitem__)
+    assert logged[4]["epsilon"] == pytest.approx(run.summary["metrics"]["epsilon"])
+
+
 @pytest.mark.slow
 def test_participants_depend_only_on_the_seed():
     def steps(**settings):
