@@ -9,9 +9,9 @@ import torch
 from PIL import Image
 
 import p2pfl
-from p2pfl.data.clients.files import find_clients
+from p2pfl.data.clients.files import describe_trained_test_data, find_clients
 from p2pfl.errors import DataError
-from tests.support.messages import naming
+from tests.support.messages import mentions, naming
 
 # The classes of each sample. Client a has a test class that it never trains on, and b has only two test samples.
 CLASSES = {"a": ([0, 1] * 6, [1, 2, 2, 0]), "b": ([2, 1, 1] * 3, [2, 2])}
@@ -122,3 +122,21 @@ def test_test_file_needs_a_client_but_a_client_needs_no_test_file(tmp_path):
     (tmp_path / "train/b.npz").unlink()
     with pytest.raises(DataError, match=naming("b.npz", "no client")):
         find_clients([str(tmp_path)])
+
+
+@pytest.mark.parametrize(
+    ("names", "trained"),
+    [("a a_test", "a_test"), ("train_a test_a", "test_a"), ("train test", "test"), ("test_rig_1 test_rig_2", "")],
+)
+def test_client_named_like_the_test_data_of_another_gets_a_note(names, trained):
+    note = describe_trained_test_data(names.split())
+    assert f"trains on {trained}" in note if trained else not note
+
+
+@pytest.mark.exhaustive
+def test_run_says_that_it_trains_on_listed_test_files(tmp_path):
+    write_clients(tmp_path, LAYOUTS[2], lambda path, classes: write_table(path, classes * 3))
+    files = sorted(tmp_path.iterdir())
+    messages = []
+    p2pfl.simulate(clients=files, target="kind", say=messages.append, **SETTINGS)
+    assert any(mentions(message, "trains on", "a_test", "b_test") for message in messages)

@@ -1,6 +1,7 @@
 """Finds each client's training file and test file in a folder, and joins the two into one dataset."""
 
 import re
+from collections import Counter
 from collections.abc import Sequence
 from dataclasses import replace
 from pathlib import Path
@@ -19,6 +20,7 @@ _HELD_OUT_NAME = re.compile(  # as the last word, so that "test_rig_2.csv" is a 
     r"(?<![a-z])(test(ing|[-_ ]?set|[-_ ]?data)?|validation|h[eo]ld[-_ ]?out|(?-i:val)|valid|eval)(\.|$)", re.IGNORECASE
 )
 _NAME_WITH_ROLE = re.compile(r"(.+)[-_. ](train|test)", re.IGNORECASE)
+_ROLE_AT_EITHER_END = re.compile(r"^(train|test)([-_. ]|$)|[-_. ](train|test)$", re.IGNORECASE)
 
 
 def find_clients(entries: Sequence[str]) -> list[Client]:
@@ -50,6 +52,22 @@ def find_clients(entries: Sequence[str]) -> list[Client]:
             "that should train, as in --clients a.csv b.csv."
         )
     return _pair_by_name(train_files, held_out)
+
+
+def describe_trained_test_data(names: Sequence[str]) -> str:
+    """Return a note if a client is named like the test data of another one, as after --clients sites/*.csv, or ""."""
+    owners = Counter(_ROLE_AT_EITHER_END.sub("", name) for name in names)
+    tests = []
+    for name in names:
+        role = _ROLE_AT_EITHER_END.search(name)
+        if role and "test" in role[0].lower() and owners[_ROLE_AT_EITHER_END.sub("", name)] > 1:
+            tests.append(name)
+    if not tests:
+        return ""
+    return (
+        f"every file is a client of its own, so the run also trains on {format_names(tests)}. To test on a file "
+        "instead, name the files like a.csv and a_test.csv, and pass their folder as clients."
+    )
 
 
 def with_files_of_folder(client: Client) -> Client:

@@ -7,7 +7,7 @@ from typing import Any
 
 import msgspec
 
-from p2pfl.data.clients.files import find_clients, with_files_of_folder, with_test_file
+from p2pfl.data.clients.files import describe_trained_test_data, find_clients, with_files_of_folder, with_test_file
 from p2pfl.data.clients.flower import read_partitions
 from p2pfl.data.clients.forms import Client, ClientData, is_flat, is_path, to_clients
 from p2pfl.data.clients.indices import divide_by_indices, is_selection
@@ -202,7 +202,10 @@ def _pool(source: _Source, clients: Sequence[Client]) -> ClientData:
             )
         is_auto = recipe.auto_encoding or implies_encoding(msgspec.structs.asdict(recipe))
         files = [_load_file(recipe, client, source.legacy_codes) for client in clients]
-        return pool_files([client.name for client in clients], files, _POOLED_NAME, is_auto=is_auto)
+        pooled = pool_files([client.name for client in clients], files, _POOLED_NAME, is_auto=is_auto)
+        if note := describe_trained_test_data(pooled.names):
+            pooled = replace(pooled, data=replace(pooled.data, notes=(note, *pooled.data.notes)))
+        return pooled
     if any(is_path(client.train) or is_path(client.test) for client in clients):
         raise DataError("some of the clients' data are files, and some are Python objects. Use one form for all.")
     if recipe.fold:
