@@ -156,7 +156,16 @@ class NetworkRecipe(NetworkSettings, frozen=True, kw_only=True, forbid_unknown_f
     @property
     def proximal_warning(self) -> str:
         """A warning if `prox` may not be the μ of FedProx with this optimizer, or an empty string."""
-        if not self.prox or make_optimizer(self.optimizer).gradient_gain is not None:
+        if not self.prox:
+            return ""
+        gain = make_optimizer(self.optimizer).gradient_gain
+        if gain is not None and gain > 1 and self.reset_optimizer:
+            return (
+                "prox is scaled for momentum at full speed, but reset_optimizer restarts momentum in every round. In "
+                f"short rounds, it pulls up to {gain:.3g} times as hard as FedProx's term in the loss. For FedProx, "
+                "use the optimizer sgd without momentum."
+            )
+        if gain is not None:
             return ""
         return (
             f"with optimizer {self.optimizer}, prox pulls the weights after each step, as AdamW's weight decay does. "

@@ -92,13 +92,24 @@ def test_resumed_run_has_the_same_model_and_a_download_and_upload_per_sampled_cl
     assert resumed.summary["bytes_sent"] == resumed.metrics["bytes_sent"].sum() == 4 * 3 * 2 * share_bytes
 
 
+def frozen_base():
+    return nn.Sequential(nn.Linear(2, 3).requires_grad_(False), nn.Linear(3, 2))
+
+
 @pytest.mark.exhaustive
-def test_server_leaves_out_a_diverged_client():
+@pytest.mark.parametrize("settings", [{}, {"model": frozen_base, "share": "1.*"}])
+def test_server_leaves_out_a_diverged_client(settings):
     clients = {**CLIENTS, "c5": (CLIENTS["c5"][0] * 1e9, CLIENTS["c5"][1])}
-    run = p2pfl.simulate(**SAMPLED | {"clients": clients, "steps": 1, "rounds": 10})
+    run = p2pfl.simulate(**SAMPLED | {"clients": clients, "steps": 1, "rounds": 10} | settings)
     assert any("c5" in sampled for sampled in sampled_clients(run))
     assert run.vectors.abs().max() < 10
     assert any(mentions(warning, "c5", "diverged") for warning in run.summary["warnings"])
+
+
+def test_prox_warns_if_momentum_restarts_in_every_round():
+    assert mentions(Recipe(prox=1, optimizer="sgd:momentum=0.9", reset_optimizer=True).proximal_warning, "10 times")
+    assert not Recipe(prox=1, optimizer="sgd:momentum=0.9").proximal_warning
+    assert not Recipe(prox=1, reset_optimizer=True).proximal_warning
 
 
 @pytest.mark.parametrize(

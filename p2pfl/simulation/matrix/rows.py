@@ -203,14 +203,15 @@ class PlainRows(ModelRows):
         models = self.models
         if len(self._arrays) > 1:  # the other buffer keeps the untrained models until mixing
             copy_rows(models, self.previous_models, index)
-        self.metrics["begun_norm"][index] = row_norms(select_rows(models, index), self.parameter_count)
+        start_models = self._shared.extract(select_rows(models, index))
+        self.metrics["begun_norm"][index] = row_norms(start_models, self.parameter_count)
         correction = None
         if self._prox:
-            global_models = self._shared.extract(select_rows(models, index))
             shrink_factor = proximal_shrink_factor(self._lr_at(round), self._prox)
-            correction = self._shared.expand_correction(add_proximal_step(None, global_models, shrink_factor))
+            correction = self._shared.expand_correction(add_proximal_step(None, start_models, shrink_factor))
         yield row_views(models, index), correction
-        self.metrics["share_norm"][index] = row_norms(select_rows(models, index), self.parameter_count)
+        shares = self._shared.extract(select_rows(models, index))
+        self.metrics["share_norm"][index] = row_norms(shares, self.parameter_count)
 
     def make_shares(self, round: int, run: RunPhase) -> None:
         """Do nothing, because peers send their trained models unchanged."""
