@@ -162,7 +162,7 @@ def shuffle_generator(seed: int, seat: str, round: int, epoch: int) -> torch.Gen
 def shuffle_seeds(seed: int, seats: Sequence[str], rounds: Iterable[int], epoch: int) -> npt.NDArray[np.int64]:
     """Return the seeds [seats, rounds] of `shuffle_generator`."""
     digests = np.frombuffer(derive_round_digests(seed, "order", seats, rounds, epoch), dtype=">u8")
-    return (digests >> 1).astype(np.int64).reshape(len(seats), -1)
+    return np.asarray(digests >> 1, dtype=np.int64).reshape(len(seats), -1)
 
 
 def default_loss(output: torch.Tensor, target: torch.Tensor) -> torch.Tensor:

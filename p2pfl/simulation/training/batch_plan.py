@@ -131,4 +131,5 @@ class BatchPlan:
             orders = permutation_prefixes(seeds, counts[members].tolist(), int(positions.max()) + 1)
             shuffled[:, steps, columns] = orders.swapaxes(0, 1)[:, member_by_batch[:, None], positions]
         part_starts = counts.cumsum() - counts
-        return np.concatenate(parts, dtype=np.int64)[part_starts[:, None] + shuffled]
+        samples: _Integers = np.concatenate(parts, dtype=np.int64)[part_starts[:, None] + shuffled]
+        return samples
