@@ -85,7 +85,7 @@ class Evaluator:
         predicts_words = False
         kept = []
         # With a fixed seed, the same weights give the same results even if the model or the dataset is random.
-        runs_no_user_code = self._is_predictable and self._step.loss is None
+        runs_no_user_code = self._is_predictable and _is_built_in_loss(self._step.loss)
         with nullcontext() if runs_no_user_code else preserve_rng_state(self._step.device, seed=0), torch.no_grad():
             for part in self._joined_batches():
                 loss = float(self._step.compute(*part[:3]) if part.loss is None else part.loss)
@@ -205,6 +205,13 @@ class Evaluator:
             outputs = outputs if (logits := extract_logits(outputs)) is None else logits
         targets = part.inputs if part.targets is None else part.targets
         return _Scored(map_tensors(_to_cpu, outputs), None, map_tensors(_to_cpu, targets), part.size)
+
+
+def _is_built_in_loss(loss: object) -> bool:
+    """Return whether a loss is the default or one of PyTorch's, which draw no random numbers."""
+    if isinstance(loss, nn.Module):
+        return has_only_known_layers(loss)
+    return loss is None or loss is vars(nn.functional).get(getattr(loss, "__name__", ""))
 
 
 def _to_cpu(tensor: torch.Tensor) -> torch.Tensor:
