@@ -207,6 +207,17 @@ def is_custom(spec: str) -> bool:
     return parse_name(spec) not in (*NAMES, *_DESIGNS) and plugins.split_function_spec(spec) is not None
 
 
+def ignores_seed(spec: str) -> bool:
+    """Return whether a spec names a built-in topology that is not random or has its own seed.
+
+    An edge list does not count, because a recipe stores a file's random graph in that form.
+    """
+    name = parse_name(spec)
+    if name not in NAMES or name in ("graph", "cycle"):
+        return False
+    return "seed" not in _builder_options(name) or "seed" in parse(spec).options
+
+
 def is_buildable(spec: str) -> bool:
     """Return whether a spec names a built-in or custom topology that `schedule` can build without reading a file."""
     return parse_name(spec) in (*NAMES, *_DESIGNS) or is_custom(spec)

@@ -147,12 +147,16 @@ class RunBuilder:
             self._recorder.save(member for member in members if member.since is not None)
 
     def report_final_build(self) -> None:
-        """Report the notes on the agreed schema and the choices of `auto`, once the run has started."""
+        """Report the notes on the agreed schema, unused settings and the choices of `auto`, once the run starts."""
         run = self._run
         if run.recipe is None:
             return
         for note in getattr(self._config.training.model, "schema_notes", ()):
             run.warn(note, CHECK_DATA)
+        for warning in self._config.training.unused_setting_warnings(
+            run.recipe, run.required_settings, run.driver.learner
+        ):
+            run.warn(warning)
         if isinstance(plan := getattr(run.driver.learner, "plan", None), PrivacyPlan):
             self._config.log_warning(plan.warning)  # not an event, because it reveals the number of samples
         if self._is_auto:

@@ -132,6 +132,18 @@ def optimizer_incompatibility(
     return ""
 
 
+def ignores_lr(spec: str) -> bool:
+    """Return whether a spec names a function that has a fixed learning rate, or no parameter to receive one."""
+    function_and_options = plugins.split_function_spec(spec) if parse_name(spec) not in OPTIMIZERS else None
+    if function_and_options is None:
+        return False
+    function = plugins.get_function("optimizer", function_and_options[0])
+    if "lr" in getattr(function, "keywords", {}):
+        return True
+    others = list(read_signature(function).parameters.values())[1:]
+    return all(other.name != "lr" and other.default is not other.empty for other in others)
+
+
 def optimizer_default_lr(spec: str) -> float | None:
     """Return the optimizer's default learning rate, or None if it uses the same default as SGD."""
     return DEFAULT_LR_BY_OPTIMIZER.get(parse_name(spec))

@@ -32,6 +32,7 @@ from p2pfl.recipe.read_options import read_options
 from p2pfl.recipe.recipe import Recipe
 from p2pfl.recipe.toml import read_recipe
 from p2pfl.recipe.topology_files import TopologyLike, as_topology, with_peer_count
+from p2pfl.recipe.unused import given_settings
 from p2pfl.recipe.user_code.fresh_state import StateMark, isolated, seeded_run, watch
 from p2pfl.recipe.user_code.loading import register_custom_functions, unload_modified_files
 from p2pfl.recipe.user_code.objects import register_object
@@ -46,9 +47,10 @@ from p2pfl.simulation.setup.arguments import warn_unused, with_named_data
 from p2pfl.simulation.setup.engine_interface import Engine
 from p2pfl.simulation.setup.problem import OWN, Problem
 from p2pfl.simulation.setup.resolve import resolve
+from p2pfl.simulation.setup.unused_settings import simulation_facts
 from p2pfl.simulation.single_run import SimulationOptions, load_run_missing_baselines, run_problem
 from p2pfl.simulation.state.checkpoints import is_legacy_run
-from p2pfl.specs import plugins, split_names
+from p2pfl.specs import plugins
 from p2pfl.specs.arguments import COLLECTION, FLAG, FUNCTION, PATH, STRING, instance_of, with_method
 from p2pfl.storage.run_layout import BASELINES_DIR, EVENTS_FILE, RECIPE_FILE
 from p2pfl.storage.run_lock import lock_run_folder
@@ -176,8 +178,6 @@ def simulate(
             problem, metrics=metric_functions, scheduler=schedule, identity=identify(full_recipe, objects)
         )
         _check_scheduler(problem)
-        if full_recipe.classes and set(split_names(full_recipe.classes)) != set(problem.data.labels):
-            warn_unused("classes", "a simulation takes the classes from the data")
         warnings = WarningOutput(say)
         if say is not None:
             _report_setup(full_recipe, problem, say)
@@ -187,6 +187,9 @@ def simulate(
         options = SimulationOptions(
             folder, resume, None, say, save_models, stopped, None if isinstance(engine, str) else engine, address
         )
+        typed = {*settings, *(recipe if isinstance(recipe, Mapping) else ())}
+        facts = simulation_facts(problem, has_module=isinstance(model, nn.Module), has_baselines=bool(references))
+        options = replace(options, given=given_settings(msgspec.structs.asdict(full_recipe), typed), facts=facts)
         records: list[SimulationRecorder] = []
         # A caller that passes `stopped` handles Ctrl-C itself. Without a folder, Ctrl-C must raise, or a script would
         # mistake a partial run for a complete one.

@@ -25,6 +25,8 @@ from p2pfl.printable import pluralize
 from p2pfl.recipe.from_settings import build_recorded_recipe
 from p2pfl.recipe.recipe import learning_rate_increase_warning
 from p2pfl.recipe.saved_rounds import parse_keep_setting
+from p2pfl.recipe.settings.conditions import RunFacts
+from p2pfl.recipe.unused import describe_unused, find_unused
 from p2pfl.recipe.user_code.fresh_state import StateMark, watched_iterators
 from p2pfl.simulation.baselines import drop_incomplete_baselines
 from p2pfl.simulation.early_stopping import run_supervised
@@ -39,7 +41,7 @@ from p2pfl.simulation.results.record import SimulationProgress, SimulationRecord
 from p2pfl.simulation.results.running_statistics import running_statistics_warning
 from p2pfl.simulation.results.simulated_run import SimulatedRun, each_is_written, write_models
 from p2pfl.simulation.results.summary import build_summary, fine_tuned_metrics
-from p2pfl.simulation.results.warning_output import WarningOutput
+from p2pfl.simulation.results.warning_output import WarningOutput, is_in_sweep
 from p2pfl.simulation.setup.engine_interface import Engine, FinalState, InitialState
 from p2pfl.simulation.setup.memory import check_models_fit
 from p2pfl.simulation.setup.pooled import with_pooled_steps
@@ -78,6 +80,8 @@ class SimulationOptions:
     tracker: Tracker | None = None
     baseline: str = ""
     warnings: WarningOutput = field(default_factory=WarningOutput)
+    given: Sequence[str] = ()  # see `given_settings`
+    facts: RunFacts = field(default_factory=RunFacts)
 
 
 @explain_device_errors()
@@ -189,6 +193,9 @@ def _run_once(problem: Problem, options: SimulationOptions, records: list[Simula
         attackers = select_byzantine_peers(problem.peers, recipe.attackers, recipe.seed)
         if attack_warning := excess_attackers_warning(recipe.method.rule, attackers, problem.schedule):
             record.warn(attack_warning)
+    unused = {} if options.baseline else find_unused(recipe, options.given, replace(options.facts, engine=name))
+    for warning in () if is_in_sweep() else describe_unused(unused):
+        record.warn(warning)
     if recipe.proximal_warning:
         record.warn(recipe.proximal_warning)
     if problem.schedule.period:
@@ -231,6 +238,8 @@ def _run_once(problem: Problem, options: SimulationOptions, records: list[Simula
     )
     if previous_summary.get("references"):
         summary["references"] = previous_summary["references"]
+    if unused:
+        summary["unused_settings"] = {setting: condition.reason for setting, condition in unused.items()}
     tuned, personalized = _adapt_to_local_data(record, ending, layout, summary)
     if tuned is not None and problem.validation is not None and record.last is not None:
         summary["tuned_validation"] = record.own.validate(tuned.trained, record.honest_peers(record.last))

@@ -127,6 +127,7 @@ def command(
     checks.check_size_limits(source, settings, preset)
     with console.status("loading PyTorch …"):
         from p2pfl.data.sources.load import check_default_model
+        from p2pfl.recipe.unused import given_settings
         from p2pfl.simulation.results.record import DisplayCallback
         from p2pfl.simulation.simulate import merge_recipe, simulate
 
@@ -144,6 +145,8 @@ def command(
             )
         _run_scalar_averaging(full_recipe, json)
         return
+    # A recipe does not show that a flag was given with its default value.
+    typed_defaults: dict[str, Any] = {name: settings[name] for name in given_settings({}, settings)}
     topology = "auto" if is_auto(full_recipe.model) else safe_file_name(full_recipe.topology.partition(":")[0])
     folder = out or create_run_folder(topology)
     columns = (
@@ -173,6 +176,7 @@ def command(
                 progress=DisplayCallback(progress.show_round),
                 say=progress.print_line,
                 save_models=models,
+                **typed_defaults,
             )
     finally:
         if out is None:
@@ -199,8 +203,13 @@ def command(
 
 def _run_scalar_averaging(recipe: "Recipe", json: bool) -> None:
     from p2pfl.cli.experiments.average import run_and_report
+    from p2pfl.recipe.settings.conditions import RunFacts
+    from p2pfl.recipe.unused import describe_unused, find_unused, given_settings
     from p2pfl.simulation.scalars.engine import run_scalars
 
+    given = given_settings(msgspec.structs.asdict(recipe))
+    for warning in describe_unused(find_unused(recipe, given, RunFacts("scalars"))):
+        print_prose(printing.console(json), warning)
     run_and_report(lambda on_progress: run_scalars(recipe, progress=on_progress), json)
 
 

@@ -64,8 +64,11 @@ def validate_settings(**settings: Setting | None) -> dict[str, Setting]:
 
     privacy_key = next((key for key in ("delta", "clip", "dp_unit") if settings.get(key) is not None), None)
     if privacy_key is not None and settings.get("epsilon") is None and settings.get("noise") is None:
+        # A warning would come after the peer has joined, and its user may count on privacy.
+        plain_clipping = " For plain gradient clipping, use --max-grad-norm." if privacy_key == "clip" else ""
         raise UsageError(
             f"--{privacy_key.replace('_', '-')} has no effect without differential privacy. Add --epsilon or --noise."
+            + plain_clipping
         )
     local_values = {key: value for key in ("model", *PLUGIN_SETTINGS) if (value := settings.get(key)) is not None}
     if "topology" in local_values and not plugins.split_function_spec(str(local_values["topology"])):

@@ -61,6 +61,8 @@ from p2pfl.recipe.auto import choose_topology, is_auto, without_auto
 from p2pfl.recipe.from_settings import build_network_recipe, effective_settings, resolve_auto
 from p2pfl.recipe.protocol_rules import build_averaging, build_protocol_rules, build_slice_sizes
 from p2pfl.recipe.recipe import NetworkRecipe
+from p2pfl.recipe.settings.conditions import RunFacts
+from p2pfl.recipe.unused import describe_unused, find_unused, given_settings
 from p2pfl.recipe.user_code.loading import PLUGIN_SETTINGS, import_user_function
 from p2pfl.specs import is_function_reference, plugins
 from p2pfl.storage.models.checkpoint import CheckpointContents, CheckpointFiles
@@ -237,6 +239,19 @@ class LearnerSetup:
         """Stop the DataLoader workers of all learners that were built."""
         for learner in list(self._learners):
             learner.stop_workers()
+
+    def unused_setting_warnings(self, recipe: NetworkRecipe, requested: Settings, learner: object) -> list[str]:
+        """Return warnings about the requested settings that have no effect under the network's recipe."""
+        if not isinstance(self.model, nn.Module | LearnerBuilder) or not isinstance(learner, TorchLearner):
+            return []  # a custom learner may read any setting
+        facts = RunFacts(
+            "live",
+            lacks_buffers=not [*learner.model.buffers()],
+            lacks_partition=isinstance(self.model, nn.Module) or self.model.part is None,
+            has_given_weights=isinstance(self.model, nn.Module),
+            has_optimizer_object=self.learner_options.get("optimizer") is not None,
+        )
+        return describe_unused(find_unused(recipe, given_settings(requested, requested), facts))
 
     def may_be_fixed_by_network(self, error: UsageError, settings: Settings) -> bool:
         """Return whether a build error can be fixed by a setting that another peer can still request."""

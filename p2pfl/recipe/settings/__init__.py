@@ -1,7 +1,8 @@
 """Defines every setting of a run, with its type, bounds, default, help text and command-line flag.
 
 `p2pfl.Recipe`, the command-line flags, the TOML template of `p2pfl recipe new` and their validation are all derived
-from this table. To add a setting, add a field in `network` or `run`, and read it where it takes effect.
+from this table. To add a setting, add a field in `network` or `run`, and read it where it takes effect. If
+some runs do not use it, declare that in `unused_if`.
 """
 
 from collections.abc import Mapping

@@ -5,6 +5,8 @@ from typing import Annotated, TypeAlias
 
 from msgspec import Meta
 
+from p2pfl.recipe.settings.conditions import Condition
+
 # Headings under which settings appear in `--help` and in error messages.
 AVERAGING = "Averaging"
 TRAINING = "Training"
@@ -58,6 +60,7 @@ class SettingInfo:
         metavar: The placeholder for the value in `--help`, or "" to derive it from the type.
         since: The release that introduced the setting, or "" for 0.1.0. For compatibility with earlier releases, a
             newer setting that has its default value is not sent to other peers or included in fingerprints.
+        unused_if: The conditions under which the setting has no effect. A run in which one holds warns the user.
     """
 
     text: str
@@ -72,3 +75,4 @@ class SettingInfo:
     reads: bool = False
     metavar: str = ""
     since: str = ""
+    unused_if: tuple[Condition, ...] = ()

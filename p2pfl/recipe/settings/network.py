@@ -5,6 +5,7 @@ from typing import Annotated, Literal
 import msgspec
 from msgspec import Meta
 
+from p2pfl.recipe.settings import conditions as when
 from p2pfl.recipe.settings.info import (
     AVERAGING,
     DATA,
@@ -36,6 +37,7 @@ class NetworkSettings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_
             AVERAGING,
             PROPOSAL_COMMANDS,
             shown=PROPOSAL_COMMANDS,
+            unused_if=(when.NO_AVERAGING,),
         ),
     ] = "ring"
     mixing: Annotated[
@@ -134,6 +136,7 @@ class NetworkSettings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_
             "parameters (mix), or keep them on each peer (local).",
             AVERAGING,
             LIVE_COMMANDS,
+            unused_if=(when.NO_BUFFERS,),
         ),
     ] = "refuse"
     prox: Annotated[
@@ -222,12 +225,19 @@ class NetworkSettings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_
         OptionalSeed, SettingInfo("Random seed for the data split, or -1 to use the main seed.", TRAINING)
     ] = -1
     init_seed: Annotated[
-        OptionalSeed, SettingInfo("Random seed for the initial weights, or -1 to use the main seed.", TRAINING)
+        OptionalSeed,
+        SettingInfo(
+            "Random seed for the initial weights, or -1 to use the main seed.",
+            TRAINING,
+            unused_if=(when.GIVEN_WEIGHTS,),
+        ),
     ] = -1
     topology_seed: Annotated[
         OptionalSeed,
         SettingInfo(
-            "Random seed for random topologies that have no seed option, or -1 to use the main seed.", AVERAGING
+            "Random seed for random topologies that have no seed option, or -1 to use the main seed.",
+            AVERAGING,
+            unused_if=(when.NO_NEIGHBORS, when.FIXED_TOPOLOGY),
         ),
     ] = -1
     model: Annotated[
@@ -247,6 +257,7 @@ class NetworkSettings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_
             TRAINING,
             PROPOSAL_COMMANDS,
             shown=PROPOSAL_COMMANDS,
+            unused_if=(when.STEPS_ARE_SET,),
         ),
     ] = 1
     steps: Annotated[
@@ -258,7 +269,10 @@ class NetworkSettings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_
         ),
     ] = 0
     lr: Annotated[
-        PositiveFloat, SettingInfo("Learning rate.", TRAINING, PROPOSAL_COMMANDS, shown=PROPOSAL_COMMANDS)
+        PositiveFloat,
+        SettingInfo(
+            "Learning rate.", TRAINING, PROPOSAL_COMMANDS, shown=PROPOSAL_COMMANDS, unused_if=(when.OWN_LEARNING_RATE,)
+        ),
     ] = 0.1
     optimizer: Annotated[
         str,
@@ -279,6 +293,7 @@ class NetworkSettings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_
             TRAINING,
             LIVE_COMMANDS,
             since="0.2.1",
+            unused_if=(when.STATELESS_OPTIMIZER,),
         ),
     ] = False
     max_grad_norm: Annotated[
@@ -338,17 +353,18 @@ class NetworkSettings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_
             DATA,
             LIVE_COMMANDS,
             shown=("simulate", "sweep", "demo"),
+            unused_if=(when.NO_PARTITION,),
         ),
     ] = 0.0
     min_peers: Annotated[
         PositiveInt,
         SettingInfo(
-            "Number of peers required to start. Applies to live peers only, of which a network can have 4,096. The "
-            "commands simulate, sweep and audit accept this flag but ignore it.",
+            "Number of peers required to start. Applies to live peers only, of which a network can have 4,096.",
             NETWORK,
             (*SIMULATION_COMMANDS, "start"),
             shown=("start",),
             changeable=("live",),
+            unused_if=(when.SIMULATED,),
         ),
     ] = 2
     classes: Annotated[
@@ -359,6 +375,7 @@ class NetworkSettings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_
             DATA,
             (*SIMULATION_COMMANDS, "start"),
             since="0.2.0",
+            unused_if=(when.CLASSES_FROM_DATA,),
         ),
     ] = ""
     patience: Annotated[
@@ -368,11 +385,17 @@ class NetworkSettings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_
             "Timeout for late neighbors, as a multiple of the time that the median neighbor took.",
             NETWORK,
             changeable=("live",),
+            unused_if=(when.SYNCHRONOUS_ENGINE,),
         ),
     ] = 3.0
     min_deadline_s: Annotated[
         PositiveFloat,
-        SettingInfo("Minimum time in seconds to wait for late neighbors in each round.", NETWORK, changeable=("live",)),
+        SettingInfo(
+            "Minimum time in seconds to wait for late neighbors in each round.",
+            NETWORK,
+            changeable=("live",),
+            unused_if=(when.SYNCHRONOUS_ENGINE,),
+        ),
     ] = 2.0
     max_wait_s: Annotated[
         PositiveFloat,
@@ -381,6 +404,7 @@ class NetworkSettings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_
             "It also limits the wait for a slow member in a run with a common model.",
             NETWORK,
             changeable=("live",),
+            unused_if=(when.SYNCHRONOUS_ENGINE,),
         ),
     ] = 600.0
     wait_for_all: Annotated[
@@ -392,6 +416,7 @@ class NetworkSettings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_
             (*SIMULATION_COMMANDS, "start"),
             changeable=("live",),
             since="0.2.1",
+            unused_if=(when.SYNCHRONOUS_ENGINE,),
         ),
     ] = False
     healing: Annotated[
@@ -402,6 +427,7 @@ class NetworkSettings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_
             NETWORK,
             (*SIMULATION_COMMANDS, "start"),
             changeable=("live",),
+            unused_if=(when.SIMULATED,),
         ),
     ] = "catch-up"
     secure: Annotated[
@@ -450,15 +476,17 @@ class NetworkSettings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_
             "Delta of differential privacy. It should be much smaller than 1 / (number of samples).",
             PRIVACY,
             PROPOSAL_COMMANDS,
+            unused_if=(when.NO_PRIVACY,),
         ),
     ] = 1e-5
     clip: Annotated[
         PositiveFloat,
         SettingInfo(
             "Clipping norm for each sample's gradient, or for a peer's update, under differential privacy. A smaller "
-            "norm needs less noise but discards more information.",
+            "norm needs less noise but discards more information. Without privacy, use max_grad_norm.",
             PRIVACY,
             PROPOSAL_COMMANDS,
+            unused_if=(when.NO_PRIVACY_TO_CLIP_FOR,),
         ),
     ] = 1.0
     dp_unit: Annotated[
@@ -467,5 +495,6 @@ class NetworkSettings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_
             "Unit that differential privacy protects: each individual sample (sample) or all of a peer's data (peer).",
             PRIVACY,
             LIVE_COMMANDS,
+            unused_if=(when.NO_PRIVACY,),
         ),
     ] = "sample"

@@ -4,6 +4,7 @@ from typing import Annotated, Literal
 
 from msgspec import Meta
 
+from p2pfl.recipe.settings import conditions as when
 from p2pfl.recipe.settings.info import (
     ATTACK,
     DATA,
@@ -24,11 +25,25 @@ from p2pfl.types import Missing
 
 
 def _reading(
-    text: str, metavar: str = "", *, listed: bool = False, shown: tuple[str, ...] = ("describe",)
+    text: str,
+    metavar: str = "",
+    *,
+    listed: bool = False,
+    shown: tuple[str, ...] = ("describe",),
+    unused_if: tuple[when.Condition, ...] = (),
 ) -> SettingInfo:
     """Return the metadata of a setting that controls how a data file is read."""
     return SettingInfo(
-        text, DATA, READING_COMMANDS, shown, listed=listed, any_names=listed, reads=True, metavar=metavar, since="0.2.0"
+        text,
+        DATA,
+        READING_COMMANDS,
+        shown,
+        listed=listed,
+        any_names=listed,
+        reads=True,
+        metavar=metavar,
+        since="0.2.0",
+        unused_if=unused_if,
     )
 
 
@@ -105,7 +120,12 @@ class RunSettings(NetworkSettings, frozen=True, kw_only=True, forbid_unknown_fie
         str, _reading("Factor that converts a column to another unit, such as weight=0.4536.", "COLUMN=X", listed=True)
     ] = ""
     if_present: Annotated[
-        bool, _reading("Skip options such as --ignore and --group if the table lacks their column.", shown=())
+        bool,
+        _reading(
+            "Skip options such as --ignore and --group if the table lacks their column.",
+            shown=(),
+            unused_if=(when.NO_COLUMN_OPTIONS,),
+        ),
     ] = False
     auto_encoding: Annotated[
         bool,
@@ -116,6 +136,7 @@ class RunSettings(NetworkSettings, frozen=True, kw_only=True, forbid_unknown_fie
             LIVE_COMMANDS,
             reads=True,
             since="0.2.1",
+            unused_if=(when.NO_TABLE_OR_TEXT,),
         ),
     ] = False
     image_size: Annotated[
@@ -184,6 +205,7 @@ class RunSettings(NetworkSettings, frozen=True, kw_only=True, forbid_unknown_fie
             "and fedavg keep the participation, and fedavg reports the traffic of a server.",
             SIMULATOR,
             since="0.2.1",
+            unused_if=(when.NO_BASELINES,),
         ),
     ] = False
     split: Annotated[
@@ -258,7 +280,12 @@ class RunSettings(NetworkSettings, frozen=True, kw_only=True, forbid_unknown_fie
     ] = True
     test_samples: Annotated[
         Count,
-        SettingInfo("Number of test samples to evaluate on, or 0 for all.", SIMULATOR, changeable=("simulated",)),
+        SettingInfo(
+            "Number of test samples to evaluate on, or 0 for all.",
+            SIMULATOR,
+            changeable=("simulated",),
+            unused_if=(when.NO_TEST_SAMPLES,),
+        ),
     ] = 0
     step_s: Annotated[
         str,
@@ -327,7 +354,11 @@ class RunSettings(NetworkSettings, frozen=True, kw_only=True, forbid_unknown_fie
     ] = ""
     attackers: Annotated[
         PositiveFloat,
-        SettingInfo("Number of Byzantine peers, or their fraction if less than 1. Requires attack.", ATTACK),
+        SettingInfo(
+            "Number of Byzantine peers, or their fraction if less than 1. Requires attack.",
+            ATTACK,
+            unused_if=(when.NO_ATTACK,),
+        ),
     ] = 0.2
     metrics: Annotated[
         str,
@@ -356,5 +387,6 @@ class RunSettings(NetworkSettings, frozen=True, kw_only=True, forbid_unknown_fie
             "In the event engine, batch the peers that start training at the same simulated time. This is faster but "
             "changes floating-point rounding.",
             SIMULATOR,
+            unused_if=(when.NO_EVENT_ENGINE,),
         ),
     ] = True

@@ -12,6 +12,11 @@ from p2pfl.errors import UnusedInput
 _default_output: ContextVar[Callable[[str], None]] = ContextVar("output", default=logging.getLogger("p2pfl").warning)
 
 
+def is_in_sweep() -> bool:
+    """Return whether `collect_warnings` is active, so that a sweep decides which warnings to show."""
+    return _default_output.get(None) is not None
+
+
 class WarningOutput:
     """Passes each distinct warning to the user's callback, or else to the logger, which prints to stderr by default."""
 

@@ -111,6 +111,11 @@ class ResultsTable:
         """The sweep's folder."""
         return self._out
 
+    @property
+    def jobs(self) -> list[SweepJob]:
+        """The jobs of all shards, including the baselines."""
+        return [job for cell in self._cells for job in (cell.job, *cell.baselines.values())]
+
     def add(self, job: SweepJob, row: Row) -> None:
         """Record the result of a job."""
         folder = Path(job.folder)

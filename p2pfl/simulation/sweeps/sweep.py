@@ -30,6 +30,7 @@ from p2pfl.simulation.sweeps.plan import Cell, Plan, as_grids, build_plan, check
 from p2pfl.simulation.sweeps.processes import ORPHAN_GRACE_S, run_in_processes
 from p2pfl.simulation.sweeps.released_keys import update_released_keys
 from p2pfl.simulation.sweeps.results_table import ResultsTable
+from p2pfl.simulation.sweeps.unused_settings import UnusedSweepSettings
 from p2pfl.specs.arguments import COLLECTION, COUNT, FUNCTION, INTEGER, PATH, STRING, instance_of, with_method
 from p2pfl.storage.run_layout import SWEEP_PLAN_FILE
 from p2pfl.storage.run_lock import lock_run_folder, wait_until_unlocked
@@ -158,8 +159,13 @@ def sweep(
         note = partial(_show_note, say)
         table, jobs = _prepare(plans, folder, slice(index - 1, None, count), note)
         jobs = [msgspec.structs.replace(job, track=track) if isinstance(track, str) else job for job in jobs]
+        typed = {name for plan in plans for name in (*plan.sweep.base, *plan.axes)}
+        unused = UnusedSweepSettings(table.jobs, typed, say)
+        unused.warn()
         rewind()  # workers receive the user's code as it is now
-        return _run_jobs(jobs, table, workers, on, address, progress, say, note)
+        frame = _run_jobs(jobs, table, workers, on, address, progress, say, note)
+        unused.warn()
+        return frame
 
 
 def _show_note(say: Callable[[str], None] | None, text: str) -> None:

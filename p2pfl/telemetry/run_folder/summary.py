@@ -43,6 +43,7 @@ class RunSummary(TypedDict):
     folder: str | None
     outcome: NotRequired[Mapping[str, Any]]  # an `Outcome`
     share_bytes: NotRequired[int | None]  # size of the message that carries a model, unless it is compressed
+    unused_settings: NotRequired[dict[str, str]]  # why each given setting had no effect
     personalization: NotRequired[str]  # a sentence that states the outcome of `personalize`
 
 

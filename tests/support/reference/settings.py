@@ -73,12 +73,14 @@ def _describe_setting(setting: SettingDefinition) -> list[str]:
     flags = code_list([flag, f"--no-{flag[2:]}"] if setting.kind is bool else [flag])
     scope = "network-wide" if setting.name in NetworkSettings.__struct_fields__ else "local"
     run_kinds = " or a ".join(_RUN_KINDS[kind] for kind in about.changeable)
+    reasons = ", or if ".join(condition.reason for condition in about.unused_if)
     default = json.dumps(setting.default) if setting.kind not in (int, float) else format_value(setting.default)
     facts = [
         f"**Flag:** {flags}{' (can be repeated)' if about.listed else ''}",
         f"**Type:** {_describe_type(setting)}",
         f"**Default:** `{default}`",
         f"**Scope:** {scope}" + (f". Can be changed when you resume a {run_kinds}." if run_kinds else ""),
+        f"**No effect** (with a warning) if {reasons}." if reasons else "",
         f"**Added in:** release {about.since}" if about.since else "",
     ]
     return [f"### `{setting.name}`", paragraph(text), bullets(facts)]

@@ -1,0 +1,75 @@
+"""Finds the settings that a user gave but a run does not use, and words the warnings about them."""
+
+from collections.abc import Collection, Mapping
+from dataclasses import replace
+from typing import Any
+
+import msgspec
+
+from p2pfl.graphs import named
+from p2pfl.optimization.named import ignores_lr, make_optimizer
+from p2pfl.printable import format_names
+from p2pfl.recipe.read_options import read_options
+from p2pfl.recipe.recipe import NetworkRecipe
+from p2pfl.recipe.settings import SETTINGS, NetworkSettings
+from p2pfl.recipe.settings.conditions import NO_TRAINING, Condition, RunFacts
+
+_SCALAR_SETTINGS = ("engine", "peers", "rounds", "topology", "topology_seed", "mixing", "seed")
+# A stored recipe of any release lists these settings.
+_ALWAYS_STORED = {name for name in NetworkSettings.__struct_fields__ if not SETTINGS[name].about.since} - {"topology"}
+
+
+def given_settings(settings: Mapping[str, Any], typed: Collection[str] = ()) -> list[str]:
+    """Return the names of the settings that ask for something.
+
+    Args:
+        settings: The settings of a run, before `auto` adds its choices.
+        typed: The names that the user wrote. A quantity among them counts even with its default value, as in
+            `--clip 1`, unless the names are those of a stored recipe, which lists every setting.
+    """
+    if _ALWAYS_STORED.issubset(typed):
+        typed = ()
+    names = []
+    for name, entry in SETTINGS.items():
+        is_typed_quantity = name in typed and entry.kind is float and entry.default != 0
+        if is_typed_quantity or settings.get(name, entry.default) != entry.default:
+            names.append(name)
+    return names
+
+
+def find_unused(recipe: NetworkRecipe, given: Collection[str], facts: RunFacts) -> dict[str, Condition]:
+    """Return each of the `given` settings that has no effect, with the first of its conditions that holds."""
+    run = _with_recipe(facts, recipe)
+    unused = {}
+    for name in given:
+        conditions = SETTINGS[name].about.unused_if
+        if name not in _SCALAR_SETTINGS:
+            conditions = (NO_TRAINING, *conditions)
+        if holding := [condition for condition in conditions if condition.holds(run)]:
+            unused[name] = holding[0]
+    return unused
+
+
+def describe_unused(unused: Mapping[str, Condition]) -> list[str]:
+    """Return one warning for each condition, which names all the settings that it affects."""
+    warnings = []
+    for condition in dict.fromkeys(unused.values()):
+        names = [name for name in unused if unused[name] == condition]
+        subject = format_names(names, len(names), conjunction="and")
+        verb = "has" if len(names) == 1 else "have"
+        warnings.append(f"{subject} {verb} no effect, because {condition.reason}. {condition.advice}".strip())
+    return warnings
+
+
+def _with_recipe(facts: RunFacts, recipe: NetworkRecipe) -> RunFacts:
+    settings = {name: entry.default for name, entry in SETTINGS.items()} | msgspec.structs.asdict(recipe)
+    has_own_lr = facts.has_optimizer_object or ignores_lr(recipe.optimizer)
+    only_optimizer_uses_lr = recipe.method.plain and not recipe.prox
+    return replace(
+        facts,
+        settings=settings,
+        has_stateless_optimizer=make_optimizer(recipe.optimizer).plain and not facts.has_optimizer_object,
+        ignores_lr=has_own_lr and only_optimizer_uses_lr,
+        ignores_topology_seed=named.ignores_seed(recipe.topology),
+        names_columns=bool(read_options(settings).keys() - {"if_present", "auto_encoding"}),
+    )
