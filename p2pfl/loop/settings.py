@@ -7,6 +7,7 @@ from torch import nn
 
 from p2pfl.budget.ledger import Ledger
 from p2pfl.errors import RecipeError, UsageError
+from p2pfl.live.peer_arguments import warn_no_effect
 from p2pfl.protocol.messages import Settings
 from p2pfl.protocol.recipe_agreement import has_noise
 from p2pfl.recipe.auto import without_auto
@@ -39,6 +40,8 @@ def check_options(options: Mapping[str, Any]) -> None:
             f"{unused[0]} has no effect in p2pfl.gossip, because your script loads and saves its own weights. Remove "
             "it. A script that is started again rejoins the run."
         )
+    for name in filter(options.get, ("clip", "delta", "dp_unit")):
+        warn_no_effect(name, "your loop takes the steps, without differential privacy")
     method = {name: options.get(name) for name in ("algorithm", "compressor", "prox", "robust", "weighting")}
     complete_settings({}, dict(RequestedSettings.from_arguments(**method).settings))
 

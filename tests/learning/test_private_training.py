@@ -1,6 +1,7 @@
 """Tests which models, losses, optimizers and datasets sample-level differential privacy accepts."""
 
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -11,7 +12,7 @@ from torch.nn import functional
 from torch.utils.data import DataLoader
 
 import p2pfl
-from p2pfl.errors import DataError, ModelError
+from p2pfl.errors import DataError, ModelError, RecipeError
 from p2pfl.events import RoundFinished
 from p2pfl.live.peer import no_discovery
 from p2pfl.privacy.differential import PrivacySettings
@@ -119,6 +120,25 @@ def test_accepted_form_trains_and_reports_epsilon(name: str) -> None:
     assert (run.metrics["epsilon"] > 0).all()
     for model in (result.model, run.model()):
         assert not any(map(torch.equal, model.parameters(), CASES[name].build().parameters()))
+
+
+@pytest.mark.exhaustive
+@pytest.mark.parametrize("unit", ["sample", "peer"])
+def test_private_training_resets_a_custom_optimizer_like_a_built_in_one(unit: str) -> None:
+    def train(optimizer: Any, *, resets: bool) -> torch.Tensor:
+        settings = {"optimizer": optimizer, "reset_optimizer": resets, "dp_unit": unit, "rounds": 3}
+        return p2pfl.simulate(**private_arguments(CASES["mlp"], **settings), peers=2, dtype="float64").vectors
+
+    expected = train("sgd:momentum=0.9", resets=True)
+    torch.testing.assert_close(train(partial(torch.optim.SGD, momentum=0.9), resets=True), expected)
+    assert not torch.allclose(train("sgd:momentum=0.9", resets=False), expected)
+
+
+@pytest.mark.exhaustive
+def test_peer_level_privacy_accepts_sam_and_clipping() -> None:
+    assert run_peer(CASES["sam_reset_clipped"], dp_unit="peer").metrics["epsilon"] > 0
+    with pytest.raises(RecipeError, match=naming("max_grad_norm", "clip")):
+        run_peer(CASES["clipped"])
 
 
 @pytest.mark.sampled(2)
