@@ -72,7 +72,7 @@ NO_AVERAGING = Condition("the algorithm does not average models", _ignores_topol
 NO_NEIGHBORS = Condition(NO_AVERAGING.reason, _never_averages)
 FIXED_TOPOLOGY = Condition("the topology is not random, or has its own seed", lambda run: run.ignores_topology_seed)
 STATELESS_OPTIMIZER = Condition(
-    "sgd without momentum has no state",
+    "the optimizer is sgd without momentum",
     lambda run: run.has_stateless_optimizer,
     "For momentum, set optimizer to sgd:momentum=0.9.",
 )
@@ -83,7 +83,7 @@ NO_BUFFERS = Condition("the model has no buffers, such as BatchNorm statistics",
 GIVEN_WEIGHTS = Condition("the model was passed with its weights", lambda run: run.has_given_weights)
 NO_PARTITION = Condition("this peer trains on all of its data", lambda run: run.lacks_partition)
 SIMULATED = Condition("the peers are simulated", lambda run: run.is_simulated)
-CLASSES_FROM_DATA = Condition("a simulation takes the classes from the data", lambda run: run.has_other_classes)
+CLASSES_FROM_DATA = Condition("the peers are simulated, and take the classes from the data", lambda run: run.has_other_classes)
 SYNCHRONOUS_ENGINE = Condition(
     "the engine runs synchronous rounds without delays",
     lambda run: run.engine in ("matrix", "ray"),
