@@ -83,7 +83,9 @@ NO_BUFFERS = Condition("the model has no buffers, such as BatchNorm statistics",
 GIVEN_WEIGHTS = Condition("the model was passed with its weights", lambda run: run.has_given_weights)
 NO_PARTITION = Condition("this peer trains on all of its data", lambda run: run.lacks_partition)
 SIMULATED = Condition("the peers are simulated", lambda run: run.is_simulated)
-CLASSES_FROM_DATA = Condition("the peers are simulated, and take the classes from the data", lambda run: run.has_other_classes)
+CLASSES_FROM_DATA = Condition(
+    "the peers are simulated, and take the classes from the data", lambda run: run.has_other_classes
+)
 SYNCHRONOUS_ENGINE = Condition(
     "the engine runs synchronous rounds without delays",
     lambda run: run.engine in ("matrix", "ray"),
