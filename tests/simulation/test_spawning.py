@@ -109,7 +109,7 @@ def test_script_sees_the_warning_once_without_asking_for_messages(monkeypatch, c
     disable_fork(monkeypatch)
     settings = {"data": "digits", "peers": 3, "rounds": 1, "references": ["alone"], "out": tmp_path}
     p2pfl.simulate(loss=unsendable_loss, workers=2, **settings)
-    assert caplog.text.count("WEIGHTS") == 1
+    assert caplog.text.count("workers=1") == 1
 
 
 def test_trial_trains_and_evaluates():
