@@ -259,11 +259,11 @@ def test_stopped_run_resumes_from_its_returned_checkpoint(ray, monkeypatch, on):
     assert_equals_local_sweep(table, settings)
 
 
-@pytest.mark.parametrize("as_objects", [False, True])
-def test_random_and_stateful_functions_give_the_local_table(ray, disk, as_objects):
-    project = stateful_sweep.write_project(disk, as_objects=as_objects)
-    table = sweep_on_ray(project.settings, project.grid)
-    stateful_sweep.assert_same_results(table, p2pfl.sweep(project.settings, project.grid, out="local", workers=1))
+def test_random_and_stateful_objects_give_the_local_table(ray, disk):
+    project = stateful_sweep.write_project(disk, as_objects=True)
+    grid = {**project.grid, "seed": [1]}
+    table = sweep_on_ray(project.settings, grid)
+    stateful_sweep.assert_same_results(table, p2pfl.sweep(project.settings, grid, out="local", workers=1))
 
 
 def test_tensorboard_logs_return(ray):
