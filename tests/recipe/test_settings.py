@@ -21,7 +21,7 @@ from pathlib import Path
 import p2pfl
 
 field = """    warm_up: Annotated[Count, SettingInfo("Rounds before averaging.", TRAINING, LIVE_COMMANDS)] = 3\\n"""
-for name in ("info", "network"):  # an ordinary import would first build the table from the unchanged file
+for name in ("conditions", "info", "network"):  # an ordinary import would build the table from the unchanged file
     module = sys.modules[f"p2pfl.recipe.settings.{name}"] = types.ModuleType(f"p2pfl.recipe.settings.{name}")
     source = (Path(p2pfl.__file__).parent / "recipe" / "settings" / f"{name}.py").read_text(encoding="utf-8")
     exec(source.replace("    tune: Annotated[", field + "    tune: Annotated[", 1), vars(module))

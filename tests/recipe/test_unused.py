@@ -3,6 +3,7 @@
 import re
 from functools import partial
 from pathlib import Path
+from tempfile import mkdtemp
 from typing import Any
 
 import msgspec
@@ -28,7 +29,7 @@ CONTEXTS = {"matrix": {}, "event": {"engine": "event"}, "alone": {"algorithm": "
 
 def unused_names(messages: list[str]) -> list[str]:
     """Return the settings that messages call ineffective, once for each message."""
-    subjects = [re.search(r"([\w, ]+?)(?: \S+ \S+ \(--\w+\))? ha(?:s|ve) no effect", text) for text in messages]
+    subjects = [re.search(r"([\w, ]+?)(?: \S+ \(--\w+\))? ha(?:s|ve) no effect", text) for text in messages]
     return [word for subject in subjects if subject for word in re.findall(r"\w+", subject[1]) if word in SETTINGS]
 
 
@@ -160,17 +161,26 @@ def files(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
 
 
 def observe(settings: dict[str, Any]) -> tuple[object, list[str]]:
-    """Return everything that a run did, apart from real times and echoes of its recipe, and its unused settings."""
+    """Return everything that a run did, apart from real times and echoes of its recipe, and its unused settings.
+
+    The first value is None if the run is refused.
+    """
     messages: list[str] = []
-    run = p2pfl.simulate(say=messages.append, save_models=False, **settings)
+    out = Path(mkdtemp(dir=".")) if "keep" in settings else None
+    try:
+        run = p2pfl.simulate(say=messages.append, out=out, **settings)
+    except P2pflError:
+        return None, []
     rounds = run.rounds.drop(columns=[name for name in run.rounds if name.endswith("_s") and "simulated" not in name])
+    rounds = rounds.drop(columns="distance_before_mixing")  # differs between the mixing paths, even for equal models
     results = [
         np.asarray(run.vectors).tobytes(),
         rounds.to_csv(),
         [run.summary.get(key) for key in ("engine", "facts", "tuned", "personalization", "privacy", "epsilon")],
         [text for text in messages if text.startswith("differential privacy")],
         {name: np.asarray(baseline.vectors).tobytes() for name, baseline in run.references.items()},
-        sorted(path.name for path in Path(settings.get("out", "none")).glob("models/round-*")),
+        list(run.metrics.columns),
+        [] if out is None else [path.name for path in out.glob("models/round-*")],
     ]
     return results, unused_names(messages)
 
@@ -186,9 +196,8 @@ def try_change(name: str, context: dict[str, Any], unchanged: dict[str, object])
     settings = TABLE | context
     if (key := repr(settings)) not in unchanged:
         unchanged[key] = observe(settings)[0]
-    try:
-        results, unused = observe(settings | {name: CHANGES[name].value} | CHANGES[name].arguments)
-    except P2pflError:
+    results, unused = observe(settings | {name: CHANGES[name].value})
+    if results is None:
         return "refused"
     has_changed = results != unchanged[key]
     assert not (has_changed and name in unused), "the warning is false"

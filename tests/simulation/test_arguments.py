@@ -131,7 +131,7 @@ def test_sweep_accepts_no_meaningless_argument(tmp_path, name, value):
         p2pfl.sweep(**PAIR | {"out": tmp_path, "workers": 1, name: value})
 
 
-@pytest.mark.parametrize("name", sorted(SETTINGS))
+@pytest.mark.parametrize("name", sorted(SETTINGS.keys() - {"classes"}))  # any text is a class, and gets a warning
 def test_simulate_accepts_no_meaningless_setting(name):
     with pytest.raises((P2pflError, UnusedInput)):
         p2pfl.simulate(**PAIR | {name: "nonsense"})

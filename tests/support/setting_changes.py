@@ -1,6 +1,5 @@
 """Lists a changed value for every setting, and the kind of run in which it takes effect."""
 
-from collections.abc import Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
@@ -22,27 +21,24 @@ class Change:
         needs: Further settings with which the value changes a run, if it changes none of the ordinary ones.
         dormant_in: The ordinary runs that stay the same without a warning, because the setting is in force but what
             it reacts to does not happen. Say what that is.
-        arguments: Further arguments of the changed run, which do not affect its results.
     """
 
     value: Any
     needs: dict[str, Any] = field(default_factory=dict)
     dormant_in: tuple[str, ...] = ()
-    arguments: Mapping[str, Any] = field(default_factory=dict)
 
 
 PRIVATE = {"noise": 1.0, "dp_unit": "peer"}
 COMPLETE = {"topology": "complete"}
 LOSSY = {"loss_rate": 0.3, "min_deadline_s": 0.001}
 STRAGGLERS = {"step_s": "lognormal:median=1,sigma=2"}
-SILENT = {"churn": "crash@0.05=1"}
 
 CHANGES = {
     "topology": Change("star"),
     "mixing": Change("lazy"),
     "algorithm": Change("d2"),
     "compressor": Change("quantize:bits=4"),
-    "robust": Change("median"),
+    "robust": Change("median", COMPLETE),
     "overlap": Change(True),
     "weighting": Change("examples"),
     "exact_average": Change(True, {"weighting": "examples", "split": "quantity", **COMPLETE}),
@@ -95,12 +91,12 @@ CHANGES = {
     "group": Change("visit"),
     "time": Change("a"),
     "sheet": Change("2", {"data": "book.xlsx"}),
-    "header_row": Change(2, {"data": "two_headers.csv", "header_row": 1, "missing": "drop"}),
+    "header_row": Change(12, {"data": "two_headers.csv", "header_row": 1}),
     "missing_code": Change("a=7", {"missing": "drop"}),
     "rename": Change("b=y,y=b"),
     "recode": Change("kind:u=v"),
     "factor": Change("a=-1"),
-    "if_present": Change(True, dormant_in=ALL),  # an absent column
+    "if_present": Change(True, {"ignore": "absent"}, ALL),  # an absent column
     "auto_encoding": Change(True, {"data": "gaps.csv", "missing": "mean"}, ALL),  # dates, codes or empty cells
     "image_size": Change("4", {"data": "images", "target": ""}),
     "preparation": Change("columns.toml"),
@@ -108,14 +104,14 @@ CHANGES = {
     "validation": Change(0.2),
     "clients": Change("site"),
     "participation": Change(0.5),
-    "fair_baselines": Change(True, {"references": ["pooled"], "steps": 2}),
+    "fair_baselines": Change(True, {"references": ["pooled"], "steps": 2}, ("alone",)),  # being a baseline itself
     "split": Change("shards"),
     "samples": Change(10),
     "engine": Change("event"),
     "dtype": Change("float64"),
     "device": Change("cuda"),
     "mixed_precision": Change("bfloat16"),
-    "workers": Change(2),
+    "workers": Change(2, dormant_in=("event",)),  # expensive diagnostics, which use that many threads
     "evaluate_every": Change(2),
     "diagnostics": Change(False),
     "test_samples": Change(5),
@@ -166,8 +162,8 @@ def write_files(folder: Path) -> Path:
         pixels = rng.integers(0, 255, (8, 8), dtype=np.uint8)
         Image.fromarray(pixels).save(folder / "images" / "ab"[index % 2] / f"{index}.png")
     texts = {
-        "two_headers.csv": "a,b,site,visit,kind,y\n" + rows.to_csv(index=False),
-        "columns.toml": 'ignore = ["a"]\n',
+        "two_headers.csv": rows[:10].to_csv(index=False) + rows[10:].to_csv(index=False),
+        "columns.toml": 'kind = "table"\ncolumns = [{ name = "a", factor = -1.0 }]\n',
         "network.toml": "latency_s = 0.5\n",
         "mine.py": _FUNCTIONS,
     }

@@ -5,7 +5,22 @@ from typing import Annotated, Literal
 import msgspec
 from msgspec import Meta
 
-from p2pfl.recipe.settings import conditions as when
+from p2pfl.recipe.settings.conditions import (
+    CLASSES_FROM_DATA,
+    FIXED_TOPOLOGY,
+    GIVEN_WEIGHTS,
+    NO_AVERAGING,
+    NO_BUFFERS,
+    NO_NEIGHBORS,
+    NO_PARTITION,
+    NO_PRIVACY,
+    NO_PRIVACY_TO_CLIP_FOR,
+    OWN_LEARNING_RATE,
+    SIMULATED,
+    STATELESS_OPTIMIZER,
+    STEPS_ARE_SET,
+    SYNCHRONOUS_ENGINE,
+)
 from p2pfl.recipe.settings.info import (
     AVERAGING,
     DATA,
@@ -37,7 +52,7 @@ class NetworkSettings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_
             AVERAGING,
             PROPOSAL_COMMANDS,
             shown=PROPOSAL_COMMANDS,
-            unused_if=(when.NO_AVERAGING,),
+            unused_if=(NO_AVERAGING,),
         ),
     ] = "ring"
     mixing: Annotated[
@@ -136,7 +151,7 @@ class NetworkSettings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_
             "parameters (mix), or keep them on each peer (local).",
             AVERAGING,
             LIVE_COMMANDS,
-            unused_if=(when.NO_BUFFERS,),
+            unused_if=(NO_BUFFERS,),
         ),
     ] = "refuse"
     prox: Annotated[
@@ -229,7 +244,7 @@ class NetworkSettings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_
         SettingInfo(
             "Random seed for the initial weights, or -1 to use the main seed.",
             TRAINING,
-            unused_if=(when.GIVEN_WEIGHTS,),
+            unused_if=(GIVEN_WEIGHTS,),
         ),
     ] = -1
     topology_seed: Annotated[
@@ -237,7 +252,7 @@ class NetworkSettings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_
         SettingInfo(
             "Random seed for random topologies that have no seed option, or -1 to use the main seed.",
             AVERAGING,
-            unused_if=(when.NO_NEIGHBORS, when.FIXED_TOPOLOGY),
+            unused_if=(NO_NEIGHBORS, FIXED_TOPOLOGY),
         ),
     ] = -1
     model: Annotated[
@@ -257,7 +272,7 @@ class NetworkSettings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_
             TRAINING,
             PROPOSAL_COMMANDS,
             shown=PROPOSAL_COMMANDS,
-            unused_if=(when.STEPS_ARE_SET,),
+            unused_if=(STEPS_ARE_SET,),
         ),
     ] = 1
     steps: Annotated[
@@ -271,7 +286,7 @@ class NetworkSettings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_
     lr: Annotated[
         PositiveFloat,
         SettingInfo(
-            "Learning rate.", TRAINING, PROPOSAL_COMMANDS, shown=PROPOSAL_COMMANDS, unused_if=(when.OWN_LEARNING_RATE,)
+            "Learning rate.", TRAINING, PROPOSAL_COMMANDS, shown=PROPOSAL_COMMANDS, unused_if=(OWN_LEARNING_RATE,)
         ),
     ] = 0.1
     optimizer: Annotated[
@@ -293,7 +308,7 @@ class NetworkSettings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_
             TRAINING,
             LIVE_COMMANDS,
             since="0.2.1",
-            unused_if=(when.STATELESS_OPTIMIZER,),
+            unused_if=(STATELESS_OPTIMIZER,),
         ),
     ] = False
     max_grad_norm: Annotated[
@@ -353,7 +368,7 @@ class NetworkSettings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_
             DATA,
             LIVE_COMMANDS,
             shown=("simulate", "sweep", "demo"),
-            unused_if=(when.NO_PARTITION,),
+            unused_if=(NO_PARTITION,),
         ),
     ] = 0.0
     min_peers: Annotated[
@@ -364,7 +379,7 @@ class NetworkSettings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_
             (*SIMULATION_COMMANDS, "start"),
             shown=("start",),
             changeable=("live",),
-            unused_if=(when.SIMULATED,),
+            unused_if=(SIMULATED,),
         ),
     ] = 2
     classes: Annotated[
@@ -375,7 +390,7 @@ class NetworkSettings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_
             DATA,
             (*SIMULATION_COMMANDS, "start"),
             since="0.2.0",
-            unused_if=(when.CLASSES_FROM_DATA,),
+            unused_if=(CLASSES_FROM_DATA,),
         ),
     ] = ""
     patience: Annotated[
@@ -385,7 +400,7 @@ class NetworkSettings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_
             "Timeout for late neighbors, as a multiple of the time that the median neighbor took.",
             NETWORK,
             changeable=("live",),
-            unused_if=(when.SYNCHRONOUS_ENGINE,),
+            unused_if=(SYNCHRONOUS_ENGINE,),
         ),
     ] = 3.0
     min_deadline_s: Annotated[
@@ -394,7 +409,7 @@ class NetworkSettings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_
             "Minimum time in seconds to wait for late neighbors in each round.",
             NETWORK,
             changeable=("live",),
-            unused_if=(when.SYNCHRONOUS_ENGINE,),
+            unused_if=(SYNCHRONOUS_ENGINE,),
         ),
     ] = 2.0
     max_wait_s: Annotated[
@@ -404,7 +419,7 @@ class NetworkSettings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_
             "It also limits the wait for a slow member in a run with a common model.",
             NETWORK,
             changeable=("live",),
-            unused_if=(when.SYNCHRONOUS_ENGINE,),
+            unused_if=(SYNCHRONOUS_ENGINE,),
         ),
     ] = 600.0
     wait_for_all: Annotated[
@@ -416,7 +431,7 @@ class NetworkSettings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_
             (*SIMULATION_COMMANDS, "start"),
             changeable=("live",),
             since="0.2.1",
-            unused_if=(when.SYNCHRONOUS_ENGINE,),
+            unused_if=(SYNCHRONOUS_ENGINE,),
         ),
     ] = False
     healing: Annotated[
@@ -427,7 +442,7 @@ class NetworkSettings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_
             NETWORK,
             (*SIMULATION_COMMANDS, "start"),
             changeable=("live",),
-            unused_if=(when.SIMULATED,),
+            unused_if=(SIMULATED,),
         ),
     ] = "catch-up"
     secure: Annotated[
@@ -476,7 +491,7 @@ class NetworkSettings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_
             "Delta of differential privacy. It should be much smaller than 1 / (number of samples).",
             PRIVACY,
             PROPOSAL_COMMANDS,
-            unused_if=(when.NO_PRIVACY,),
+            unused_if=(NO_PRIVACY,),
         ),
     ] = 1e-5
     clip: Annotated[
@@ -486,7 +501,7 @@ class NetworkSettings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_
             "norm needs less noise but discards more information. Without privacy, use max_grad_norm.",
             PRIVACY,
             PROPOSAL_COMMANDS,
-            unused_if=(when.NO_PRIVACY_TO_CLIP_FOR,),
+            unused_if=(NO_PRIVACY_TO_CLIP_FOR,),
         ),
     ] = 1.0
     dp_unit: Annotated[
@@ -495,6 +510,6 @@ class NetworkSettings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_
             "Unit that differential privacy protects: each individual sample (sample) or all of a peer's data (peer).",
             PRIVACY,
             LIVE_COMMANDS,
-            unused_if=(when.NO_PRIVACY,),
+            unused_if=(NO_PRIVACY,),
         ),
     ] = "sample"

@@ -4,7 +4,15 @@ from typing import Annotated, Literal
 
 from msgspec import Meta
 
-from p2pfl.recipe.settings import conditions as when
+from p2pfl.recipe.settings.conditions import (
+    NO_ATTACK,
+    NO_BASELINES,
+    NO_COLUMN_OPTIONS,
+    NO_EVENT_ENGINE,
+    NO_TABLE_OR_TEXT,
+    NO_TEST_SAMPLES,
+    Condition,
+)
 from p2pfl.recipe.settings.info import (
     ATTACK,
     DATA,
@@ -30,7 +38,7 @@ def _reading(
     *,
     listed: bool = False,
     shown: tuple[str, ...] = ("describe",),
-    unused_if: tuple[when.Condition, ...] = (),
+    unused_if: tuple[Condition, ...] = (),
 ) -> SettingInfo:
     """Return the metadata of a setting that controls how a data file is read."""
     return SettingInfo(
@@ -124,7 +132,7 @@ class RunSettings(NetworkSettings, frozen=True, kw_only=True, forbid_unknown_fie
         _reading(
             "Skip options such as --ignore and --group if the table lacks their column.",
             shown=(),
-            unused_if=(when.NO_COLUMN_OPTIONS,),
+            unused_if=(NO_COLUMN_OPTIONS,),
         ),
     ] = False
     auto_encoding: Annotated[
@@ -136,7 +144,7 @@ class RunSettings(NetworkSettings, frozen=True, kw_only=True, forbid_unknown_fie
             LIVE_COMMANDS,
             reads=True,
             since="0.2.1",
-            unused_if=(when.NO_TABLE_OR_TEXT,),
+            unused_if=(NO_TABLE_OR_TEXT,),
         ),
     ] = False
     image_size: Annotated[
@@ -205,7 +213,7 @@ class RunSettings(NetworkSettings, frozen=True, kw_only=True, forbid_unknown_fie
             "and fedavg keep the participation, and fedavg reports the traffic of a server.",
             SIMULATOR,
             since="0.2.1",
-            unused_if=(when.NO_BASELINES,),
+            unused_if=(NO_BASELINES,),
         ),
     ] = False
     split: Annotated[
@@ -284,7 +292,7 @@ class RunSettings(NetworkSettings, frozen=True, kw_only=True, forbid_unknown_fie
             "Number of test samples to evaluate on, or 0 for all.",
             SIMULATOR,
             changeable=("simulated",),
-            unused_if=(when.NO_TEST_SAMPLES,),
+            unused_if=(NO_TEST_SAMPLES,),
         ),
     ] = 0
     step_s: Annotated[
@@ -357,7 +365,7 @@ class RunSettings(NetworkSettings, frozen=True, kw_only=True, forbid_unknown_fie
         SettingInfo(
             "Number of Byzantine peers, or their fraction if less than 1. Requires attack.",
             ATTACK,
-            unused_if=(when.NO_ATTACK,),
+            unused_if=(NO_ATTACK,),
         ),
     ] = 0.2
     metrics: Annotated[
@@ -387,6 +395,6 @@ class RunSettings(NetworkSettings, frozen=True, kw_only=True, forbid_unknown_fie
             "In the event engine, batch the peers that start training at the same simulated time. This is faster but "
             "changes floating-point rounding.",
             SIMULATOR,
-            unused_if=(when.NO_EVENT_ENGINE,),
+            unused_if=(NO_EVENT_ENGINE,),
         ),
     ] = True
