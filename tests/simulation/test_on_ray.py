@@ -293,26 +293,33 @@ def test_real_cluster_survives_a_lost_node_and_stops_on_request(tmp_path, monkey
     def is_training(node_disk):
         return any(node_disk.glob("tmp/p2pfl-sweep-*/*/out/*/events.jsonl"))
 
-    def start_when_training(node_disk, action):
+    def when_training(node_disk, action):
+        """Return a progress callback that starts a watcher. Earlier, the sweep would record its search as an input."""
+
         def wait_and_act():
             while not is_training(node_disk):
                 if finished.wait(0.02):
                     return
             action()
 
-        threading.Thread(target=wait_and_act, daemon=True).start()
+        def start_watcher(step):
+            if step.row is None:
+                threading.Thread(target=wait_and_act, daemon=True).start()
+
+        return start_watcher
 
     finished = threading.Event()
     with cluster_with_disks(disk, node_disks) as (cluster, nodes):
         monkeypatch.chdir(disk / "work")
         try:
-            start_when_training(node_disks[0], lambda: cluster.remove_node(nodes[0], allow_graceful=False))
-            table = p2pfl.sweep(settings, grid, out="study", on="ray", address=cluster.address, say=messages.append)
+            on_ray = {"on": "ray", "address": cluster.address}
+            kill = when_training(node_disks[0], lambda: cluster.remove_node(nodes[0], allow_graceful=False))
+            table = p2pfl.sweep(settings, grid, out="study", progress=kill, say=messages.append, **on_ray)
             assert not any(node_disks[1].glob("tmp/p2pfl-sweep-*"))
-            stateful = p2pfl.sweep(project.settings, project.grid, out="stateful", on="ray", address=cluster.address)
-            start_when_training(node_disks[1], lambda: os.kill(os.getpid(), signal.SIGINT))
+            stateful = p2pfl.sweep(project.settings, project.grid, out="stateful", **on_ray)
+            interrupt = when_training(node_disks[1], lambda: os.kill(os.getpid(), signal.SIGINT))
             endless = {**settings, "rounds": 100_000}
-            stopped = p2pfl.sweep(endless, grid, out="endless", on="ray", address=cluster.address)
+            stopped = p2pfl.sweep(endless, grid, out="endless", progress=interrupt, **on_ray)
         finally:
             finished.set()
     assert any(mentions(message, "repeating", "lost") for message in messages)
