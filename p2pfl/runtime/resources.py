@@ -73,6 +73,12 @@ def private_memory_bytes() -> int:
     return _read_table(_ROOT / "proc/self/status").get("RssAnon", 0) << 10
 
 
+def used_cpu_ticks(pid: int | None) -> int:
+    """Return the CPU time that a process has used, in clock ticks, or 0 if the system does not report it."""
+    fields = _read(_ROOT / f"proc/{pid}/stat").rpartition(")")[2].split()
+    return sum(map(int, fields[11:13]))  # in user mode and in the kernel
+
+
 def workers_fitting_memory(worker_bytes: int, reserved_bytes: int = 0) -> int:
     """Return how many workers fit in the free memory after `reserved_bytes` more are allocated, but at least 1."""
     return max(1, (free_memory_bytes() - reserved_bytes) // worker_bytes)

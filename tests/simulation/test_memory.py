@@ -1,5 +1,7 @@
 """Tests that the memory check and the number of workers count the model that a simulation really trains."""
 
+from concurrent.futures import ThreadPoolExecutor
+
 import pytest
 import torch
 from torch import nn
@@ -11,7 +13,7 @@ from p2pfl.recipe.recipe import Recipe
 from p2pfl.runtime.processes import can_fork
 from p2pfl.simulation.matrix.worker_plan import plan_workers
 from p2pfl.simulation.setup.resolve import resolve
-from p2pfl.simulation.sweeps import processes
+from p2pfl.simulation.sweeps import job_memory, jobs, processes
 from tests.support.containers import use_container
 from tests.support.messages import naming
 
@@ -56,6 +58,16 @@ def test_sweep_starts_as_many_workers_as_fit(monkeypatch, tmp_path, cores, memor
     grid = {"peers": sorted({2, peers}), "seed": list(range(8))}
     p2pfl.sweep({"model": net, "train": TRAIN}, grid, out=tmp_path / "runs", workers=workers)
     assert counts == [expected]
+
+
+@pytest.mark.slow
+@pytest.mark.skipif(not can_fork(), reason="only a fork measures the model")
+def test_estimate_ends_if_the_code_waits_for_threads_that_a_fork_lacks(monkeypatch, tmp_path):
+    monkeypatch.setattr(job_memory, "_MAX_IDLE_S", 0.3)
+    with ThreadPoolExecutor(1) as pool:
+        pool.submit(int).result()
+        job = jobs.create_job(Recipe(peers=2), tmp_path, {"model": lambda: pool.submit(net).result(), "train": TRAIN})
+        assert job_memory.estimate_job_bytes([job], lambda: False) == 0
 
 
 @pytest.mark.slow

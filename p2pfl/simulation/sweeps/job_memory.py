@@ -4,6 +4,7 @@ import io
 import logging
 import os
 import sys
+import time
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from multiprocessing.connection import Connection
@@ -11,12 +12,13 @@ from multiprocessing.connection import Connection
 import torch
 
 from p2pfl.runtime.processes import can_fork, start_child, stop_children, wait_for_children
-from p2pfl.runtime.resources import private_memory_bytes
+from p2pfl.runtime.resources import private_memory_bytes, used_cpu_ticks
 from p2pfl.runtime.signals import block_sigterm, defer_sigterm
 from p2pfl.simulation.setup.memory import estimate_run_bytes
 from p2pfl.simulation.sweeps.jobs import SweepJob, resolve_job
 
 _POLL_INTERVAL_S = 0.1  # polling interval for stop requests
+_MAX_IDLE_S = 10.0  # time without any computation, after which the fork counts as deadlocked
 _SIZE_INPUTS = ("model", "data", "train", "clients", "dtype", "image_size")  # besides the number of peers
 
 
@@ -24,19 +26,25 @@ def estimate_job_bytes(jobs: Sequence[SweepJob], stopped: Callable[[], bool]) ->
     """Return the memory for the data and the models of the largest job, or 0 on systems that cannot fork.
 
     The size of a model is known only after it is built for its data. A fork does that, so that the user's code can
-    neither change nor crash this process.
+    neither change nor crash this process. A thread pool that the code has already used, such as that of Polars, has no
+    threads in a fork and never answers. The jobs from there on are not counted.
     """
     if not can_fork():
         return 0
     with block_sigterm():
         probe = start_child(_send_estimates, _select_largest_jobs(jobs), method="fork")
     largest = 0
+    last_ticks = 0
+    deadline = time.monotonic() + _MAX_IDLE_S
     try:
-        while not stopped():
+        while not stopped() and time.monotonic() < deadline:
             if wait_for_children([probe], _POLL_INTERVAL_S):
                 if (message := probe.receive()) is None:
                     break
                 largest = max(largest, int(message))
+            if (ticks := used_cpu_ticks(probe.process.pid)) != last_ticks:
+                last_ticks = ticks
+                deadline = time.monotonic() + _MAX_IDLE_S
     finally:
         stop_children([probe], 0.0)
     return largest
