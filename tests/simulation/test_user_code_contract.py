@@ -142,6 +142,43 @@ def test_user_keeps_the_logs_of_all_runs_and_their_own_changes():
     assert by_peer == {peer: [1, 1] for peer in range(4)}
 
 
+def test_user_keeps_the_items_that_each_run_has_set():
+    rows, columns, overwritten = np.zeros((2, 2)), torch.zeros(2, 2), np.zeros((2, 2))
+    slots, prepared, added = [None, None], {0: None, 1: None}, {}
+
+    def logged(average, round, seed):
+        rows[seed, round] = columns[round, seed] = slots[seed] = prepared[seed] = added[seed] = seed + 1
+        overwritten[:] = [[1, 1 - seed], [0, 1]]
+        return 0
+
+    for seed in (0, 1):
+        simulate(metrics=logged, rounds=1, seed=seed)
+    assert rows.tolist() == columns.T.tolist() == [[1, 1], [2, 2]]
+    assert slots == list(prepared.values()) == list(added.values()) == [1, 2]
+    assert overwritten.tolist() == [[1, 0], [0, 1]]
+
+
+def test_worker_hides_the_changes_of_a_run_from_other_functions(tmp_path):
+    calls = []
+
+    def writes(average):
+        calls.append(1)
+        return 0
+
+    def reads(average):
+        return len(calls)
+
+    recipe = p2pfl.Recipe(model="logistic", peers=4, rounds=1, steps=1, diagnostics=False)
+    for metric in (writes, reads):
+        row = jobs.run_job(jobs.create_job(recipe, tmp_path, {"train": SAMPLES, "test": SAMPLES, "metrics": metric}))
+    assert row["summary"]["metrics"]["reads"] == 0
+
+
+def test_model_function_receives_its_inputs_in_any_order():
+    run = simulate(model=lambda outputs, input_shape: nn.Linear(*input_shape, outputs), rounds=1)
+    assert run.vectors.shape == (4, 3 * 2 + 2)
+
+
 def test_other_code_reads_what_an_earlier_run_has_recorded():
     graphs = []
 

@@ -220,7 +220,8 @@ def _call_builder(function: Builder, spec: str, shape: tuple[int, ...], outputs:
     required = required_parameters(function)
     named = {name: inputs[name] for name in required if name in inputs}
     unnamed = [name for name in required if name not in inputs]
-    asks_by_name = bool(named.keys() & {"seed", "memory"}) or not _accepts_arguments(signature, shape, outputs)
+    has_other_order = bool(named.keys() & {"seed", "memory"}) or required == ["outputs", "input_shape"]
+    asks_by_name = has_other_order or not _accepts_arguments(signature, shape, outputs)
     if asks_by_name and required and not unnamed:
         model = function(**named)
     elif asks_by_name and len(required) > 2 and {*required[2:]} <= {"seed", "memory"}:

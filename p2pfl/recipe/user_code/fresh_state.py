@@ -47,10 +47,12 @@ class _History:
         """Note the changes since the last look, and return the current state."""
         current = self.variable.read()
         if not self.variable.access.is_same(self.latest, current):
+            from p2pfl.recipe.user_code.combined_runs import with_earlier_changes  # imports PyTorch
+
             if getattr(self.variable.target, "default_factory", None) is list:
                 for key in current.keys() - self.latest.keys():
                     self.logs.setdefault(key, [self.shown.get(key, [])]).append(current[key])
-            self.shown = _with_earlier_additions(self.variable, self.shown, self.latest, current)
+            self.shown = with_earlier_changes(self.variable.access, self.shown, self.latest, current)
             self.latest = current
         return self.latest
 
@@ -75,10 +77,13 @@ _left_behind: dict[tuple[int, str], _History] = {}  # the variables that earlier
 
 
 @contextmanager
-def isolated(*roots: object) -> Iterator[None]:
+def isolated(*roots: object, shows_changes: bool = True) -> Iterator[None]:
     """Start the block with fresh state in `roots`, and in all code that p2pfl loads or that an outer block watches.
 
     Inside the block, `calling.seeded` takes effect. The outer block continues with fresh state.
+
+    Args:
+        shows_changes: Whether the variables keep the changes of the outermost block, which other code can then read.
     """
     outer = _session.get()
     session = outer or _Session()
@@ -91,7 +96,7 @@ def isolated(*roots: object) -> Iterator[None]:
             yield
     finally:
         try:
-            if outer is None:
+            if outer is None and shows_changes:
                 _close(session)
             else:
                 rewind()
@@ -242,17 +247,3 @@ def _without_changes(earlier: _History, current: Any) -> Any:
     untouched = {key for key, value in current.items() if is_same_item(earlier.shown.get(key, earlier), value)}
     kept = {key: value for key, value in current.items() if key not in untouched or key in earlier.fresh}
     return kept | {key: value for key, value in earlier.fresh.items() if key in untouched}
-
-
-def _with_earlier_additions(variable: "Variable", shown: Any, before: Any, after: Any) -> Any:
-    """Return the state `after`, with the items that earlier runs have added to a log, which this run could not see."""
-    from p2pfl.recipe.user_code.variables import DICT, SEQUENCE, SET, is_same_sequence
-
-    if variable.access is SEQUENCE and is_same_sequence(before, after[: len(before)]):
-        return shown + after[len(before) :]
-    if variable.access is SET:
-        return (shown - before) | after
-    if variable.access is not DICT:
-        return after
-    added = {key: value for key, value in shown.items() if key not in before}
-    return after | {key: value for key, value in added.items() if key not in after}

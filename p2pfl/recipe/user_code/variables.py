@@ -213,8 +213,8 @@ SEQUENCE = Access(list, _write_sequence, is_same_sequence)
 SET = Access(set, _write_set, operator.eq)
 _CELL = Access(_read_cell, _write_cell, is_same_item)
 _ATTRIBUTES = Access(_read_attributes, _write_attributes, _is_same_dict)
-_ARRAY = Access(_read_array, _write_array, operator.eq)
-_TENSOR = Access(_read_tensor, _write_tensor, operator.eq)
+ARRAY = Access(_read_array, _write_array, operator.eq)
+TENSOR = Access(_read_tensor, _write_tensor, operator.eq)
 _CACHE = Access(lambda function: not function.cache_info().currsize, _write_cache, operator.eq, is_cache=True)
 _ACCESS_BY_TYPE: Mapping[Any, Access] = {
     dict: DICT,
@@ -248,11 +248,11 @@ def _access_to(value: Any) -> Access | None:
     """Return the access to a value's own state, or None if it has none that can be restored."""
     if isinstance(value, np.ndarray):
         is_plain = type(value) is np.ndarray and value.flags.writeable and not value.dtype.hasobject
-        return _ARRAY if is_plain and 0 < value.nbytes <= _MAX_ARRAY_BYTES else None
+        return ARRAY if is_plain and 0 < value.nbytes <= _MAX_ARRAY_BYTES else None
     if isinstance(value, torch.Tensor):
         is_plain = type(value) in (torch.Tensor, nn.Parameter) and value.is_cpu and value.layout == torch.strided
         is_special = value.is_quantized or value.is_nested or value.is_inference()
-        return _TENSOR if is_plain and not is_special and 0 < value.nbytes <= _MAX_ARRAY_BYTES else None
+        return TENSOR if is_plain and not is_special and 0 < value.nbytes <= _MAX_ARRAY_BYTES else None
     if isinstance(value, random.SystemRandom) or any(value is rng for rng in _GLOBAL_GENERATORS):
         return None
     if isinstance(value, _CACHED_FUNCTION) and _is_library_code(value.__wrapped__):

@@ -194,7 +194,7 @@ def _has_same_inputs(job: SweepJob, summary: Mapping[str, Any]) -> bool:
 
 
 @limit_threads(1)  # runs execute in parallel, and their results must not depend on the number of workers
-@isolated()
+@isolated(shows_changes=False)  # a worker's next run may use other functions of the same file
 def run_job(job: SweepJob, stopped: Callable[[], bool] | None = None) -> Row:
     """Run or resume a sweep job and return its result row. Exceptions are reported in the row's "error" entry.
 
