@@ -110,7 +110,8 @@ IMPURE_MODULES = {
     "zeroconf",
 }
 PICKLE_MODULES = {"cloudpickle", "dill", "joblib", "marshal", "pickle", "shelve"}
-SPAWNED_WORKERS = "p2pfl.simulation.workers."  # may pickle, from a process to its own children
+# These may pickle, from a process to its own children or Ray tasks. A Ray task unpickles after its files have arrived.
+OWN_WORKERS = ("p2pfl.simulation.workers.", "p2pfl.simulation.sweeps.on_node")
 WEIGHTS_READER = "p2pfl.storage.models.weight_files"  # may call `torch.load`, for the user's own --init file
 LOGGING_GUARD = ("p2pfl.errors", "logging")  # `quiet_import` protects the root logger, and logs nothing
 SHELL_DETECTION = ("p2pfl.printable", "os")  # `shell_quote` reads one environment variable
@@ -182,7 +183,7 @@ def violations(module: str, tree: ast.Module) -> list[str]:
             messages.append(f"{module} imports the package itself")
         if top in IMPURE_MODULES and layer <= MAX_PURE_LAYER and (module, name) not in (LOGGING_GUARD, SHELL_DETECTION):
             messages.append(f"{module} imports {name}")
-        if top in PICKLE_MODULES and not module.startswith(SPAWNED_WORKERS):
+        if top in PICKLE_MODULES and not module.startswith(OWN_WORKERS):
             messages.append(f"{module} imports {name}")
     for name in calls(tree):
         if (module, name) == (WEIGHTS_READER, "torch.load"):

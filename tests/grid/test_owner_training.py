@@ -35,13 +35,15 @@ def test_approved_settings_are_complete() -> None:
         "stop_after",
         "common_model",
         "wait_for_all",
+        "reset_optimizer",
+        "max_grad_norm",
     }
     assert dict(RequestedSettings.from_arguments(**settings).settings) == settings  # a peer can request all of them
 
 
 @pytest.mark.parametrize(
     ("name", "value"),
-    [("class_weight", "yes=5"), ("stop_after", 3)]
+    [("class_weight", "yes=5"), ("stop_after", 3), ("max_grad_norm", 0.5), ("reset_optimizer", True)]
     + [(name, True) for name in ("overlap", "personalize", "rollback", "common_model", "wait_for_all")],
 )
 def test_unapproved_setting_unknown_to_release_0_1_0_is_rejected(name: str, value: object) -> None:

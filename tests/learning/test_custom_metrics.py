@@ -122,7 +122,7 @@ def test_non_scalar_result_is_rejected(returned: object, facts: tuple[str, ...])
         (lambda net: 0, ("first parameter", "'net'", "model")),
         (lambda modell: 0, ("mean 'model'",)),
         (lambda: 0, ("no positional parameter",)),
-        (lambda model, seed: 0, ("parameter 'seed'", "test", "train", "round")),
+        (lambda model, epoch: 0, ("parameter 'epoch'", "test", "train", "round")),
         (lambda models, targets: 0, ("parameter 'targets'",)),
         ("norm", ("'norm'", "FILE.py:FUNCTION", "MODULE:FUNCTION")),
         ([three, three], ("two metrics", "three")),

@@ -119,7 +119,7 @@ def test_custom_function_without_positional_parameters_gets_none(custom_module: 
 
 
 def test_invalid_custom_function_is_rejected(custom_module: str) -> None:
-    with pytest.raises(ModelError, match=naming("(a, b, c)", "(input_shape, outputs)")):
+    with pytest.raises(ModelError, match=naming("(a, b, c)", "input_shape, outputs")):
         build_model(f"{custom_module}:three", (4,), 3, 0)
     with pytest.raises(ModelError, match=naming("str", "torch.nn.Module")):
         build_model(f"{custom_module}:text", (4,), 3, 0)

@@ -260,7 +260,7 @@ def _access_to(value: Any) -> Access | None:
     if isinstance(value, type):
         return _ATTRIBUTES if is_user_module(value.__module__) else None
     access = next((_ACCESS_BY_TYPE[base] for base in type(value).__mro__ if base in _ACCESS_BY_TYPE), None)
-    if access is None and is_user_module(type(value).__module__) and getattr(type(value), "__slots__", ()):
+    if access is None and is_user_module(type(value).__module__) and getattr(type(value), "__slots__", None):
         return _ATTRIBUTES
     return None if value is torch.default_generator else access
 
@@ -394,7 +394,9 @@ def _module_globals(candidates: list[Any], names: list[str]) -> Iterator[Named]:
 def _variable_names(code: CodeType) -> tuple[tuple[str, ...], tuple[str, ...]]:
     """Return the globals that code reads or writes, and the modules that it imports."""
     instructions = [each for inner in _code_objects(code) for each in dis.get_instructions(inner)]
-    global_names = {each.argval for each in instructions if each.opname.endswith("_GLOBAL")}
+    global_names = {
+        each.argval for each in instructions if each.opname in ("LOAD_GLOBAL", "STORE_GLOBAL", "DELETE_GLOBAL")
+    }
     imported_names = {each.argval for each in instructions if each.opname == "IMPORT_NAME"}
     return tuple(sorted(global_names)), tuple(sorted(imported_names))
 

@@ -176,7 +176,8 @@ def _divide_by_function(source: _Source) -> ClientData:
 
 def partition_arguments(recipe: Recipe, spec: str, data_providers: Mapping[str, Callable[[], Any]]) -> dict[str, Any]:
     """Return the arguments that a partitioning function asks for, or raise `RecipeError` if one is unknown."""
-    providers = {**data_providers, "peers": lambda: recipe.peers, "seed": lambda: recipe.seed_for("data")}
+    providers = dict(data_providers)
+    providers.update(peers=lambda: recipe.peers, seed=lambda: recipe.seed_for("data"))
     parameters = plugins.function_parameters(spec)
     required = [name for name, is_required in parameters.items() if is_required]
     if problem := describe_unknown_inputs(required, [*providers, "memory"]):
