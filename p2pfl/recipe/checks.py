@@ -98,6 +98,12 @@ def _check_differential_privacy(settings: NetworkSettings) -> None:
         raise setting_error(
             "max_grad_norm", "DP-SGD clips each sample's gradient instead of a batch's. Set clip instead."
         )
+    if settings.prox and settings.reset_optimizer and settings.dp_unit == "sample":
+        raise setting_error(
+            "prox",
+            "with reset_optimizer, the proximal term is part of the loss, but DP-SGD only follows the clipped "
+            "gradients of samples. Remove prox or reset_optimizer.",
+        )
     for setting in ("stop_after", "rollback"):
         if getattr(settings, setting):
             raise setting_error(

@@ -143,12 +143,20 @@ class NetworkRecipe(NetworkSettings, frozen=True, kw_only=True, forbid_unknown_f
         return OptimizerConfig(make_optimizer(self.optimizer), self.lr, self.lr_at)
 
     @property
+    def has_prox_in_loss(self) -> bool:
+        """Whether `prox` is a term of the training loss, instead of a proximal step after each optimizer step.
+
+        No proximal step can match an optimizer whose state builds up anew in every round.
+        """
+        return bool(self.prox) and self.reset_optimizer
+
+    @property
     def proximal_step_weight(self) -> float:
         """The weight of the proximal step that makes local training minimize loss + (prox / 2) ‖x − x₀‖².
 
         The proximal step bypasses the optimizer, so it must be amplified as much as momentum amplifies the gradient.
         """
-        if not self.prox:
+        if not self.prox or self.has_prox_in_loss:
             return 0.0
         gain = make_optimizer(self.optimizer).gradient_gain
         return self.prox if gain is None else self.prox * gain
@@ -156,21 +164,12 @@ class NetworkRecipe(NetworkSettings, frozen=True, kw_only=True, forbid_unknown_f
     @property
     def proximal_warning(self) -> str:
         """A warning if `prox` may not be the μ of FedProx with this optimizer, or an empty string."""
-        if not self.prox:
-            return ""
-        gain = make_optimizer(self.optimizer).gradient_gain
-        if gain is not None and gain > 1 and self.reset_optimizer:
-            return (
-                "prox is scaled for momentum at full speed, but reset_optimizer restarts momentum in every round. In "
-                f"short rounds, it pulls up to {gain:.3g} times as hard as FedProx's term in the loss. For FedProx, "
-                "use the optimizer sgd without momentum."
-            )
-        if gain is not None:
+        if not self.proximal_step_weight or make_optimizer(self.optimizer).gradient_gain is not None:
             return ""
         return (
             f"with optimizer {self.optimizer}, prox pulls the weights after each step, as AdamW's weight decay does. "
-            "This can be much weaker than FedProx's term in the loss. For FedProx, use the optimizer sgd or "
-            "sgd:momentum=0.9."
+            "This can be much weaker than FedProx's term in the loss. For FedProx, set reset_optimizer, or use the "
+            "optimizer sgd or sgd:momentum=0.9."
         )
 
     @property

@@ -64,7 +64,7 @@ def describe_unused(unused: Mapping[str, Condition]) -> list[str]:
 def _with_recipe(facts: RunFacts, recipe: NetworkRecipe) -> RunFacts:
     settings = {name: entry.default for name, entry in SETTINGS.items()} | msgspec.structs.asdict(recipe)
     has_own_lr = facts.has_optimizer_object or ignores_lr(recipe.optimizer)
-    only_optimizer_uses_lr = recipe.method.plain and not recipe.prox
+    only_optimizer_uses_lr = recipe.method.plain and not recipe.proximal_step_weight
     return replace(
         facts,
         settings=settings,

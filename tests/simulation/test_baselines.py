@@ -106,12 +106,6 @@ def test_server_leaves_out_a_diverged_client(settings):
     assert any(mentions(warning, "c5", "diverged") for warning in run.summary["warnings"])
 
 
-def test_prox_warns_if_momentum_restarts_in_every_round():
-    assert mentions(Recipe(prox=1, optimizer="sgd:momentum=0.9", reset_optimizer=True).proximal_warning, "10 times")
-    assert not Recipe(prox=1, optimizer="sgd:momentum=0.9").proximal_warning
-    assert not Recipe(prox=1, reset_optimizer=True).proximal_warning
-
-
 @pytest.mark.parametrize(
     ("settings", "facts"),
     [

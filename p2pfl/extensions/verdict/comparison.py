@@ -172,6 +172,7 @@ class Comparison:
                 assert load is not None
                 load(True)
         learner.remove_noise()
+        learner.proximal_term = None  # there is no shared model to stay close to
         train_alone(learner, recipe, self.rounds, stopped, on_round)
         fine_tune(learner, self.rounds, 0 if stopped() else recipe.tune)
         return learner

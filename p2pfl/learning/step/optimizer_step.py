@@ -176,22 +176,27 @@ class ModuleOptimizer:
         if self.resets:  # so that checkpoints need not store the state
             self.reset_state()
 
-    def minimize(self, compute_loss: Callable[[], torch.Tensor]) -> torch.Tensor:
-        """Take one optimizer step on the loss that `compute_loss` returns, and return the loss before the step."""
-        losses = []
+    def minimize(
+        self, compute_loss: Callable[[], torch.Tensor], proximal_term: Callable[[], torch.Tensor] | None = None
+    ) -> torch.Tensor:
+        """Take one optimizer step on the sum of the loss and the proximal term, and return the loss before the step."""
+        if proximal_term is not None and isinstance(self.torch_optimizer, torch.optim.SparseAdam):
+            raise ModelError("SparseAdam rejects the dense gradient of prox. Use Adam, or remove prox.")
+        losses: list[torch.Tensor] = []
         scaled_optimizer = None if self._scaler is None else self.as_torch_optimizer()
 
         def closure() -> torch.Tensor:
             self._zero_grad()
             loss = compute_loss()
-            scaled = loss if self._scaler is None else self._scaler.scale(loss)
+            objective = loss if proximal_term is None else loss + proximal_term()
+            scaled = objective if self._scaler is None else self._scaler.scale(objective)
             scaled.backward()  # type: ignore[no-untyped-call]  # not annotated in torch
             if self.max_grad_norm:
                 if self._scaler is not None and scaled_optimizer is not None:
                     self._scaler.unscale_(scaled_optimizer)
                 self._clip_gradients()
             losses.append(loss.detach().sum() if loss.ndim else loss.detach())
-            return loss
+            return objective
 
         if self.needs_closure:
             take_step(self.torch_optimizer, self._closure_use, closure)

@@ -1,5 +1,6 @@
 """Personalizes a peer's model by fine-tuning it on local data after the last round, without sending the result."""
 
+from collections.abc import Callable
 from contextlib import suppress
 from itertools import count
 
@@ -7,7 +8,7 @@ import torch
 
 from p2pfl.data.examples import Examples
 from p2pfl.errors import TrainingError
-from p2pfl.learning.learner import HasOptimizerState, Learner
+from p2pfl.learning.learner import HasOptimizerState, Learner, Training
 from p2pfl.learning.step_correction import SupportsStepCorrection
 from p2pfl.learning.training.torch_learner import TorchLearner
 from p2pfl.vectors.layout import Vector
@@ -42,13 +43,22 @@ def fine_tune(learner: Learner, round: int, steps: int) -> None:
             return next(step_counter) >= remaining_steps  # noqa: B023  # only called in this iteration
 
         if isinstance(learner, TorchLearner):
-            result = learner.train(round, None, should_stop, even=True)
+            result = _train_without_proximal_term(learner, round, should_stop)
         else:
             result = learner.train(round, None, should_stop)
         if not result.steps:
             return  # the peer has no training data
         steps -= result.steps
         round += 1
+
+
+def _train_without_proximal_term(learner: TorchLearner, round: int, should_stop: Callable[[], bool]) -> Training:
+    term = learner.proximal_term
+    learner.proximal_term = None
+    try:
+        return learner.train(round, None, should_stop, even=True)
+    finally:
+        learner.proximal_term = term
 
 
 def personalize(learner: TorchLearner, common: Vector, round: int) -> Vector | None:

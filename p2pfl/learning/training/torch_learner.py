@@ -39,6 +39,7 @@ from p2pfl.learning.step.flat_module import FlatModule, UnsharedTensorSnapshot, 
 from p2pfl.learning.step.loss import BatchLoss, check_mixed_precision
 from p2pfl.learning.step.model_data import initialize_lazy_layers, select_examples
 from p2pfl.learning.step.optimizer_step import ModuleOptimizer
+from p2pfl.learning.step.proximal_term import ProximalTerm
 from p2pfl.learning.step.training_batches import TrainingBatches
 from p2pfl.learning.step_correction import step_corrector
 from p2pfl.learning.training.neighbor_loss import LOCAL_LOSS_SAMPLES
@@ -72,6 +73,7 @@ class TorchLearner:
         rounds: The number of rounds so far, including rounds that other peers ran while this peer was absent.
         notes: Messages about settings that the learner does not use, such as the batch size of a DataLoader.
         validation_examples: The training samples that are held out to select the best round, or None.
+        proximal_term: The FedProx term that is added to the training loss, or None. The reported loss excludes it.
         measures: An optional function that receives the learner and returns additional metrics for each evaluation.
     """
 
@@ -230,6 +232,7 @@ class TorchLearner:
         self._rollback = RoundRollback(self._flat, self._optimizer) if rollback and privacy is None else None
         self.rounds = 0
         self.validation_examples: Examples | None = None
+        self.proximal_term: ProximalTerm | None = None
         self.measures: Callable[[TorchLearner], Mapping[str, float]] | None = None
 
     @property
@@ -444,8 +447,9 @@ class TorchLearner:
         # BatchNorm raises an error on a batch with one sample. Whatever the batch size, the last batch of some peer may
         # have only one sample, so such a batch is skipped.
         min_size = self._batch_size if drop_last else 2 if self._flat.buffers else 1
+        penalty = None if self.proximal_term is None else self.proximal_term.around(self.model)
         for inputs, targets, _ in self._batches.of_round(round, min_size, secret):
-            yield self._optimizer.minimize(partial(self._training_loss, *self._prepare(inputs, targets)))
+            yield self._optimizer.minimize(partial(self._training_loss, *self._prepare(inputs, targets)), penalty)
 
     def evaluate(self) -> Evaluation:
         result = Evaluation() if self._test is None else self.evaluate_on(self._test)

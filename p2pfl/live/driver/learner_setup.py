@@ -42,6 +42,7 @@ from p2pfl.learning.learner import (
     SupportsExcludingFrozen,
 )
 from p2pfl.learning.models.pretrained import hub_revision
+from p2pfl.learning.step.proximal_term import ProximalTerm
 from p2pfl.learning.step_correction import SupportsStepCorrection
 from p2pfl.learning.training.converged import validation_fraction
 from p2pfl.learning.training.custom_metrics import CustomMetric
@@ -118,6 +119,17 @@ def _with_random_seed(recipe: NetworkRecipe) -> NetworkRecipe:
     """
     fixed_seeds = {"data_seed": recipe.seed_for("data"), "topology_seed": recipe.seed_for("topology")}
     return msgspec.structs.replace(recipe, seed=1 + secrets.randbits(31), **fixed_seeds)
+
+
+def _set_proximal_term(learner: Learner, recipe: NetworkRecipe) -> None:
+    """Add the recipe's proximal term to the learner's loss, or raise `RecipeError` if the learner cannot use it."""
+    if isinstance(learner, TorchLearner) and (learner.plan is None or learner.plan.wanted.unit != "sample"):
+        learner.proximal_term = ProximalTerm(recipe.prox, recipe.share) if recipe.has_prox_in_loss else None
+    elif recipe.has_prox_in_loss:
+        raise RecipeError(
+            f"with reset_optimizer, prox is a term of the loss, which this peer's {type(learner).__name__} does not "
+            "support. Use a TorchLearner without DP-SGD, or remove prox or reset_optimizer."
+        )
 
 
 def _check_noise(learner: Learner, recipe: NetworkRecipe, has_real_data: bool) -> None:
@@ -319,6 +331,7 @@ class LearnerSetup:
             _check_noise(learner, recipe, self.has_real_data)
         if isinstance(learner, TorchLearner):
             self._learners.add(learner)
+        _set_proximal_term(learner, recipe)
         is_builtin = isinstance(self.model, HasSchema) and not is_function_reference(recipe.model)
         is_known_compatible = (
             is_builtin and recipe.loss == AUTO

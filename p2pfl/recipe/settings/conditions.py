@@ -73,7 +73,7 @@ NO_NEIGHBORS = Condition(NO_AVERAGING.reason, _never_averages)
 FIXED_TOPOLOGY = Condition("the topology is not random, or has its own seed", lambda run: run.ignores_topology_seed)
 STATELESS_OPTIMIZER = Condition(
     "the optimizer is sgd without momentum",
-    lambda run: run.has_stateless_optimizer,
+    lambda run: run.has_stateless_optimizer and not run.settings["prox"],  # see `NetworkRecipe.has_prox_in_loss`
     "For momentum, set optimizer to sgd:momentum=0.9.",
 )
 OWN_LEARNING_RATE = Condition(

@@ -158,7 +158,8 @@ class NetworkSettings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_
         NonNegativeFloat,
         SettingInfo(
             "Strength of the FedProx proximal term, such as 0.1, which pulls local training toward the model from "
-            "the start of the round. Use 0 to disable it.",
+            "the start of the round. With reset_optimizer, the term is added to the loss. Otherwise, it is a proximal "
+            "step after each optimizer step. Use 0 to disable it.",
             AVERAGING,
             LIVE_COMMANDS,
             headline=True,

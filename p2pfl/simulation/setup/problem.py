@@ -26,6 +26,7 @@ from p2pfl.learning.devices import DeviceChoice, choose_device_for_dtype, try_de
 from p2pfl.learning.learner import Loss, Metric, ScheduleFactory
 from p2pfl.learning.modules import cast_module
 from p2pfl.learning.step.loss import BatchLoss
+from p2pfl.learning.step.proximal_term import ProximalTerm
 from p2pfl.learning.step.training_batches import batches_per_epoch
 from p2pfl.learning.training.custom_metrics import CustomMetric
 from p2pfl.learning.training.task_metrics import task_metrics
@@ -240,4 +241,6 @@ class Problem:
             **training,
         )
         learner.leave_out_frozen(not self.recipe.share)
+        if self.recipe.has_prox_in_loss:
+            learner.proximal_term = ProximalTerm(self.recipe.prox, self.recipe.share)
         return learner

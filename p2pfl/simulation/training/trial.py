@@ -48,6 +48,8 @@ def reference_only_reason(problem: Problem) -> str | None:
         return "mixed precision is enabled"
     if problem.recipe.max_grad_norm:
         return "the gradients are clipped"
+    if problem.recipe.has_prox_in_loss:
+        return "reset_optimizer makes prox a term of the loss"
     if isinstance(train, LazyExamples):
         return f"batches are read on demand, because {train.reason}"
     if problem.of_object:
