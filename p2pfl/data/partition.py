@@ -16,6 +16,7 @@ from p2pfl.printable import pluralize
 
 Indices: TypeAlias = npt.NDArray[np.int64]  # [k] sample indices in ascending order
 
+FILLED_SIZE = 2  # BatchNorm cannot train on a single sample
 _MAX_DRAWS = 1000
 # NumPy's Dirichlet sampler underflows or overflows outside this range. At the lower end, each partition already has a
 # single class. At the upper end, the partitions are already uniform.
@@ -45,7 +46,8 @@ def split_dirichlet(
 
     The proportions are redrawn, up to 1,000 times, until every partition has at least `min_samples` samples. With a
     small alpha and many partitions, the result is therefore slightly more balanced than the distribution implies.
-    If no draw succeeds, the last one is used, and its small partitions are filled with random samples of the others.
+    If no draw succeeds, the last one is used, and its small partitions are filled with random samples of the others,
+    to at least two samples each if there are enough.
 
     Args:
         labels: The class of each sample, shape [n], as integers, booleans or strings.
@@ -85,6 +87,8 @@ def split_dirichlet(
         ends = _draw_partition_ends(rng, sizes, parts, alpha)
         if np.diff(ends, prepend=0, axis=1).sum(axis=0).min() >= min_samples:
             break
+    else:
+        min_samples = max(min_samples, min(FILLED_SIZE, n // parts))
     owner = np.empty(n, dtype=np.int64)
     for c in range(len(classes)):
         members = rng.permutation(np.flatnonzero(inverse == c))
@@ -92,8 +96,8 @@ def split_dirichlet(
     filled = _fill_small_partitions(owner, parts, min_samples, rng)
     if filled and notes is not None:
         notes.append(
-            f"alpha = {alpha:g} would leave {filled} of {parts} peers without data, so each of them gets "
-            f"{pluralize(min_samples, 'random sample')} from the others."
+            f"alpha = {alpha:g} would leave {filled} of {parts} peers with fewer than "
+            f"{pluralize(min_samples, 'sample')}, so they get random samples from the others."
         )
     return tuple(np.flatnonzero(owner == part) for part in range(parts))
 

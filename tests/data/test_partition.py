@@ -4,9 +4,12 @@ from collections.abc import Callable
 
 import numpy as np
 import pytest
+import torch
 from hypothesis import given, settings
 from hypothesis import strategies as st
+from torch import nn
 
+import p2pfl
 from p2pfl.data.partition import (
     Indices,
     sample_dirichlet,
@@ -123,13 +126,29 @@ def test_impossible_min_samples_error_gives_max_partitions() -> None:
 
 
 @pytest.mark.slow
-def test_dirichlet_partitions_that_would_be_empty_get_one_sample() -> None:
+def test_dirichlet_partitions_that_would_be_empty_get_two_samples() -> None:
     notes: list[str] = []
     partitions = split_dirichlet(TEN_CLASSES, 100, 0.01, key=0, notes=notes)
     assert sorted(np.concatenate(partitions).tolist()) == list(range(1000))
-    assert min(map(len, partitions)) == 1
-    assert np.mean([np.bincount(TEN_CLASSES[part]).max() / len(part) for part in partitions if len(part) > 1]) > 0.8
-    assert mentions(notes[0], "0.01", "100 peers", "1 random sample")
+    assert min(map(len, partitions)) == 2
+    assert np.mean([np.bincount(TEN_CLASSES[part]).max() / len(part) for part in partitions if len(part) > 2]) > 0.8
+    assert mentions(notes[0], "0.01", "100 peers", "2 samples")
+
+
+@pytest.mark.exhaustive
+def test_dirichlet_partitions_get_one_sample_if_there_are_too_few_for_two() -> None:
+    assert min(map(len, split_dirichlet(np.arange(150) % 2, 100, 0.01, key=0))) == 1
+
+
+@pytest.mark.exhaustive
+@pytest.mark.parametrize("validation", [0.0, 0.3])
+def test_filled_peers_can_train_batch_norm(validation: float) -> None:
+    model = nn.Sequential(nn.BatchNorm1d(2), nn.Linear(2, 10))
+    train = (torch.linspace(0, 1, 2000).view(1000, 2), torch.from_numpy(TEN_CLASSES))
+    settings = {"peers": 100, "alpha": 0.01, "buffers": "mix", "rounds": 1, "workers": 1}
+    run = p2pfl.simulate(model=model, train=train, validation=validation, **settings)
+    assert run.vectors.isfinite().all()
+    assert run.problem.counts.sum() + len(run.problem.validation or ()) == 1000
 
 
 @pytest.mark.parametrize("alpha", [0.0, -1.0, float("nan"), float("inf"), 1e-300])

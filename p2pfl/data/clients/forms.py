@@ -48,6 +48,7 @@ class ClientData:
         test_parts: The indices of each client's own samples in `data.test`, or empty if no client has any.
         common_test: The indices in `data.test` on which all peers are evaluated, or None for all.
         files: The datasets whose training samples form `data.train` in this order, if the clients are files.
+        is_filled: Whether the split would have left peers empty, and gave them a few samples of the others.
     """
 
     data: Data
@@ -56,6 +57,7 @@ class ClientData:
     test_parts: tuple[Indices, ...] = ()
     common_test: Indices | None = None
     files: tuple[Data, ...] = ()
+    is_filled: bool = False
 
 
 def to_clients(given: Any) -> list[Client]:

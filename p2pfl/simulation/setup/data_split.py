@@ -43,7 +43,7 @@ def split_among_peers(recipe: Recipe, data: Data, notes: list[str]) -> tuple[Ind
     """Partition the training set using the recipe's split, and return the sample indices of each peer.
 
     Args:
-        notes: A list that receives messages for the user.
+        notes: A list that receives a message for the user if peers would have been empty.
 
     Raises:
         RecipeError: The split or one of its options is unknown.
@@ -129,6 +129,10 @@ def without_validation(recipe: Recipe, clients: ClientData) -> tuple[tuple[Indic
     )
     if recipe.clients:  # indices may leave out samples, such as the clients' test samples
         is_validation &= np.isin(np.arange(len(is_validation)), np.concatenate(parts))
+    if clients.is_filled:  # small peers keep the samples that they need to train
+        for part in parts:
+            if np.count_nonzero(~is_validation[part]) < partition.FILLED_SIZE:
+                is_validation[part] = False
     remaining = tuple(part[~is_validation[part]] for part in parts)
     if recipe.stops_early:  # as on a live peer, a peer with too few samples trains on all of them
         remaining = tuple(after if len(after) else before for before, after in zip(parts, remaining, strict=True))

@@ -212,9 +212,9 @@ def split_dataset(recipe: Recipe, data: Data, topology: Schedule | str | None) -
 
     If the split is by a column whose values are the names of the topology's nodes, each value becomes a named client.
     """
-    notes = list(data.notes)
-    parts = split_among_peers(recipe, data, notes)
-    data = replace(data, notes=tuple(notes))
+    fill_notes: list[str] = []
+    parts = split_among_peers(recipe, data, fill_notes)
+    data = replace(data, notes=(*data.notes, *fill_notes))
     key = client_key(recipe)
     if key and topology is not None and not recipe.samples:
         with suppress(TopologyError, DataError):  # reported later if it matters
@@ -224,7 +224,7 @@ def split_dataset(recipe: Recipe, data: Data, topology: Schedule | str | None) -
                 return msgspec.structs.replace(recipe, clients=key, split="auto"), sites
     if note := describe_column_split(recipe, data, parts):
         data = replace(data, notes=(note, *data.notes))
-    return recipe, ClientData(data, tuple(map(str, range(len(parts)))), parts)
+    return recipe, ClientData(data, tuple(map(str, range(len(parts)))), parts, is_filled=bool(fill_notes))
 
 
 def _separate_own_tests(clients: ClientData) -> tuple[Data, dict[str, Examples]]:
