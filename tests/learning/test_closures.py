@@ -8,6 +8,7 @@ import torch
 from torch import nn, optim
 
 from p2pfl.learning.step.closures import ClosureUse, find_closure_use
+from p2pfl.learning.training.torch_learner import TorchLearner
 from tests.support import sam
 
 
@@ -38,7 +39,7 @@ class RefusesClosure(optim.SGD):
         (Chain, ClosureUse.NONE),
         (RefusesClosure, ClosureUse.NONE),
         (optim.LBFGS, ClosureUse.EVERY_GRADIENT),
-        (sam.SelfContainedSam, ClosureUse.EVERY_GRADIENT),
+        (sam.SelfContainedSam, ClosureUse.BOTH_GRADIENTS),
         (sam.Sam, ClosureUse.FURTHER_GRADIENTS),
         (partial(sam.Sam, rho=0.0), ClosureUse.FURTHER_GRADIENTS),
         (sam.RequiredClosureSam, ClosureUse.FURTHER_GRADIENTS),
@@ -54,3 +55,21 @@ def test_closure_use_is_found_without_side_effects(create: Any, use: ClosureUse)
     assert torch.equal(model.weight, weights)
     assert model.weight.grad is None
     assert not optimizer.state
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("create", [sam.Sam, sam.SelfContainedSam, sam.TwoHalvesSam, optim.LBFGS])
+def test_batch_norm_counts_the_first_pass_of_sam_and_every_pass_of_lbfgs(create: Any) -> None:
+    torch.manual_seed(0)
+    inputs = torch.randn(6, 2)
+    model = nn.Sequential(nn.Linear(2, 2), nn.BatchNorm1d(2))
+    passes = []
+    model[0].register_forward_hook(lambda layer, _, outputs: passes.append(outputs.detach()))
+    learner = TorchLearner(model, (inputs, torch.arange(6) % 2), optimizer=create, steps=2, buffers="mix")
+    passes.clear()
+    learner.train(0, None, lambda: False)
+    assert len(passes) >= 4
+    expected = nn.BatchNorm1d(2)
+    for outputs in passes if create is optim.LBFGS else passes[::2]:
+        expected(outputs)
+    torch.testing.assert_close(dict(model[1].named_buffers()), dict(expected.named_buffers()))

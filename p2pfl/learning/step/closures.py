@@ -12,6 +12,7 @@ from enum import Enum, auto
 from typing import Any
 
 import torch
+from torch import nn
 from torch.optim import Optimizer
 
 from p2pfl.errors import suppress_warnings
@@ -27,6 +28,7 @@ class ClosureUse(Enum):
 
     NONE = auto()  # closure(); step()
     EVERY_GRADIENT = auto()  # step(closure), as with LBFGS
+    BOTH_GRADIENTS = auto()  # step(closure), as with a SAM that also computes its first gradient
     FURTHER_GRADIENTS = auto()  # closure(); step(closure), as with most implementations of SAM
     TWO_HALVES = auto()  # closure(); first_step(); closure(); second_step()
 
@@ -34,7 +36,7 @@ class ClosureUse(Enum):
 def take_step(optimizer: Any, use: ClosureUse, closure: Callable[[], torch.Tensor]) -> None:
     """Take one step. `closure` must clear the gradients, compute new ones, and return the loss."""
     closure = torch.enable_grad()(closure)
-    if use is not ClosureUse.EVERY_GRADIENT:
+    if use not in (ClosureUse.EVERY_GRADIENT, ClosureUse.BOTH_GRADIENTS):
         closure()
     if use is ClosureUse.NONE:
         optimizer.step()
@@ -44,6 +46,27 @@ def take_step(optimizer: Any, use: ClosureUse, closure: Callable[[], torch.Tenso
         optimizer.second_step()
     else:
         optimizer.step(closure)
+
+
+def counting_first_pass(closure: Callable[[], torch.Tensor], model: nn.Module) -> Callable[[], torch.Tensor]:
+    """Return a closure for one step of SAM, in which only the first call updates running statistics.
+
+    Later calls see perturbed weights, whose activations do not describe the model.
+    """
+    layers = [layer for layer in model.modules() if getattr(layer, "track_running_stats", False)]
+    statistics = [buffer for layer in layers for buffer in layer.buffers(recurse=False)]
+    first_values: list[torch.Tensor] = []
+
+    def call() -> torch.Tensor:
+        loss = closure()
+        if not first_values:
+            first_values.extend(buffer.clone() for buffer in statistics)
+            return loss
+        for buffer, values in zip(statistics, first_values, strict=True):
+            buffer.copy_(values)
+        return loss
+
+    return call
 
 
 def find_closure_use(optimizer: Optimizer) -> ClosureUse:
@@ -73,7 +96,7 @@ def _try_calls(optimizer: Optimizer, is_required: bool, has_halves: bool) -> Clo
     has_used_gradient = rises[0] != 0
     if has_used_gradient or not _Trial(optimizer, has_gradients=False).step_with_closure():
         return ClosureUse.FURTHER_GRADIENTS
-    return ClosureUse.EVERY_GRADIENT
+    return ClosureUse.BOTH_GRADIENTS if looks_uphill else ClosureUse.EVERY_GRADIENT
 
 
 class _Trial:

@@ -12,7 +12,7 @@ from p2pfl.errors import ModelError, suppress_warnings
 from p2pfl.learning.learner import OptimizerFactory, ScheduleFactory
 from p2pfl.learning.modules import check_single_optimizer
 from p2pfl.learning.step import optimizer_state
-from p2pfl.learning.step.closures import ClosureUse, find_closure_use, take_step
+from p2pfl.learning.step.closures import ClosureUse, counting_first_pass, find_closure_use, take_step
 from p2pfl.optimization.optimizer import OptimizerConfig
 from p2pfl.vectors.layout import ModelLayout
 from p2pfl.vectors.state import State
@@ -199,7 +199,9 @@ class ModuleOptimizer:
             return objective
 
         if self.needs_closure:
-            take_step(self.torch_optimizer, self._closure_use, closure)
+            is_sam = self._closure_use is not ClosureUse.EVERY_GRADIENT
+            step_closure = counting_first_pass(closure, self._model) if is_sam else closure
+            take_step(self.torch_optimizer, self._closure_use, step_closure)
             return losses[0]
         closure()
         if self._scaler is None or scaled_optimizer is None:
