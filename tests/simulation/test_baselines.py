@@ -144,6 +144,18 @@ def test_fair_pooled_run_counts_the_short_batches_of_small_clients_and_resumes(t
 
 
 @pytest.mark.exhaustive
+@pytest.mark.parametrize(
+    ("length", "steps_per_peer"), [({"steps": 6}, [6] * 6), ({"steps": 0, "epochs": 2}, [2, 2, 2, 4, 6, 8])]
+)
+def test_fair_pooled_run_sees_the_samples_of_peers_that_drop_their_last_batch(length, steps_per_peer):
+    settings = SETTINGS | length | {"batch_size": 6, "drop_last": True, "rounds": 1, "fair_baselines": True}
+    run = p2pfl.simulate(**settings, references=["pooled"])
+    assert run.metrics["steps"].tolist() == steps_per_peer
+    samples = sum(steps * min(size, 6) for steps, size in zip(steps_per_peer, SIZES, strict=True))  # no short batches
+    assert run.references["pooled"].summary["steps"] == round(samples / 6)
+
+
+@pytest.mark.exhaustive
 def test_sweep_compares_fedavg_with_gossip_at_each_participation(tmp_path):
     grid = {"algorithm": ["gossip", "fedavg"], "participation": [0.5, 1.0]}
     settings = {**SETTINGS, "fair_baselines": True}

@@ -1,13 +1,14 @@
 """Turns the problem of many peers into that of one model, which trains on the data of all of them."""
 
 from dataclasses import replace
+from typing import NamedTuple
 
 import msgspec
 
+from p2pfl.data.lazy_examples import LazyExamples
 from p2pfl.data.partition import union_of_partitions
 from p2pfl.graphs.schedule import Schedule
 from p2pfl.graphs.topology import Topology
-from p2pfl.recipe.recipe import Recipe
 from p2pfl.simulation.setup.problem import Problem
 
 
@@ -16,7 +17,7 @@ def pool_peers(problem: Problem) -> Problem:
     part = union_of_partitions(problem.parts)
     steps = 0
     if problem.recipe.fair_baselines:
-        steps = _steps_for_equal_samples(problem.recipe, problem.counts.tolist(), len(part))
+        steps = _steps_for_equal_samples(problem, len(part))
     schedule = Schedule.from_topology(Topology("pooled", 1, ()))
     return replace(problem, parts=(part,), schedule=schedule, names=("pooled",), pooled_steps=steps)
 
@@ -28,21 +29,37 @@ def with_pooled_steps(problem: Problem) -> Problem:
     return replace(problem, recipe=msgspec.structs.replace(problem.recipe, steps=problem.pooled_steps))
 
 
-def _steps_for_equal_samples(recipe: Recipe, sizes: list[int], pooled_size: int) -> int:
+def _steps_for_equal_samples(problem: Problem, pooled_size: int) -> int:
     """Return the steps in which one model sees as many samples as the participants of an average round together."""
-    all_samples = sum(_samples_per_round(recipe, size) for size in sizes)
-    samples = all_samples * recipe.participant_count(len(sizes)) / len(sizes)
-    epochs, rest = divmod(samples, pooled_size)
-    steps = int(epochs) * _batch_count(recipe, pooled_size) + round(rest / recipe.batch_size)
-    return max(1, steps)
+    recipe = problem.recipe
+    all_samples = sum(_samples_per_round(problem, peer) for peer in range(problem.peers))
+    samples = all_samples * recipe.participant_count(problem.peers) / problem.peers
+    epoch = _epoch_of(problem, pooled_size)
+    epochs, rest = divmod(samples, epoch.samples)
+    return max(1, int(epochs) * epoch.batches + round(rest / epoch.batch_size))
 
 
-def _samples_per_round(recipe: Recipe, size: int) -> int:
-    if not recipe.steps:
-        return recipe.epochs * size
-    epochs, full_batches = divmod(recipe.steps, _batch_count(recipe, size))
-    return epochs * size + full_batches * recipe.batch_size
+def _samples_per_round(problem: Problem, peer: int) -> int:
+    if not len(problem.parts[peer]):
+        return 0
+    epoch = _epoch_of(problem, len(problem.parts[peer]))
+    epochs, full_batches = divmod(problem.steps(peer), epoch.batches)
+    return epochs * epoch.samples + full_batches * epoch.batch_size
 
 
-def _batch_count(recipe: Recipe, size: int) -> int:
-    return max(1, -(-size // recipe.batch_size))
+class _Epoch(NamedTuple):
+    batches: int
+    samples: int
+    batch_size: int
+
+
+def _epoch_of(problem: Problem, size: int) -> _Epoch:
+    """Return what one pass over `size` samples trains on."""
+    train = problem.data.train
+    loader = train.loader if isinstance(train, LazyExamples) else None
+    if loader is not None and loader.is_batched:  # each sample is a whole batch
+        return _Epoch(size, size, 1)
+    batch_size = min(problem.recipe.batch_size, size)
+    if problem.recipe.drop_last or (loader is not None and loader.drop_last):
+        size -= size % batch_size
+    return _Epoch(-(-size // batch_size), size, batch_size)
