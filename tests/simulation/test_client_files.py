@@ -66,6 +66,31 @@ def test_clients_train_on_one_file_and_are_tested_on_the_other(tmp_path, layout,
 
 
 @pytest.mark.exhaustive
+@pytest.mark.parametrize("layout", ["{name}/{name}_{role}", "{name}/{role}_{name}"])
+def test_files_in_a_clients_folder_may_repeat_its_name(tmp_path, layout):
+    assert_has_all_samples(
+        p2pfl.simulate(clients=write_clients(tmp_path, layout, write_table), target="kind", **SETTINGS)
+    )
+
+
+@pytest.mark.exhaustive
+def test_only_table_in_a_clients_folder_is_its_data(tmp_path):
+    for name in CLASSES:
+        (tmp_path / name).mkdir()
+        write_table(tmp_path / name / "rows", [0, 1] * 10)
+    run = p2pfl.simulate(clients=tmp_path, target="kind", **SETTINGS)
+    assert run.problem.counts.tolist() == [16, 16]
+
+
+@pytest.mark.exhaustive
+@pytest.mark.parametrize("write", [write_table, write_arrays])
+def test_third_file_in_a_clients_folder_is_named_as_the_cause(tmp_path, write):
+    write(write_clients(tmp_path, LAYOUTS[1], write) / "a" / "val", [0, 1])
+    with pytest.raises(DataError, match=naming("client a", "val", "one training file")):
+        p2pfl.simulate(clients=tmp_path, **SETTINGS)
+
+
+@pytest.mark.exhaustive
 def test_test_rows_are_scaled_by_the_training_rows_of_all_clients(tmp_path):
     write_clients(tmp_path, LAYOUTS[0], write_table)
     clients = {name: (tmp_path / f"train/{name}.csv", tmp_path / f"test/{name}.csv") for name in CLASSES}

@@ -71,13 +71,34 @@ def describe_trained_test_data(names: Sequence[str]) -> str:
 
 
 def with_files_of_folder(client: Client) -> Client:
-    """Return the client with the two files of its folder, if these are named like train.csv and test.csv."""
+    """Return the client with the files of its folder, if these are one table, or a pair like train.csv and test.csv.
+
+    Any other folder is one dataset, such as images or texts.
+    """
     if client.test is not None or not input_path(client.train).is_dir():
         return client
-    train, test = _find_train_and_test(_list_data(input_path(client.train)))
-    if train is None or test is None or train.is_dir() or train.suffix == ".txt":  # the folder is one dataset
+    paths = _list_data(input_path(client.train))
+    if len(paths) == 1 and _is_sample_file(paths[0]) and not _HELD_OUT_NAME.search(paths[0].name):
+        return Client(client.name, paths[0])
+    if len(paths) != 2 or any(path.is_dir() or path.suffix == ".txt" for path in paths):
         return client
-    return Client(client.name, train, test)
+    by_role = {_role(path): path for path in paths}
+    owners = {_ROLE_AT_EITHER_END.sub("", name_without_suffix(path)) for path in paths}
+    if by_role.keys() != {"train", "test"} or len(owners) > 1:
+        return client
+    return Client(client.name, by_role["train"], by_role["test"])
+
+
+def describe_unclear_folder(path: Path) -> str:
+    """Return why a client's folder cannot be read if it mostly contains tables or arrays, or "" for any other path."""
+    entries = _list_data(path) if path.is_dir() else []
+    if any(map(Path.is_dir, entries)) or 2 * sum(map(_is_sample_file, entries)) <= len(entries):
+        return ""
+    return (
+        f"{path} contains {format_names([entry.name for entry in entries])}, but a client has one training file and "
+        "at most one test file. Keep only these in the folder, with names like train.csv and test.csv. To select by "
+        "validation samples, set validation."
+    )
 
 
 def with_test_file(train: Data, test: Data) -> Data:
@@ -106,6 +127,19 @@ def _find_train_and_test(paths: Sequence[Path]) -> tuple[Path, Path] | tuple[Non
     if len(paths) == 2 and by_name.keys() == {"train", "test"}:
         return by_name["train"], by_name["test"]
     return None, None
+
+
+def _is_sample_file(path: Path) -> bool:
+    """Return whether a path is a table or an archive of arrays."""
+    from p2pfl.data.tables.parsing.decoding import is_table
+
+    return path.is_file() and (is_table(path) or path.suffix.lower() == ".npz")
+
+
+def _role(path: Path) -> str:
+    """Return "train" or "test" if a file's name starts or ends with that word, or else ""."""
+    match = _ROLE_AT_EITHER_END.search(name_without_suffix(path))
+    return (match[1] or match[3]).lower() if match else ""
 
 
 def _without_tests(paths: Sequence[Path]) -> list[Client]:

@@ -7,7 +7,13 @@ from typing import Any
 
 import msgspec
 
-from p2pfl.data.clients.files import describe_trained_test_data, find_clients, with_files_of_folder, with_test_file
+from p2pfl.data.clients.files import (
+    describe_trained_test_data,
+    describe_unclear_folder,
+    find_clients,
+    with_files_of_folder,
+    with_test_file,
+)
 from p2pfl.data.clients.flower import read_partitions
 from p2pfl.data.clients.forms import Client, ClientData, is_flat, is_path, to_clients
 from p2pfl.data.clients.indices import divide_by_indices, is_selection
@@ -21,6 +27,7 @@ from p2pfl.recipe.read_options import option_entries, read_options
 from p2pfl.recipe.recipe import Recipe
 from p2pfl.recipe.settings import SETTINGS
 from p2pfl.recipe.user_code.loading import register_function
+from p2pfl.runtime.input_paths import input_path
 from p2pfl.simulation.setup.data_split import client_key
 from p2pfl.simulation.setup.dataset import data_in, resolve_data
 from p2pfl.simulation.setup.problem import OWN
@@ -244,4 +251,5 @@ def _load_file(recipe: Recipe, client: Client, legacy_codes: bool) -> Data:
                 raise DataError(f"{path} is already divided into training and test samples. Pass it as the only file.")
         return with_test_file(train, test)
     except DataError as error:
-        raise DataError(f"client {client.name}: {error}") from error
+        cause = describe_unclear_folder(input_path(client.train)) or error
+        raise DataError(f"client {client.name}: {cause}") from error
