@@ -10,7 +10,7 @@ from p2pfl.graphs import named
 from p2pfl.optimization.named import ignores_lr, make_optimizer
 from p2pfl.printable import format_names
 from p2pfl.recipe.read_options import read_options
-from p2pfl.recipe.recipe import NetworkRecipe
+from p2pfl.recipe.recipe import NetworkRecipe, Recipe
 from p2pfl.recipe.settings import SETTINGS, NetworkSettings
 from p2pfl.recipe.settings.conditions import NO_TRAINING, Condition, RunFacts
 
@@ -72,4 +72,15 @@ def _with_recipe(facts: RunFacts, recipe: NetworkRecipe) -> RunFacts:
         ignores_lr=has_own_lr and only_optimizer_uses_lr,
         ignores_topology_seed=named.ignores_seed(recipe.topology),
         names_columns=bool(read_options(settings).keys() - {"if_present", "auto_encoding"}),
+        averages_pairs=recipe.method.algorithm.exchange == "pairs",
+        averages_exactly=_averages_exactly(recipe),
     )
+
+
+def _averages_exactly(recipe: NetworkRecipe) -> bool:
+    """Return whether the recipe is fedavg in a form that does not read the topology's mixing weights."""
+    if recipe.algorithm != "fedavg":
+        return False
+    if recipe.sample_weight_fn is not None:
+        return True
+    return isinstance(recipe, Recipe) and (recipe.has_server or (recipe.is_plain_dpsgd and not recipe.attack))

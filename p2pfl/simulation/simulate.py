@@ -188,7 +188,7 @@ def simulate(
             folder, resume, None, say, save_models, stopped, None if isinstance(engine, str) else engine, address
         )
         typed = {*settings, *(recipe if isinstance(recipe, Mapping) else ())}
-        facts = simulation_facts(problem, has_module=isinstance(model, nn.Module), has_baselines=bool(references))
+        facts = simulation_facts(problem, has_module=isinstance(model, nn.Module), baselines=references)
         options = replace(options, given=given_settings(msgspec.structs.asdict(full_recipe), typed), facts=facts)
         records: list[SimulationRecorder] = []
         # A caller that passes `stopped` handles Ctrl-C itself. Without a folder, Ctrl-C must raise, or a script would

@@ -78,7 +78,7 @@ def test_stored_recipes_get_no_warning(settings: dict[str, Any], files: Path) ->
 
 
 @pytest.mark.slow
-@pytest.mark.sampled(2)
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize(
     ("grid", "settings", "expected"),
     [
@@ -90,6 +90,10 @@ def test_stored_recipes_get_no_warning(settings: dict[str, Any], files: Path) ->
         ({"clip": [0.1, 2.0]}, {}, ["clip"]),
         ({}, {"fair_baselines": True, "references": ["pooled"]}, []),
         ({}, {"fair_baselines": True}, ["fair_baselines"]),
+        ({}, {"fair_baselines": True, "references": ["alone"]}, ["fair_baselines"]),
+        ({}, {"fair_baselines": True, "references": ["alone"], "participation": 0.5}, []),
+        ({"peers": [2, 10]}, {"participation": 0.9}, []),
+        ({"peers": [2, 4]}, {"participation": 0.9}, ["participation"]),
     ],
 )
 def test_sweep_warns_once_if_no_run_uses_a_setting(grid: Any, settings: Any, expected: Any, tmp_path: Path) -> None:
@@ -219,6 +223,36 @@ def test_setting_has_an_effect_or_gets_a_warning(name: str, folder: Path, unchan
         assert set(found.values()) == {"warned"}
     elif name not in WITHOUT_RESULT and "effective" not in found.values():
         assert try_change(name, change.needs, unchanged) == "effective"
+
+
+@pytest.mark.exhaustive
+@pytest.mark.parametrize(
+    ("context", "name", "value", "is_used"),
+    [
+        ({"algorithm": "fedavg"}, "mixing", "lazy", False),
+        ({"algorithm": "fedavg", "participation": 0.5, "prox": 0.5}, "mixing", "lazy", False),
+        ({"algorithm": "fedavg", "weighting": "examples", "prox": 0.5}, "mixing", "lazy", False),
+        ({"algorithm": "fedavg", "prox": 0.5}, "mixing", "lazy", True),
+        ({}, "participation", 0.9, False),
+        ({}, "participation", 0.8, True),
+        ({"algorithm": "fedavg"}, "participation", 0.9, True),
+        ({"references": ["alone"]}, "fair_baselines", True, False),
+        ({"references": ["alone"], "participation": 0.5}, "fair_baselines", True, True),
+        ({"noise": 1.0, "dp_unit": "peer"}, "batched", False, False),
+        ({"algorithm": "pairwise", "engine": "event"}, "batched", False, False),
+        ({"prox": 0.5}, "reset_optimizer", True, True),
+    ],
+)
+def test_warning_depends_on_other_settings(context: Any, name: str, value: Any, is_used: bool) -> None:
+    settings = TINY | {"peers": 4, "rounds": 2, "steps": 2, "dtype": "float64"} | context
+
+    def results(run: Any) -> torch.Tensor:
+        vectors = [each.vectors.flatten() for each in (run, *run.references.values())]
+        return torch.cat([*vectors, torch.tensor([run.summary["bytes_sent"]])])
+
+    run = p2pfl.simulate(**settings | {name: value})
+    assert torch.allclose(results(run), results(p2pfl.simulate(**settings)), rtol=0, atol=1e-12) != is_used
+    assert (name in run.summary.get("unused_settings", ())) != is_used
 
 
 @pytest.mark.parametrize("name", ["min_peers", "healing"])

@@ -104,7 +104,7 @@ CHANGES = {
     "validation": Change(0.2),
     "clients": Change("site"),
     "participation": Change(0.5),
-    "fair_baselines": Change(True, {"references": ["pooled"], "steps": 2}, ("alone",)),  # being a baseline itself
+    "fair_baselines": Change(True, {"references": ["pooled"], "steps": 2}),
     "split": Change("shards"),
     "samples": Change(10),
     "engine": Change("event"),

@@ -11,12 +11,14 @@ class RunFacts:
 
     Attributes:
         engine: The name of the simulation engine, or "live".
-        settings: All settings of the recipe. `find_unused` fills in this field and derives the last four from it.
+        baselines: The names of the baselines that are run afterward.
+        settings: All settings of the recipe. `find_unused` fills in this field and derives the later ones from it.
     """
 
     engine: str = ""
     is_simulated: bool = False
-    lacks_baselines: bool = False
+    baselines: tuple[str, ...] | None = None
+    draws_all_peers: bool = False
     lacks_buffers: bool = False
     lacks_partition: bool = False
     has_given_weights: bool = False
@@ -29,6 +31,8 @@ class RunFacts:
     ignores_lr: bool = False
     ignores_topology_seed: bool = False
     names_columns: bool = True
+    averages_pairs: bool = False
+    averages_exactly: bool = False
 
 
 @dataclass(frozen=True)
@@ -59,7 +63,16 @@ def _ignores_topology(run: RunFacts) -> bool:
 
 
 def _compares_with_nothing(run: RunFacts) -> bool:
-    return run.lacks_baselines and run.settings["algorithm"] not in ("alone", "pooled", "fedavg")
+    if run.baselines is None:
+        return False
+    methods = {run.settings["algorithm"], *run.baselines}
+    samples_peers = run.settings["participation"] < 1 and not run.draws_all_peers
+    return methods.isdisjoint(("pooled", "fedavg")) and not ("alone" in methods and samples_peers)
+
+
+def _ignores_participation(run: RunFacts) -> bool:
+    adds_server = run.settings["algorithm"] == "fedavg" and not run.settings["fair_baselines"]  # with other traffic
+    return run.draws_all_peers and not adds_server
 
 
 NO_PRIVACY = Condition("the run has no differential privacy", _lacks_privacy, "For privacy, set epsilon or noise.")
@@ -92,7 +105,17 @@ SYNCHRONOUS_ENGINE = Condition(
     "To simulate delays, set engine to event.",
 )
 NO_EVENT_ENGINE = Condition("the engine is not event", SYNCHRONOUS_ENGINE.holds)
-NO_BASELINES = Condition("the run has no baselines", _compares_with_nothing, "Name them with references.")
+NO_BASELINES = Condition(
+    "the run has no baseline with an unequal cost", _compares_with_nothing, "Add pooled or fedavg to references."
+)
+ALL_PEERS_DRAWN = Condition("the fraction rounds to all peers", _ignores_participation, "Use a smaller fraction.")
+EXACT_AVERAGE = Condition(
+    "fedavg computes the exact average", lambda run: run.averages_exactly, "For other weights, set algorithm to gossip."
+)
+NEVER_BATCHED = Condition(
+    "peers with privacy or pairwise averaging always train one at a time",
+    lambda run: run.averages_pairs or not _lacks_privacy(run),
+)
 NO_COLUMN_OPTIONS = Condition("no other option names a column", lambda run: not run.names_columns)
 NO_TABLE_OR_TEXT = Condition("the data is neither a table nor text", lambda run: run.has_tensor_data)
 NO_TEST_SAMPLES = Condition("the run is not scored on test samples", lambda run: run.lacks_test_samples)

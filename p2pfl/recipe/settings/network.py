@@ -7,6 +7,7 @@ from msgspec import Meta
 
 from p2pfl.recipe.settings.conditions import (
     CLASSES_FROM_DATA,
+    EXACT_AVERAGE,
     FIXED_TOPOLOGY,
     GIVEN_WEIGHTS,
     NO_AVERAGING,
@@ -63,6 +64,7 @@ class NetworkSettings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_
             AVERAGING,
             LIVE_COMMANDS,
             needs_neighbors=True,
+            unused_if=(EXACT_AVERAGE,),
         ),
     ] = "auto"
     algorithm: Annotated[

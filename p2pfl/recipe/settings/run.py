@@ -5,6 +5,8 @@ from typing import Annotated, Literal
 from msgspec import Meta
 
 from p2pfl.recipe.settings.conditions import (
+    ALL_PEERS_DRAWN,
+    NEVER_BATCHED,
     NO_ATTACK,
     NO_BASELINES,
     NO_COLUMN_OPTIONS,
@@ -204,6 +206,7 @@ class RunSettings(NetworkSettings, frozen=True, kw_only=True, forbid_unknown_fie
             "their models, and count as missing neighbors. With fedavg, a server samples them as its clients.",
             NETWORK,
             since="0.2.1",
+            unused_if=(ALL_PEERS_DRAWN,),
         ),
     ] = 1.0
     fair_baselines: Annotated[
@@ -395,6 +398,6 @@ class RunSettings(NetworkSettings, frozen=True, kw_only=True, forbid_unknown_fie
             "In the event engine, batch the peers that start training at the same simulated time. This is faster but "
             "changes floating-point rounding.",
             SIMULATOR,
-            unused_if=(NO_EVENT_ENGINE,),
+            unused_if=(NO_EVENT_ENGINE, NEVER_BATCHED),
         ),
     ] = True
