@@ -73,8 +73,30 @@ READY_AFTER = {
 }
 # Approximate durations of the slowest pages, which start first so that none of them is left for the end.
 DURATIONS_S = {"README.md": 120, "docs/guides/grid.md": 100, "docs/guides/fits.md": 60, "docs/guides/sweeps.md": 45}
-# These pages mostly repeat long computations that the tests of their commands also cover.
-EXHAUSTIVE_PAGES = ("docs/guides/clients.md", "docs/guides/sweeps.md", "docs/guides/analyze.md", "docs/guides/fits.md")
+# These guides take long, and mostly repeat what the tests of their commands cover.
+EXHAUSTIVE_GUIDES = (
+    "analyze",
+    "audit",
+    "auto",
+    "clients",
+    "custom_algorithm",
+    "custom_model",
+    "data_files",
+    "demos",
+    "differential_privacy",
+    "fits",
+    "grid",
+    "images",
+    "in_process",
+    "keys",
+    "lan",
+    "project",
+    "secure_aggregation",
+    "sweeps",
+    "text",
+    "use_model",
+    "web_page",
+)
 EXIT_STATUSES = {"p2pfl doctor": 1}  # reports that only the loopback interface is up
 # Commands that run while peers are training. Any other command waits until the peers have finished.
 CONCURRENT_COMMANDS = ("p2pfl start", "p2pfl peers", "p2pfl network", "p2pfl statistics")
@@ -278,7 +300,8 @@ def _page_sequences() -> list[Sequence[str]]:
 
 
 def _marks(page: str) -> list[pytest.MarkDecorator]:
-    tier = [pytest.mark.exhaustive] * (page in EXHAUSTIVE_PAGES)
+    is_exhaustive = page in {f"docs/guides/{name}.md" for name in EXHAUSTIVE_GUIDES}
+    tier = [pytest.mark.exhaustive] if is_exhaustive else []
     return [*tier, pytest.mark.computes, pytest.mark.waits(DURATIONS_S.get(page, 10))]
 
 

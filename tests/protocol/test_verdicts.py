@@ -96,7 +96,7 @@ def test_peer_that_joins_during_a_suspicion_learns_of_the_death_at_once():
     assert [node.member_state(net[4]) for node in newcomers] == ["dead"] * 3
 
 
-@pytest.mark.parametrize(("minority", "seconds"), [(1, 60), (3, 12), (9, 60)])
+@pytest.mark.parametrize(("minority", "seconds"), [(1, 60), (3, 12), pytest.param(9, 60, marks=pytest.mark.exhaustive)])
 @pytest.mark.system
 def test_partition_heals_and_larger_side_keeps_training(minority, seconds):
     net = running_network(20, train_s=2.0)

@@ -86,14 +86,9 @@ def test_only_long_runs_start_new_interpreters(rounds, expected, monkeypatch):
     assert plan_workers(case, "learners", case.recipe.model_layout(mlp()), torch.device("cpu"), rounds) == expected
 
 
-@pytest.mark.system
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(
-    ("second_loss", "workers", "warnings"),
-    [
-        (unsendable_loss, 2, 1),
-        pytest.param(loss_of_process, 2, 1, marks=pytest.mark.exhaustive),
-        (unsendable_loss, 0, 0),
-    ],
+    ("second_loss", "workers", "warnings"), [(unsendable_loss, 2, 1), (loss_of_process, 2, 1), (unsendable_loss, 0, 0)]
 )
 def test_sweep_warns_once_if_it_needs_workers_that_cannot_run_it(second_loss, workers, warnings, tmp_path, monkeypatch):
     use_snapshots_in_forks(monkeypatch)
