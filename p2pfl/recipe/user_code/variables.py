@@ -250,7 +250,9 @@ def _access_to(value: Any) -> Access | None:
         is_plain = type(value) is np.ndarray and value.flags.writeable and not value.dtype.hasobject
         return ARRAY if is_plain and 0 < value.nbytes <= _MAX_ARRAY_BYTES else None
     if isinstance(value, torch.Tensor):
-        is_plain = type(value) in (torch.Tensor, nn.Parameter) and value.is_cpu and value.layout == torch.strided
+        if type(value) not in (torch.Tensor, nn.Parameter):  # such as a lazy layer's parameter, which has no values yet
+            return None
+        is_plain = value.is_cpu and value.layout == torch.strided
         is_special = value.is_quantized or value.is_nested or value.is_inference()
         return TENSOR if is_plain and not is_special and 0 < value.nbytes <= _MAX_ARRAY_BYTES else None
     if isinstance(value, random.SystemRandom) or any(value is rng for rng in _GLOBAL_GENERATORS):
