@@ -15,6 +15,7 @@ from torch import nn
 from torch.optim.lr_scheduler import ReduceLROnPlateau
 from torch.utils.data import DataLoader, IterableDataset, Subset
 
+from p2pfl.errors import suppress_warnings
 from p2pfl.seeds import derive_seed
 from tests.support.sam import TwoHalvesSam
 
@@ -140,7 +141,8 @@ def _rounds(case: Case, model: nn.Module, samples: Any, seat: str, shuffles_in_l
         if isinstance(scheduler, ReduceLROnPlateau):
             scheduler.step(sum(losses) / STEPS)
         elif scheduler is not None:
-            scheduler.step()
+            with suppress_warnings(".*lr_scheduler.step"):  # the two halves of SAM do not count as a step
+                scheduler.step()
         yield
 
 
