@@ -1,11 +1,13 @@
 """Tests that the examples in examples/papers reproduce the published results within their statistical error."""
 
 import re
+import runpy
 from pathlib import Path
 
 import pytest
 
 import p2pfl
+from p2pfl import plots
 from p2pfl.recipe.toml import read_sweep
 from tests.support import programs
 
@@ -43,12 +45,34 @@ def test_authors_seeds_reproduce_published_values_exactly():
 
 @pytest.mark.slow
 @pytest.mark.sampled(1)
-@pytest.mark.parametrize("name", ["base_graph", "d2", "outer_momentum"])
+@pytest.mark.parametrize("name", ["base_graph", "d2", "epidemic", "outer_momentum"])
 def test_paper_recipe_runs(name: str):
     sweep = read_sweep(EXAMPLES / "papers" / f"{name}.toml")
     last = {key: values[-1] for key, values in sweep.grid.items()}
     run = p2pfl.simulate({**sweep.base, **last, "rounds": 20, "test_samples": 200, "engine": "matrix"})
     assert run.summary["accuracy"]["mean"] > 0.3
+
+
+@pytest.mark.exhaustive
+def test_ring_is_faster_than_exact_averaging_by_the_ratio_of_their_degrees(tmp_path: Path):
+    sweep = read_sweep(EXAMPLES / "papers" / "d_psgd.toml")
+    settings = {**sweep.base, "rounds": 3, "test_samples": 50, "upload_limit": sweep.grid["upload_limit"][0]}
+    seconds = {}
+    for topology in sweep.grid["topology"]:
+        seconds[topology] = p2pfl.simulate(settings, topology=topology).metrics["simulated_time_s"].max() / 3
+    model_s = 4 * (785 * 32 + 33 * 10) / 1.25e6
+    assert seconds == pytest.approx({"ring": 0.05 + 2 * model_s, "complete": 0.05 + 9 * model_s}, rel=0.02)
+
+
+@pytest.mark.exhaustive
+@pytest.mark.parametrize(("name", "methods"), [("choco", 6), ("dfedsam", 6), ("quasi_global", 4)])
+def test_methods_of_a_paper_share_one_figure(name: str, methods: int, tmp_path: Path):
+    example = runpy.run_path(str(EXAMPLES / "papers" / f"{name}.py"))
+    repeated = ("seed", "alpha", "lr")
+    grids = [{key: value for key, value in grid.items() if key not in repeated} for grid in example["GRIDS"]]
+    p2pfl.sweep(example["SETTINGS"] | {"rounds": 2, "evaluate_every": 1}, grids, out=tmp_path, workers=1)
+    (groups,) = plots.compare(tmp_path).study.blocks.values()
+    assert len(groups) == methods
 
 
 @pytest.mark.exhaustive
