@@ -112,7 +112,8 @@ def test_sweep_repeats_a_run_whose_test_file_has_changed(tmp_path):
 
     assert test_samples() == 2
     write_arrays(tmp_path / "test/b", [0, 1, 2])
-    assert test_samples() == 3
+    with pytest.warns(UserWarning, match="clients changed"):
+        assert test_samples() == 3
 
 
 def write_leaf(folder, role, users):
