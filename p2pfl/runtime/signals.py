@@ -109,7 +109,7 @@ def handle_interrupts(stop: Callable[[], bool], report: Callable[[str], None] | 
     previous_handlers = {signal_number: signal.signal(signal_number, handle) for signal_number in shutdown_signals()}
     try:
         yield
-    except Exception as error:
+    except Exception as error:  # the signal may have ended a child process, which can cause any error
         if signal.SIGTERM in received:
             raise KeyboardInterrupt from error
         raise

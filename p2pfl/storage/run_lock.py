@@ -67,7 +67,7 @@ def wait_until_unlocked(folders: Iterable[Path], timeout_s: float) -> None:
     deadline = time.monotonic() + timeout_s
     for folder in folders:
         while is_run_folder_locked(folder) and time.monotonic() < deadline:
-            time.sleep(_POLL_INTERVAL_S)
+            time.sleep(_POLL_INTERVAL_S)  # no event signals the release of a lock
 
 
 def _lock_path(folder: Path) -> Path:

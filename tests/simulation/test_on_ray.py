@@ -56,9 +56,9 @@ QUADRATIC = {"data": "quadratic", "peers": 3, "rounds": 2}
 def write_project(folder, version):
     """Write a user's files, all of which depend on `version`."""
     draw = np.random.default_rng(version)
-    for name in ("tmp", "work/code", "sites", "images/cat", "images/dog"):
+    for name in ("tmp", "project/code", "sites", "images/cat", "images/dog"):
         (folder / name).mkdir(parents=True)
-    for name in ("work/rows.csv", "sites/north.csv", "sites/south.csv"):
+    for name in ("project/rows.csv", "sites/north.csv", "sites/south.csv"):
         rows = pd.DataFrame(draw.normal(size=(60, 2)).round(3), columns=["a", "b"])
         rows.assign(outcome=np.where(rows["a"] > 0, "yes", "no")).to_csv(folder / name, index=False)
     images = [folder / "images" / label / f"{label}{index}.png" for label in ("cat", "dog") for index in range(12)]
@@ -74,16 +74,16 @@ def write_project(folder, version):
         "scale-2.txt": str(2 + version),
     }
     for name, text in files.items():
-        (folder / "work" / name).write_text(text, encoding="utf-8")
-    torch.save(torch.from_numpy(draw.normal(size=(3 + version, 2))).float(), folder / "work/code/first.pt")
-    (folder / "work/linked.py").symlink_to("code/model.py")
+        (folder / "project" / name).write_text(text, encoding="utf-8")
+    torch.save(torch.from_numpy(draw.normal(size=(3 + version, 2))).float(), folder / "project/code/first.pt")
+    (folder / "project/linked.py").symlink_to("code/model.py")
 
 
 @pytest.fixture
 def disk(tmp_path, monkeypatch):
-    """Return the user's disk. The working directory is its folder `work`."""
+    """Return the user's disk. The working directory is its folder `project`."""
     write_project(tmp_path / "disk", version=0)
-    monkeypatch.chdir(tmp_path / "disk/work")
+    monkeypatch.chdir(tmp_path / "disk/project")
     monkeypatch.setenv("HOME", str(tmp_path / "disk"))
     return tmp_path / "disk"
 
@@ -157,16 +157,16 @@ def test_node_reads_the_users_files_and_returns_the_runs(ray):
     "settings",
     [
         {
-            "data": "{disk}/work/rows.csv",
-            "model": "{disk}/work/code/model.py:net",
-            "topology": "{disk}/work/graph.toml",
+            "data": "{disk}/project/rows.csv",
+            "model": "{disk}/project/code/model.py:net",
+            "topology": "{disk}/project/graph.toml",
         },
-        {"data": "~/work/rows.csv", "model": "~/work/linked.py:net", "latency": "~/work/latency.csv"},
-        {"topology": "cycle:files={disk}/work/graph.toml", "latency": "../work/latency.csv"},
+        {"data": "~/project/rows.csv", "model": "~/project/linked.py:net", "latency": "~/project/latency.csv"},
+        {"topology": "cycle:files={disk}/project/graph.toml", "latency": "../project/latency.csv"},
         {"data": "{disk}/images", "target": None, "model": "logistic"},
         {"data": "../images", "target": None, "model": "logistic"},
         {"data": "labels.csv", "model": "logistic"},
-        {"data": "~/work/labels.csv", "model": "logistic"},
+        {"data": "~/project/labels.csv", "model": "logistic"},
         {"clients": "{disk}/sites", "data": None, "peers": None},
     ],
 )
@@ -212,12 +212,12 @@ def test_node_gets_the_variables_that_the_code_reads(ray, monkeypatch):
 
 
 def test_nodes_own_version_of_a_file_is_rejected(ray, disk):
-    file = disk / "work/scale-2.txt"
+    file = disk / "project/scale-2.txt"
     settings = {**TABLE, "loss": write_loss(f"scale = int(pathlib.Path({str(file)!r}).read_text())")}
     table = sweep_on_ray(settings)
     assert mentions(table["error"][0], str(file), "absolute", "relative")
     assert table["accuracy_mean"].isna().all()
-    shutil.copy(file, ray.node_disk / "work")
+    shutil.copy(file, ray.node_disk / "project")
     assert sweep_on_ray(settings)["error"].isna().all()
 
 
@@ -225,7 +225,7 @@ def test_failed_run_returns_its_folder_and_names_the_users_paths(ray, disk):
     table = sweep_on_ray(TABLE, [{"lr": 1e38}, {"data": "absent.csv"}])
     assert table["error"].notna().all()
     assert Path(table["folder"][0], "events.jsonl").exists()
-    assert f" {disk / 'work/absent.csv'} " in table["error"][1]
+    assert f" {disk / 'project/absent.csv'} " in table["error"][1]
 
 
 def test_lost_run_is_repeated_up_to_a_limit(ray, tmp_path):
@@ -284,7 +284,7 @@ def test_real_cluster_survives_a_lost_node_and_stops_on_request(tmp_path, monkey
     monkeypatch.setenv("RAY_TMPDIR", tempfile.gettempdir())
     monkeypatch.setenv("TMPDIR", str(disk / "tmp"))
     node_disks = [tmp_path / "empty", tmp_path / "outdated"]
-    settings = {**TABLE, "data": str(disk / "work/rows.csv"), "model": "code/model.py:net", "topology": "graph.toml"}
+    settings = {**TABLE, "data": str(disk / "project/rows.csv"), "model": "code/model.py:net", "topology": "graph.toml"}
     settings["rounds"] = 30
     grid = {"seed": list(range(6))}
     messages = []
@@ -310,7 +310,7 @@ def test_real_cluster_survives_a_lost_node_and_stops_on_request(tmp_path, monkey
 
     finished = threading.Event()
     with cluster_with_disks(disk, node_disks) as (cluster, nodes):
-        monkeypatch.chdir(disk / "work")
+        monkeypatch.chdir(disk / "project")
         try:
             on_ray = {"on": "ray", "address": cluster.address}
             kill = when_training(node_disks[0], lambda: cluster.remove_node(nodes[0], allow_graceful=False))

@@ -113,7 +113,7 @@ class _Trial:
     def steps_without_closure(self) -> bool:
         try:
             self._optimizer.step()
-        except Exception:
+        except Exception:  # the user's optimizer can raise anything
             return False
         return True
 

@@ -223,7 +223,7 @@ def _run_in_workers(
 def _wait_for_stop(stopped: Callable[[], bool]) -> None:
     deadline = time.monotonic() + _SIGNAL_DELAY_S
     while not stopped() and time.monotonic() < deadline:
-        time.sleep(_POLL_INTERVAL_S)
+        time.sleep(_POLL_INTERVAL_S)  # `stopped` can only be polled
 
 
 def _start_job_in_fork(job: SweepJob) -> ChildProcess:

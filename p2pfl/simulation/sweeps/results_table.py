@@ -139,7 +139,7 @@ class ResultsTable:
     def write(self) -> "pd.DataFrame":
         """Write results.csv for the last time in this process, and return the rows of the grid.
 
-        The table may replace a newer one of another shard, so it is written again if runs have ended meanwhile.
+        This write may replace another shard's newer table, so it is repeated if more runs end during the write.
         """
         ended = self._read_ended()
         for rewrites in count():

@@ -100,7 +100,8 @@ class BatchPlan:
         if steps is None:
             steps = [steps_per_round(recipe, count) for count in counts.tolist()]
         full_batches, last_sizes = np.divmod(counts, recipe.batch_size)
-        batches_per_epoch = np.maximum(1, full_batches + (last_sizes >= self._min_last_size))
+        uses_last_batch = last_sizes >= self._min_last_size
+        batches_per_epoch = np.maximum(1, np.where(uses_last_batch, full_batches + 1, full_batches))
         step_numbers = np.arange(max(steps)).reshape(-1, 1)
         epochs, batch_numbers = np.divmod(step_numbers, batches_per_epoch)
         starts = batch_numbers * recipe.batch_size
