@@ -1,11 +1,16 @@
 """Tests for `FederatedDataLoader`: which workers take part in each step, and how samples are shuffled."""
 
+import inspect
+
 import pytest
 import torch
+from torch.utils.data import DataLoader
 
 import p2pfl
-from p2pfl.errors import DataError
+from p2pfl.data.examples import Examples
+from p2pfl.errors import DataError, UsageError
 from p2pfl.grid.remote.loader import plan_epoch
+from tests.support.messages import naming
 
 
 @pytest.mark.parametrize(
@@ -63,3 +68,59 @@ def test_zero_batch_size_and_empty_dataset_are_rejected_with_hint() -> None:
         p2pfl.FederatedDataLoader(data, batch_size=0)
     with pytest.raises(DataError, match=r"at least one worker.*p2pfl\.workers"):
         p2pfl.FederatedDataset({})
+
+
+def numbers() -> p2pfl.FederatedDataset:
+    (alice,) = p2pfl.workers("alice")
+    return p2pfl.FederatedDataset({alice: Examples(torch.zeros(12, 1), torch.arange(12))})
+
+
+def two_epochs(**options: object) -> list[list[int]]:
+    loader = p2pfl.FederatedDataLoader(numbers(), 5, **options)
+    return [[number for _, targets in loader for number in targets.get().tolist()] for _ in range(2)]
+
+
+def test_shuffle_follows_manual_seed_and_changes_every_epoch() -> None:
+    orders = []
+    for seed in (1, 1, 2):
+        torch.manual_seed(seed)
+        orders.append(two_epochs(shuffle=True))
+    assert orders[0] == orders[1] != orders[2]
+    assert orders[0][0] != orders[0][1]
+    assert sorted(orders[0][0]) == list(range(12))
+
+
+def test_generator_seed_and_default_leave_global_generator_alone() -> None:
+    state = torch.get_rng_state()
+    orders = [two_epochs(shuffle=True, generator=torch.Generator().manual_seed(seed)) for seed in (1, 1, 2)]
+    assert orders[0] == orders[1] != orders[2]
+    released_order = [[5, 0, 4, 6, 1, 3, 8, 9, 7, 2, 10, 11], [6, 9, 1, 8, 2, 4, 3, 10, 7, 5, 0, 11]]
+    assert two_epochs() == two_epochs(shuffle=True, seed=0) == released_order
+    assert torch.equal(torch.get_rng_state(), state)
+
+
+@pytest.mark.parametrize("drop_last", [False, True])
+def test_unshuffled_order_equals_that_of_pytorch(drop_last: bool) -> None:
+    expected = torch.cat([*DataLoader(range(12), 5, shuffle=False, drop_last=drop_last)]).tolist()
+    assert two_epochs(shuffle=False, drop_last=drop_last, num_workers=4, pin_memory=True) == [expected] * 2
+
+
+def test_every_keyword_of_pytorch_is_accepted_with_its_default() -> None:
+    _, _, *parameters = inspect.signature(DataLoader).parameters.values()
+    assert two_epochs(**{parameter.name: parameter.default for parameter in parameters}) == two_epochs()
+
+
+@pytest.mark.parametrize(
+    ("options", "error"),
+    [
+        ({"sampler": [0, 1]}, UsageError),
+        ({"batch_sampler": torch.ones(2, 2)}, UsageError),
+        ({"collate_fn": list}, UsageError),
+        ({"iter_per_worker": True}, UsageError),
+        ({"seed": 1, "generator": torch.Generator()}, UsageError),
+        ({"shufle": True}, TypeError),
+    ],
+)
+def test_options_that_cannot_be_honored_are_named(options: dict[str, object], error: type[Exception]) -> None:
+    with pytest.raises(error, match=naming(*options)):
+        p2pfl.FederatedDataLoader(numbers(), **options)

@@ -4,10 +4,11 @@ from collections.abc import Iterator, Mapping, Sequence
 from typing import Any, TypeAlias, cast
 
 import torch
+from torch.utils.data import default_collate
 
 from p2pfl.data.examples import Examples
 from p2pfl.data.sources.load import Data, load_data, parts_of, to_data
-from p2pfl.errors import DataError
+from p2pfl.errors import DataError, UsageError
 from p2pfl.grid.remote.placement import TensorHandle, new_tensor_id
 from p2pfl.grid.remote.prepared_operations import tensor_type
 from p2pfl.grid.remote.tensors import RemoteTensor, combine_into_group
@@ -15,6 +16,36 @@ from p2pfl.grid.remote.workers import RemoteWorker, RemoteWorkerGroup, RemoteWor
 from p2pfl.seeds import derive_seed
 
 Batch: TypeAlias = tuple[RemoteTensor, RemoteTensor]
+
+# These keywords of `DataLoader` only tune its loading processes and its memory. The samples are already on the workers.
+_SPEED_OPTIONS = (
+    "num_workers",
+    "pin_memory",
+    "pin_memory_device",
+    "timeout",
+    "worker_init_fn",
+    "multiprocessing_context",
+    "prefetch_factor",
+    "persistent_workers",
+    "in_order",
+)
+_NO_SAMPLER = "Each worker draws batches from its own samples. To select samples, pass a Subset to p2pfl.federate."
+_ONE_ITERATOR = (
+    "Each step already has a batch from every worker, as one remote tensor. To get the workers' batches one by one, "
+    "pass together=False, and read the worker from data.location."
+)
+# For the other keywords of PyTorch and PySyft: the values that change nothing, and the advice for any other value.
+_FIXED_OPTIONS: Mapping[str, tuple[tuple[object, ...], str]] = {
+    "sampler": ((None,), _NO_SAMPLER),
+    "batch_sampler": ((None,), _NO_SAMPLER),
+    "collate_fn": (
+        (None, default_collate),
+        "The workers stack the samples themselves. Transform the samples before p2pfl.federate, or each batch in the "
+        "training loop.",
+    ),
+    "iter_per_worker": ((False,), _ONE_ITERATOR),
+    "num_iterators": ((1,), _ONE_ITERATOR),
+}
 
 
 class FederatedDataset:
@@ -84,35 +115,53 @@ def federate(
 
 
 class FederatedDataLoader:
-    """An iterable over (inputs, targets) batches of remote tensors, reshuffled in every epoch."""
+    """An iterable over (inputs, targets) batches of remote tensors, by default reshuffled in every epoch."""
 
     def __init__(
         self,
         dataset: FederatedDataset,
         batch_size: int = 64,
+        shuffle: bool | None = None,
         *,
         together: bool = True,
         drop_last: bool = False,
-        seed: int = 0,
+        seed: int | None = None,
+        generator: torch.Generator | None = None,
+        **options: object,
     ) -> None:
         """Create a loader that yields every sample of `dataset` once per epoch.
 
         Args:
             batch_size: The number of samples per worker in a batch. The last batches may be smaller.
+            shuffle: If True, each epoch's order follows `torch.manual_seed`, as in `DataLoader`, unless `seed` or
+                `generator` is given. If False, each worker's samples keep their order. By default, the samples are
+                shuffled with the seed 0.
             together: If True, each step takes a batch from every worker, and `data.location` is the group of these
                 workers. The optimizer then takes one step on their mean gradient, in the time that a single worker
                 needs. If False, each step takes a batch from one worker, as in early PySyft, so there are as many steps
                 as batches.
             drop_last: If True, skip incomplete batches.
             seed: Seed for shuffling.
+            generator: The random generator for shuffling, instead of `seed`.
+            options: Other keywords of `DataLoader`. Those that only affect speed, such as `num_workers` and
+                `pin_memory`, are ignored.
 
         Raises:
             DataError: `batch_size` is less than 1.
+            UsageError: An option cannot be honored, such as `sampler` or `collate_fn`.
         """
-        if batch_size < 1:
+        if not batch_size or batch_size < 1:  # None turns off batching in `DataLoader`
             raise DataError(f"batch_size must be at least 1, but is {batch_size}")
+        if seed is not None and generator is not None:
+            raise UsageError("both seed and generator were passed to FederatedDataLoader. Remove one of them.")
+        _check_options(options)
+        if shuffle and seed is None and generator is None:
+            generator = torch.default_generator
         self.dataset = dataset
-        self.seed = seed
+        self.batch_size = batch_size
+        self.seed = seed or 0
+        self._shuffles = shuffle is None or bool(shuffle)
+        self._generator = generator
         self._epoch = 0
         self._steps = plan_epoch(list(dataset.samples.values()), batch_size, together=together, drop_last=drop_last)
 
@@ -122,7 +171,10 @@ class FederatedDataLoader:
     def __iter__(self) -> Iterator[Batch]:
         self._epoch += 1
         all_workers = list(self.dataset.samples)
-        batch_indices = [self._shuffled_indices(index, worker) for index, worker in enumerate(all_workers)]
+        seed, epoch = self.seed, self._epoch
+        if self._shuffles and self._generator is not None:  # the generator's state alone then determines the order
+            seed, epoch = int(torch.randint(1 << 62, (), generator=self._generator, device=self._generator.device)), 0
+        batch_indices = [self._batch_indices(index, worker, seed, epoch) for index, worker in enumerate(all_workers)]
         groups = {
             members: RemoteWorkerGroup(tuple(all_workers[index] for index in members)) for members, _ in self._steps
         }
@@ -133,18 +185,32 @@ class FederatedDataLoader:
             scaled_inputs = inputs.to(torch.float32).div_(255) if inputs.dtype == torch.uint8 else inputs
             yield cast(RemoteTensor, scaled_inputs), targets
 
-    def _shuffled_indices(self, index: int, worker: RemoteWorker) -> Iterator[torch.Tensor]:
-        """Shuffle the sample indices of a worker and return them split into that worker's batches."""
+    def _batch_indices(self, index: int, worker: RemoteWorker, seed: int, epoch: int) -> Iterator[torch.Tensor]:
+        """Return the sample indices of a worker in the order of one epoch, split into that worker's batches."""
         sizes = [size for members, size in self._steps if index in members]
         if not sizes:
             return iter(())
-        generator = torch.Generator().manual_seed(derive_seed(self.seed, "batches", self._epoch, worker.name))
-        order = torch.randperm(self.dataset.samples[worker], generator=generator)[: sum(sizes)]
+        if self._shuffles:
+            generator = torch.Generator().manual_seed(derive_seed(seed, "batches", epoch, worker.name))
+            order = torch.randperm(self.dataset.samples[worker], generator=generator)[: sum(sizes)]
+        else:
+            order = torch.arange(sum(sizes))
         return iter(torch.split(_send_to_worker(worker, order), sizes))
 
     def _select_batch(self, worker: RemoteWorker, indices: torch.Tensor) -> tuple[torch.Tensor, torch.Tensor]:
         inputs, targets = self.dataset.at(worker)
         return inputs.index_select(0, indices), targets.index_select(0, indices)
+
+
+def _check_options(options: Mapping[str, object]) -> None:
+    """Raise an error for a keyword that is unknown, or whose effect the loader cannot provide."""
+    for name, value in options.items():
+        if name in _FIXED_OPTIONS:
+            neutral_values, advice = _FIXED_OPTIONS[name]
+            if not any(isinstance(value, type(neutral)) and value == neutral for neutral in neutral_values):
+                raise UsageError(f"FederatedDataLoader does not support {name}. {advice}")
+        elif name not in _SPEED_OPTIONS:
+            raise TypeError(f"FederatedDataLoader got an unexpected keyword argument {name!r}")
 
 
 def plan_epoch(
