@@ -48,6 +48,10 @@ class UnusedInput(UserWarning):
     """Warning that part of the caller's input is ignored. The message explains why."""
 
 
+class SuspectData(UserWarning):
+    """Warning that the owners' data is used as it is, although it probably needs a correction."""
+
+
 class P2pflError(Exception):
     """Base class of all exceptions that p2pfl raises intentionally."""
 

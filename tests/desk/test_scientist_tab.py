@@ -67,9 +67,7 @@ def make_card(owner, schema=PATIENTS, name="patients", policy="train-dp", sample
 
 
 def test_similar_tables_are_grouped_and_differences_are_reported():
-    other = make_card(
-        "west", table_schema(AGE, ColumnSchema(name="ward", kind="category", values=("a", "b")), SMOKES), samples=900
-    )
+    other = make_card("west", table_schema(AGE, ColumnSchema(name="ward"), SMOKES), samples=900)
     images = make_card(
         "east", Schema(task="classification", shape=(1, 8, 8), dtype="uint8", outputs=2, labels=("a", "b"))
     )
@@ -87,7 +85,15 @@ def test_similar_tables_are_grouped_and_differences_are_reported():
     with_local = describe_group("id", groups[0], {"north"}, {"north"})["members"]
     assert [member["owner"] for member in with_local] == ["north (this machine)", "south", "west"]
     assert len(description["differ"]) == 1
-    assert mentions(description["differ"][0], "'ward'", "north, south at north, south", "a, b at west")
+    assert mentions(description["differ"][0], "'ward'", "north, south at north, south", "a number at west")
+
+
+@pytest.mark.parametrize(("wards", "warnings"), [(("east", "north"), 0), (("a", "b"), 1)])
+def test_tables_with_other_categories_fit_one_model(wards, warnings):
+    other = make_card("west", table_schema(AGE, ColumnSchema(name="ward", kind="category", values=wards), SMOKES))
+    description = describe_group("id", [make_card("north"), make_card("south"), other], set())
+    assert [member["fits"] for member in description["members"]] == [True] * 3
+    assert [mentions(text, "'ward'", "west", "--recode") for text in description["differ"]] == [True] * warnings
 
 
 def test_tables_sharing_under_half_of_their_columns_are_not_grouped():

@@ -349,6 +349,17 @@ def test_what_an_owner_notices_reaches_the_scientist(column, change, warning):
 
 
 @pytest.mark.slow
+def test_overlapping_declared_categories_are_united():
+    parts = [
+        part.assign(ward=pd.Categorical(np.resize(list(wards), len(part))))
+        for part, wards in zip(at_one_site(), ("ab", "bc", "cd", "ad"), strict=True)
+    ]
+    pooled = pd.concat(parts).astype({"ward": str}).groupby("ward")["age"].mean()
+    result = run_study(parts, ("linear", "age ~ ward", {"adjust_for_site": False}))["0"]
+    np.testing.assert_allclose(result.table["coefficient"], [pooled["a"], *(pooled.iloc[1:] - pooled["a"])])
+
+
+@pytest.mark.slow
 def test_different_declared_units_are_refused():
     units = zip(at_one_site(), ("years", "Years", "", "months"), strict=True)
     parts = [LocalTable(part, declared={"age": Column(name="age", unit=unit)}) for part, unit in units]

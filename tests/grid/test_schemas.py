@@ -66,19 +66,19 @@ def test_text_columns_are_ignored_in_comparison() -> None:
 
 
 def test_differences_are_listed_by_column() -> None:
-    other = table(ColumnSchema(name="age"), ColumnSchema(name="smokes", kind="bool"), labels=("no", "yes", "unknown"))
-    age, sex, smokes, classes = schema_differences(
+    other = table(ColumnSchema(name="age"), ColumnSchema(name="smokes", kind="bool"), labels=("ill", "well"))
+    sex, smokes, classes = schema_differences(
         [entry("a", table(AGE, SEX)), entry("b", other), entry("c", table(AGE, SEX))]
     )
-    assert mentions(age, "'age'", "0 to 120 at alice, carol", "number at bob")
     assert mentions(sex, "'sex'", "f, m at alice, carol", "missing at bob")
     assert mentions(smokes, "'smokes'", "missing at alice, carol", "no at bob")
-    assert mentions(classes, "classes", "no, yes at alice, carol", "no, yes, unknown at bob")
+    assert mentions(classes, "classes", "no, yes at alice, carol", "ill, well at bob")
 
 
-def test_different_column_order_is_reported() -> None:
-    [order] = schema_differences([entry("a", table(AGE, SEX)), entry("b", table(SEX, AGE))])
-    assert mentions(order, "order", "age, sex at alice", "sex, age at bob")
+def test_differences_that_one_model_covers_are_not_reported() -> None:
+    sex = ColumnSchema(name="sex", kind="category", values=("f", "x"))
+    other = table(sex, ColumnSchema(name="age"), labels=("no", "unknown", "yes"))
+    assert schema_differences([entry("a", table(AGE, SEX)), entry("b", other)]) == []
 
 
 def test_different_image_size_is_reported() -> None:
@@ -88,13 +88,9 @@ def test_different_image_size_is_reported() -> None:
 
 def test_long_lists_show_only_differing_names() -> None:
     long = images(1, 8, 8, classes=100)
-    renamed = msgspec.structs.replace(long, labels=(*long.labels[:98], "x", "99"))
-    swapped = msgspec.structs.replace(long, labels=(*long.labels[:98], "99", "98"))
-    assert schema_differences([entry("a", long), entry("b", renamed)]) == [
-        "classes: 100 entries including 98 at alice; 100 entries including x at bob"
-    ]
-    assert schema_differences([entry("a", long), entry("b", swapped)]) == [
-        "classes: 98 in position 99 of 100 at alice; 99 in position 99 of 100 at bob"
+    shifted = msgspec.structs.replace(long, labels=(*long.labels[1:], "100"))
+    assert schema_differences([entry("a", long), entry("b", shifted)]) == [
+        "classes: 100 entries including 0 at alice; 100 entries including 100 at bob"
     ]
 
 

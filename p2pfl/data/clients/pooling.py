@@ -15,7 +15,7 @@ from p2pfl.data.from_python import is_array_pair, to_data, to_examples
 from p2pfl.data.lazy_examples import LazyExamples
 from p2pfl.data.partition import Indices
 from p2pfl.data.scales import Scale
-from p2pfl.data.schema.common_schema import merge_classes
+from p2pfl.data.schema.agreement import merge_classes
 from p2pfl.data.schema.convert import convert_to_schema
 from p2pfl.data.schema.merge import merge_schemas
 from p2pfl.data.schema.own_schema import build_peer_schema, local_scales, summable_values

@@ -1,17 +1,33 @@
-"""Agrees on the columns of several tables. Peers, the grid and fits convert their wire formats to and from `Column`."""
+"""Agrees on the columns and classes of several tables.
+
+Peers, proposals, statistics queries and fits all use these rules, and convert their wire formats to and from `Column`.
+Lists of categories and classes are united. Two names are never taken to mean the same, unless they differ only in
+spelling. Each wire format sorts a united list itself, because its earlier releases must arrive at the same order.
+"""
 
 from collections import defaultdict
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
+from math import isfinite
+from typing import Literal
 
 from msgspec.structs import replace
 
 from p2pfl.data.scales import scale_from_range, units_may_differ
+from p2pfl.data.schema.spelling import SIMILAR, pair_names
 from p2pfl.data.tables.declarations.column import Column
-from p2pfl.specs.matching import unify_spellings
+from p2pfl.data.tables.declarations.specification import MISSING
+from p2pfl.specs.matching import match_key, unify_spellings
+
+UNKNOWN_VALUE = "NEW"  # in a suggested recoding, stands for a value that the user has to choose
+_MAX_UNKNOWN_VALUES = 12
 
 
 class ColumnConflict(Exception):
-    """The error raised if the descriptions of a column differ in type, or have ranges that suggest different units."""
+    """The error raised if no column covers several descriptions. `reason` is the property in which they differ."""
+
+    def __init__(self, reason: Literal["unit", "type", "range", "classes"]) -> None:
+        super().__init__(reason)
+        self.reason = reason
 
 
 def unify_columns(tables: Sequence[Sequence[Column]]) -> list[list[Column]]:
@@ -32,16 +48,109 @@ def unify_columns(tables: Sequence[Sequence[Column]]) -> list[list[Column]]:
 def merge_column(columns: Sequence[Column]) -> Column:
     """Return the column that covers the categories and ranges of several descriptions that are spelled alike.
 
+    The categories of a target are its classes.
+
     Raises:
         ColumnConflict: If no column covers them.
     """
+    if len({match_key(column.unit) for column in columns if column.unit}) > 1:
+        raise ColumnConflict("unit")
+    if len({column.kind for column in columns}) > 1:
+        raise ColumnConflict("type")
     ranges = [column.range for column in columns if column.range and column.kind != "bool"]
-    scales = [scale_from_range(*declared) for declared in ranges]
-    if len({column.kind for column in columns}) > 1 or any(units_may_differ(a, b) for a in scales for b in scales):
-        raise ColumnConflict
+    if ranges_suggest_different_units(ranges):
+        raise ColumnConflict("range")
+    lists = [column.categories or () for column in columns]
+    if columns[0].role == "target" and len(group_by_classes(dict(enumerate(lists)))) > 1:
+        raise ColumnConflict("classes")
     return replace(
         columns[0],
-        categories=tuple(sorted({name for column in columns for name in column.categories or ()})) or None,
+        categories=tuple(sorted({name for names in lists for name in names})) or None,
         low=min((low for low, _ in ranges), default=None),
         high=max((high for _, high in ranges), default=None),
     )
+
+
+def ranges_suggest_different_units(ranges: Sequence[tuple[float, float]]) -> bool:
+    scales = [scale_from_range(*declared) for declared in set(ranges)]
+    return any(units_may_differ(scale, other) for scale in scales for other in scales)
+
+
+def merge_classes(sets: Sequence[tuple[str, ...]]) -> tuple[str, ...]:
+    """Return the union of the members' class lists.
+
+    If all lists are identical, their order is preserved. Otherwise, numeric labels are sorted by value and other labels
+    alphabetically.
+    """
+    if len(set(sets)) == 1:
+        return sets[0]
+    return tuple(sorted({label for labels in sets for label in labels}, key=_label_sort_key))
+
+
+def group_by_classes(classes: Mapping[int, Sequence[str]]) -> list[set[int]]:
+    """Group the members whose class lists are compatible, directly or through other members."""
+    groups: list[set[int]] = []
+    for index, own in classes.items():
+        linked = [group for group in groups if any(classes_are_compatible(own, classes[other]) for other in group)]
+        groups = [group for group in groups if group not in linked] + [{index}.union(*linked)]
+    return groups
+
+
+def classes_are_compatible(first: Sequence[str], second: Sequence[str]) -> bool:
+    """Return whether two class lists are compatible, which normally means that they have a class in common.
+
+    Purely numeric labels are compatible only if one list is a subset of the other.
+    """
+    common = set(first) & set(second)
+    if all(map(_is_finite_number, (*first, *second))):
+        return common in (set(first), set(second))
+    return bool(common)
+
+
+def suggest_recoding(own: Column, other: Column) -> dict[str, str]:
+    """Return the values of `own` that may be another coding of values of `other`, each with its likely counterpart.
+
+    The result is only shown to users. The target of data that is not a table has an empty name.
+    """
+    values = own.categories or ()
+    others = other.categories or ()
+    if own.role == "target":
+        is_binary = bool(own.name) and len(values) == len(others) == 2 and set(values) != set(others)
+    else:
+        is_binary = False  # two sites may well use only two of many categories each
+        values = tuple(value for value in values if value != MISSING)
+        others = tuple(value for value in others if value != MISSING)
+    is_unrelated = bool(others) and not classes_are_compatible(values, others)
+    return pair_values(values, others, is_suspect=is_binary or is_unrelated)
+
+
+def pair_values(own: Sequence[str], other: Sequence[str], *, is_suspect: bool = False) -> dict[str, str]:
+    """Pair the values that only `own` has with similar values that only `other` has.
+
+    Args:
+        is_suspect: Whether to include dissimilar values too. Their counterpart may be `UNKNOWN_VALUE`.
+    """
+    if is_suspect and len(own) == len(other) and all(map(_is_finite_number, (*own, *other))):
+        by_rank = zip(sorted(own, key=float), sorted(other, key=float), strict=True)
+        return {old: new for old, new in by_rank if old != new}
+    shared = {MISSING, *set(own).intersection(other)}
+    extra = [value for value in own if value not in shared]
+    lacking = [value for value in other if value not in shared]
+    pairs = pair_names(extra, lacking, SIMILAR)
+    if is_suspect:
+        unpaired = [value for value in extra if value not in pairs]
+        free = [value for value in lacking if value not in pairs.values()]
+        is_last_pair = len(unpaired) == len(free) == 1 and len(own) > 1
+        pairs |= dict.fromkeys(unpaired[:_MAX_UNKNOWN_VALUES], free[0] if is_last_pair else UNKNOWN_VALUE)
+    return pairs
+
+
+def _is_finite_number(label: str) -> bool:
+    try:
+        return isfinite(float(label))
+    except ValueError:
+        return False
+
+
+def _label_sort_key(label: str) -> tuple[bool, float, str]:
+    return (False, float(label), label) if _is_finite_number(label) else (True, 0.0, label)

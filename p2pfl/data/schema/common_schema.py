@@ -9,8 +9,7 @@ import msgspec
 from msgspec.structs import replace
 
 from p2pfl.data.scales import Scale
-from p2pfl.data.schema.agreement import merge_column
-from p2pfl.data.schema.differences import is_finite_number
+from p2pfl.data.schema.agreement import merge_classes, merge_column
 from p2pfl.data.schema.schema import (
     AUTO_TRAITS,
     SCARCE,
@@ -77,17 +76,6 @@ def are_classes_split(classes_by_member: Sequence[set[str]]) -> bool:
     """Return whether every member lacks a class that another member has."""
     all_classes = set[str]().union(*classes_by_member)
     return all_classes not in classes_by_member
-
-
-def merge_classes(sets: Sequence[tuple[str, ...]]) -> tuple[str, ...]:
-    """Return the union of the members' class lists.
-
-    If all lists are identical, their order is preserved. Otherwise, numeric labels are sorted by value and other labels
-    alphabetically.
-    """
-    if len(set(sets)) == 1:
-        return sets[0]
-    return tuple(sorted({label for labels in sets for label in labels}, key=_label_sort_key))
 
 
 def common_column_names(members: Sequence[PeerSchema]) -> tuple[str, ...]:
@@ -163,7 +151,3 @@ def _build_table_preprocessing(
 
 def columns_by_name(members: MemberSchemas) -> dict[int, dict[str, InputColumnSchema]]:
     return {index: {column.name: column for column in schema.columns} for index, schema in members.items()}
-
-
-def _label_sort_key(label: str) -> tuple[bool, float, str]:
-    return (False, float(label), label) if is_finite_number(label) else (True, 0.0, label)

@@ -7,9 +7,9 @@ import torch
 from torch.nn import functional
 
 from p2pfl.data.examples import NO_CLASS, Data, Examples
+from p2pfl.data.schema.agreement import classes_are_compatible, pair_values
 from p2pfl.data.schema.differences import (
     class_differences,
-    classes_are_compatible,
     find_differences,
     join_reasons,
     recode_advice,
@@ -155,7 +155,7 @@ def renumber_classes(data: Data, labels: tuple[str, ...]) -> tuple[Data, tuple[s
             f"classes {format_names(data.labels)}. Use the same class names on all peers."
         )
     note = f"dropped {pluralize(dropped_count, 'sample')} whose class the network does not use: {format_names(unknown)}"
-    if advice := recode_advice(str(data.preparation.get("target", "")), data.labels, labels, "this peer"):
+    if advice := recode_advice(str(data.preparation.get("target", "")), pair_values(data.labels, labels), "this peer"):
         note += f". {advice}"
     left_out = replace(data, train=others[0], test=others[1], labels=labels + unknown) if dropped_count else None
     converted = replace(data, train=parts[0], test=parts[1], labels=labels, outputs=len(labels), left_out=left_out)
@@ -254,7 +254,8 @@ def _convert_table(data: Data, common: TablePreprocessing) -> ConvertedData:
         if isinstance(column, CategoricalColumn) and column.name in agreed_categories:
             unknown = [value for value in column.categories if value not in agreed_categories[column.name]]
             if unknown:
-                advice = recode_advice(column.name, column.categories, agreed_categories[column.name], "this peer")
+                pairs = pair_values(column.categories, agreed_categories[column.name])
+                advice = recode_advice(column.name, pairs, "this peer")
                 notes += (
                     f"column {column.name} contains categories that the network does not use and treats as unknown: "
                     f"{format_names(unknown)}{advice and '. '}{advice}",

@@ -1,12 +1,13 @@
 """Describes all differences between two datasets' schemas, each with the options that resolve it."""
 
 from collections.abc import Iterable, Iterator, Mapping, Sequence
-from math import isfinite
 from typing import NamedTuple
 
+from p2pfl.data.schema.agreement import UNKNOWN_VALUE, classes_are_compatible, suggest_recoding
 from p2pfl.data.schema.code_check import contrast_codes, reported_codes
 from p2pfl.data.schema.schema import CodeSummary, InputColumnSchema, PeerSchema
-from p2pfl.data.schema.spelling import SIMILAR, pair_names, similarity
+from p2pfl.data.schema.spelling import pair_names, similarity
+from p2pfl.data.tables.declarations.column import Column
 from p2pfl.data.tables.declarations.specification import MISSING
 from p2pfl.printable import format_names, printable, shell_join, shell_quote
 from p2pfl.specs.matching import match_key
@@ -84,39 +85,34 @@ def describe_width(schema: PeerSchema) -> str:
 def class_differences(own: PeerSchema, classes: Sequence[str], name: str) -> Iterator[Difference]:
     """Yield a difference if a peer's classes are incompatible with `classes`, or seem to have other names."""
     is_error = not classes_are_compatible(own.classes, classes)
-    is_binary = own.kind == "table" and len(own.classes) == len(classes) == 2 and set(own.classes) != set(classes)
-    fix = recode_advice(own.target, own.classes, classes, name, is_suspect=is_error or is_binary)
+    target = Column(name=own.target, role="target", categories=own.classes)
+    pairs = suggest_recoding(target, Column(name=own.target, role="target", categories=tuple(classes)))
+    fix = recode_advice(own.target, pairs, name)
     if fix or is_error:
         fix = f"{fix} To use different classes together, list them all with --classes on every peer.".lstrip()
         descriptions = (f"has the classes {format_names(labels)}" for labels in (own.classes, classes))
         yield Difference(next(descriptions), next(descriptions), fix, is_error)
 
 
-def recode_advice(column: str, own: Sequence[str], other: Sequence[str], name: str, *, is_suspect: bool = False) -> str:
-    """Return a sentence on how the peer `name` can give its values the names in `other`, or "" if none are similar.
+def recode_advice(column: str, pairs: Mapping[str, str], name: str) -> str:
+    """Return a sentence on how the peer `name` can replace values, or "" if there are none to replace.
 
     Args:
         column: The column that has the values, or "" for the classes of data that is not a table.
-        is_suspect: Whether to give advice for dissimilar values too.
+        pairs: The result of `suggest_recoding` or `pair_values`.
     """
-    extra = _without(own, {*other, MISSING})
-    lacking = _without(other, {*own, MISSING})
-    pairs = pair_names(extra, lacking, SIMILAR)
-    if is_suspect and len(own) == len(other) and all(map(is_finite_number, (*own, *other))):
-        pairs = dict(zip(sorted(own, key=float), sorted(other, key=float), strict=True))
-    elif is_suspect:
-        unpaired = _without(extra, pairs)
-        free = _without(lacking, pairs.values())
-        is_last_pair = len(unpaired) == len(free) == 1 and len(own) > 1
-        pairs |= dict.fromkeys(unpaired[:12], free[0] if is_last_pair else "NEW")
     if not pairs:
         return ""
     if not column:
         renamings = format_names([f"{old} to {new}" for old, new in pairs.items()])
         return f"If they mean the same, rename the classes of {name}: {renamings}."
-    options = _options("--recode", {f"{column}:{old}": new for old, new in pairs.items() if old != new})
-    placeholder = ", where NEW is the matching value" if "NEW" in pairs.values() else ""
-    return f"If they mean the same, start {name} with {options}{placeholder}."
+    return f"If they mean the same, start {name} with {recode_options(column, pairs)}."
+
+
+def recode_options(column: str, pairs: Mapping[str, str]) -> str:
+    """Return the options that replace values of a column, to end a sentence."""
+    options = _options("--recode", {f"{column}:{old}": new for old, new in pairs.items()})
+    return f"{options}, where {UNKNOWN_VALUE} is the matching value" if UNKNOWN_VALUE in pairs.values() else options
 
 
 def _column_differences(own: PeerSchema, other: PeerSchema, name: str) -> Iterator[Difference]:
@@ -180,9 +176,7 @@ def _value_differences(own: InputColumnSchema, other: InputColumnSchema, name: s
         recode = _options("--recode", {f"{own.name}:OLD": "NEW"})
         fix = f"Start {name} with {recode} for each value, or exclude the column with {ignore}."
     elif own.categories and other.categories and own.categories != other.categories:
-        values, other_values = (_without(categories, [MISSING]) for categories in (own.categories, other.categories))
-        is_disjoint = bool(other_values) and not set(values) & set(other_values)
-        fix = recode_advice(own.name, values, other_values, name, is_suspect=is_disjoint)
+        fix = recode_advice(own.name, suggest_recoding(own.to_column(), other.to_column()), name)
     elif own.constant != other.constant:
         contents = ["a single value" if column.constant else "varying values" for column in (own, other)]
         fix = f"If the single value stands for 'not measured', start that peer with {ignore}."
@@ -190,25 +184,6 @@ def _value_differences(own: InputColumnSchema, other: InputColumnSchema, name: s
         return
     if fix:
         yield Difference(f"has {contents[0]} in column {own.name!r}", f"has {contents[1]}", fix, is_error)
-
-
-def classes_are_compatible(first: Sequence[str], second: Sequence[str]) -> bool:
-    """Return whether two class lists are compatible, which normally means that they have a class in common.
-
-    Purely numeric labels are compatible only if one list is a subset of the other.
-    """
-    common = set(first) & set(second)
-    if all(map(is_finite_number, (*first, *second))):
-        return common in (set(first), set(second))
-    return bool(common)
-
-
-def is_finite_number(label: str) -> bool:
-    """Return whether a class name is a number."""
-    try:
-        return isfinite(float(label))
-    except ValueError:
-        return False
 
 
 def _without(names: Iterable[str], excluded: Iterable[str]) -> list[str]:

@@ -12,12 +12,11 @@ from functools import lru_cache, partial
 
 from msgspec.structs import replace
 
-from p2pfl.data.schema.agreement import unify_columns
+from p2pfl.data.schema.agreement import classes_are_compatible, group_by_classes, unify_columns
 from p2pfl.data.schema.common_schema import MemberSchemas, build_agreement, columns_by_name, common_column_names
 from p2pfl.data.schema.differences import (
     Difference,
     class_differences,
-    classes_are_compatible,
     describe_width,
     find_differences,
     join_reasons,
@@ -217,22 +216,12 @@ def _members_with_renamed_columns(members: MemberSchemas) -> set[int]:
 
 
 def _members_with_other_classes(members: MemberSchemas, configured_classes: Sequence[str]) -> set[int]:
-    """Return the members whose classes are incompatible with the configured classes or with the majority's.
-
-    Class lists that overlap, directly or transitively, count as one group.
-    """
+    """Return the members whose classes are incompatible with the configured classes or with the majority's."""
     if configured_classes:
         return {index for index, own in members.items() if not classes_are_compatible(own.classes, configured_classes)}
     if len(members) > 1 and len({label for member_schema in members.values() for label in member_schema.classes}) == 1:
         return set(members)
-    groups: list[set[int]] = []
-    for index, schema in members.items():
-        overlapping = [
-            group
-            for group in groups
-            if any(classes_are_compatible(schema.classes, members[member].classes) for member in group)
-        ]
-        groups = [group for group in groups if group not in overlapping] + [{index}.union(*overlapping)]
+    groups = group_by_classes({index: schema.classes for index, schema in members.items()})
     return _minority({index: min(group) for group in groups for index in group})
 
 

@@ -9,6 +9,7 @@ import numpy.typing as npt
 
 from p2pfl.data.examples import Data
 from p2pfl.data.scales import Scale, scale_mismatch
+from p2pfl.data.schema.agreement import pair_values
 from p2pfl.data.schema.differences import recode_advice
 from p2pfl.data.schema.own_schema import declared_units, local_scales, summable_values
 from p2pfl.data.schema.schema import column_scales
@@ -81,7 +82,7 @@ def _coding_advice(name: str, values: npt.NDArray[np.float64], agreed: Scale) ->
     if not codes[0] <= mean <= codes[-1] and not (is_too_wide and std > len(codes) / 2):
         shift = np.floor(mean - codes[0]) if mean < codes[0] else np.ceil(mean - codes[-1])
         shifted = [f"{code + shift:g}" for code in codes]
-        advice = recode_advice(name, names, shifted, "this peer", is_suspect=True)
+        advice = recode_advice(name, pair_values(names, shifted, is_suspect=True), "this peer")
         return f"Its codes are {', '.join(names)}, but other peers seem to use {', '.join(shifted)}. {advice}"
     if is_too_wide and len(values) >= 50 and std < len(codes) / 2:
         return f"Its codes are {', '.join(names)}, but another peer has other values. Align the codes with --recode."

@@ -32,7 +32,7 @@ def find_similar_table(columns: Iterable[ColumnAdvice], cards: Iterable[DatasetC
         - "target", "amount": The target column, and whether the task is regression.
         - "columns": The feature columns.
         - "values": The categories of each categorical column. They include categories that only other owners have,
-          because one owner's list must contain the other's.
+          so that the lists are equal.
         - "missing": The strategy for empty cells.
     """
     suggested = {column.name: column for column in columns if column.proposed}

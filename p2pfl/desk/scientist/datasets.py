@@ -7,7 +7,7 @@ from functools import lru_cache
 from typing import Any, NamedTuple, TypeAlias
 
 from p2pfl.grid.catalog.cards import DatasetCard
-from p2pfl.grid.catalog.comparison import schema_differences
+from p2pfl.grid.catalog.comparison import coding_warnings, schema_differences
 from p2pfl.grid.catalog.schemas import ColumnSchema, Schema
 from p2pfl.grid.policy.policy import parse_policy
 from p2pfl.grid.policy.presets import PRESETS
@@ -116,13 +116,14 @@ def group_title(group: DatasetGroup) -> str:
 
 def compatible_datasets(group: DatasetGroup) -> DatasetGroup:
     """Return a subset of a dataset group that a single model can train on, preferring the most common schema."""
+    is_compatible = compatible_schema(group) is not None  # a third list of classes can link two others
     by_schema: dict[Schema, DatasetGroup] = defaultdict(list)
     for card in group:
         by_schema[card.schema].append(card)
     ranked = sorted(by_schema.values(), key=lambda cards: (-len(cards), -sum(card.samples for card in cards)))
     selected: list[DatasetGroup] = []
     for cards in ranked:
-        if compatible_schema([cards[0], *(selected_cards[0] for selected_cards in selected)]) is not None:
+        if is_compatible or compatible_schema([cards[0], *(chosen[0] for chosen in selected)]) is not None:
             selected.append(cards)
     return [card for cards in selected for card in cards]
 
@@ -144,7 +145,7 @@ def describe_group(
         - "kind", "columns": "table", "images" or "numbers", and the result of `_queryable_columns`.
         - "members": One {id, owner, name, here, rows, description, says, fits, answers, allows_fits, trains} per
           dataset. "fits" is whether the group's common model fits the dataset.
-        - "differ": Sentences that explain why no single model fits all datasets. Empty if one does.
+        - "differ": Sentences that explain why no single model fits all datasets, or else the `coding_warnings`.
     """
     compatible = compatible_datasets(group)
     schema = compatible_schema(compatible) or compatible[0].schema
@@ -177,7 +178,7 @@ def describe_group(
             }
             for card in sorted(group, key=lambda card: (card.owner_name, card.owner, card.name))
         ],
-        "differ": [] if len(compatible) == len(group) else schema_differences(group),
+        "differ": schema_differences(group) or coding_warnings(group),
         "tags": sorted({tag for card in group for tag in card.tags}),
     }
 

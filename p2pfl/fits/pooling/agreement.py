@@ -421,12 +421,6 @@ def _combine_descriptions(name: str, descriptions: Sequence[ColumnDescription]) 
         raise FitError(f"column {name!r} is empty at all owners")
     # The first spelling of a category wins, so sorting makes it independent of the order of the owners.
     known = sorted((each for each in descriptions if each.kind != "empty"), key=lambda each: each.values)
-    units = {match_key(each.unit): each.unit for each in known if each.unit}
-    if len(units) > 1:
-        raise FitError(
-            f"the owners declare different units for column {name!r} ({format_names([*units.values()])}). They must "
-            f"convert it to one unit, with --factor {shell_quote(f'{name}=NUMBER')}."
-        )
     values = _combine_values(name, known)
     kind: Literal["number", "binary", "category"] = "number"
     if "category" in kinds:
@@ -438,14 +432,23 @@ def _combine_descriptions(name: str, descriptions: Sequence[ColumnDescription]) 
 
 
 def _combine_values(name: str, known: Sequence[ColumnDescription]) -> tuple[str, ...]:
-    """Return the sorted union of the owners' values of a column. Raises `FitError` if only some have numbers."""
-    one_column_schemas = [
-        [Column(name=name, kind="category" if each.kind == "category" else "number", categories=each.values)]
-        for each in known
-    ]
+    """Return the sorted union of the owners' values of a column. Raises `FitError` if types or units differ.
+
+    These lists lack rare values, so `compare_columns` looks for different codings in the counts instead.
+    """
+    tables = []
+    for each in known:
+        kind: Literal["number", "category"] = "category" if each.kind == "category" else "number"
+        tables.append([Column(name=name, kind=kind, unit=each.unit, categories=each.values)])
     try:
-        merged = merge_column([schema[0] for schema in unify_columns(one_column_schemas)])
-    except ColumnConflict:
+        merged = merge_column([column for [column] in unify_columns(tables)])
+    except ColumnConflict as conflict:
+        if conflict.reason == "unit":
+            units = {match_key(each.unit): each.unit for each in known if each.unit}
+            raise FitError(
+                f"the owners declare different units for column {name!r} ({format_names([*units.values()])}). They "
+                f"must convert it to one unit, with --factor {shell_quote(f'{name}=NUMBER')}."
+            ) from None
         raise FitError(
             f"column {name!r} is numeric at some owners and categorical at others. The owners must code it in the same "
             "way, for example with --recode."

@@ -14,14 +14,14 @@ from safetensors.torch import load_file, save
 from torch import nn
 
 from p2pfl.data.tables.declarations.column import Range
-from p2pfl.errors import ModelError, RecipeError, UsageError
+from p2pfl.errors import ModelError, RecipeError, SuspectData, UsageError
 from p2pfl.grid.catalog.cards import DatasetCard
-from p2pfl.grid.catalog.comparison import DIFFERENCE_FIXES, schema_differences
+from p2pfl.grid.catalog.comparison import DIFFERENCE_FIXES, coding_warnings, schema_differences
 from p2pfl.grid.catalog.schema_inference import Moments
 from p2pfl.grid.catalog.schemas import Schema
 from p2pfl.grid.node.session import Session
 from p2pfl.grid.policy.proposal import SCHEMA_KEY, Proposal
-from p2pfl.grid.questions.found_datasets import FoundDatasets, any_member_reachable, search
+from p2pfl.grid.questions.found_datasets import FoundDatasets, search
 from p2pfl.grid.training.auto_proposal import DEFAULT_ROUNDS, choose_for_proposal
 from p2pfl.grid.training.common_schema import are_equivalent, compatible_schema
 from p2pfl.grid.training.losses_and_optimizers import LOSSES, default_optimizer_and_settings, parse_optimizer_options
@@ -344,18 +344,12 @@ def _select_datasets(
         UsageError: If no online owner has a matching dataset, or the datasets are incompatible.
     """
     if not matches:
-        unreachable_message = (
-            f"no member of network {session.node.network!r} is reachable. The data owners must run 'p2pfl serve'."
-        )
-        raise UsageError(
-            matches.advice or f"no owner publishes a dataset that matches {data!r}"
-            if any_member_reachable(session)
-            else unreachable_message
-        )
+        raise UsageError(matches.advice or f"no owner publishes a dataset that matches {data!r}")
     online = [entry for entry in matches if entry.owner not in matches.away]
     if not online:
         raise UsageError(
-            f"the owners of {data!r} are unreachable. Propose the training again once they are running 'p2pfl serve'."
+            f"the owners of {data!r} in network {session.node.network!r} are unreachable. Propose the training again "
+            "once they are running 'p2pfl serve'."
         )
     schema = compatible_schema(online)
     if schema is None:
@@ -368,6 +362,8 @@ def _select_datasets(
     for entry in matches:
         if entry.owner in matches.away and (merged := compatible_schema([*entries, entry])) is not None:
             entries, schema = [*entries, entry], merged
+    for warning in coding_warnings(entries):
+        warnings.warn(warning, SuspectData, stacklevel=4)
     return online, entries, schema
 
 
