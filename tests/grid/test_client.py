@@ -16,7 +16,7 @@ from p2pfl.grid.client import Network
 from p2pfl.grid.node.node import GridNode
 from p2pfl.grid.node.requests import Request
 from p2pfl.live.access.discovery import no_discovery
-from tests.support.messages import naming
+from tests.support.messages import mentions, naming
 
 LOOPBACK = "127.0.0.1"
 AGES = Schema(task="regression", shape=(2,))
@@ -76,7 +76,7 @@ def test_search_finds_dataset_and_its_owner_responds(north: Network) -> None:
         assert titles.split() == ["owner", "name", "samples", "schema", "tags", "policy"]
         assert line.startswith("north  ages  70 ")
         assert line.endswith("  #health  locked")
-        assert repr(network.search("#wealth")) == "the tag #wealth does not exist (similar tags: #health)"
+        assert mentions(repr(network.search("#wealth")), "'home'", "#wealth", "#health")
         (listed_owner,) = network.owners
         assert (listed_owner.name, listed_owner.here, listed_owner.datasets) == ("north", True, ("ages",))
         with pytest.raises(Denied, match="unknown request"):

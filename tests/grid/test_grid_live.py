@@ -54,7 +54,7 @@ def test_published_dataset_is_searchable_until_withdrawn(live: Live, other_machi
     assert datasets[0]["id"] == json.loads("\n".join(north.out))["id"]
     miss = search(other_machine, "#heath")
     assert miss.wait_for_exit() == 0
-    assert miss.err == ["p2pfl: the tag #heath does not exist (similar tags: #health)"]
+    assert miss.err == [f"p2pfl: in network {live.network!r}, the tag #heath does not exist (similar tags: #health)."]
     assert live.command("owner", "dataset", "remove", "patients").wait_for_exit() == 0
     other_machine.wait_until("south receives the withdrawal", lambda: south.output_contains("north publishes nothing"))
     north.signal(signal.SIGINT)

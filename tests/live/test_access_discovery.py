@@ -46,6 +46,18 @@ def test_lone_peer_gets_hint_to_join_other_visible_network(monkeypatch, met):
     assert [("network invite" in text, "join --replace" in text) for text in warnings] == [(True, True)] * (not met)
 
 
+@pytest.mark.parametrize(("visible", "expected"), [("lab", 1), ("home", 0)])
+def test_lone_peer_gets_hint_to_choose_its_other_network(monkeypatch, visible, expected):
+    monkeypatch.setattr(discovery, "_WRONG_NETWORK_HINT_S", 0)
+    rings = {name: create_network(name) for name in ("home", "lab")}
+    warnings = []
+    service = DiscoveryService(SimpleNamespace(network="home", encrypted=True), ignore, warnings.append, tuple, tuple)
+    mdns = MdnsDiscovery(None, ignore, ignore, interface=LOOPBACK)
+    mdns.other_networks.add(rings[visible].beside("grid").key.tag)
+    asyncio.run(service._warn_about_other_networks(mdns))
+    assert ["'home'" in text and "--network lab" in text for text in warnings] == [True] * expected
+
+
 def test_announcement_of_known_member_is_verified_and_needs_no_further_answers():
     member, verified = SimpleNamespace(peer="bob", addresses=("10.0.0.2:7470",)), []
     access = SimpleNamespace(

@@ -5,7 +5,6 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
-from p2pfl.cli.grid.search import no_response_message
 from p2pfl.cli.models.evaluate import CustomModelOption
 from p2pfl.cli.options import common as options
 from p2pfl.cli.options.keys import resolve_key_ring
@@ -91,12 +90,9 @@ def list_(
     CatalogQuery.parse(query)  # reject an invalid query before connecting
     with _connect(network, seconds, peer, interface, json) as client:
         models = client.models(query)
-        network_name, any_owner_online = client.node.network, any(owner.here for owner in client.owners)
+        network_name = client.node.network
     if not models:
-        typer.echo(
-            f"p2pfl: {printable(models.advice) if any_owner_online else no_response_message(network_name, seconds)}",
-            err=True,
-        )
+        typer.echo(f"p2pfl: {printable(models.advice)}", err=True)
     if json:
         printing.print_json(
             {
@@ -135,15 +131,11 @@ def get(
     if path.exists():
         raise UsageError(f"{path} already exists. Choose a different file with --out.")
     with _connect(network, seconds, peer, interface, json) as client:
-        from p2pfl.grid.publication.model_download import download_model
-        from p2pfl.grid.publication.search import choose_model
+        from p2pfl.grid.publication.search import download_by_name
         from p2pfl.storage.files.atomic_files import write_output
 
-        models = client.models()
-        if not models and not any(owner.here for owner in client.owners):
-            raise UsageError(no_response_message(client.node.network, seconds))
-        card = choose_model(name, models)
-        write_output(path, client.run_coroutine(lambda: download_model(client.node, card)))
+        card, file = download_by_name(client, name)
+        write_output(path, file)
     if json:
         printing.print_json({**_card_to_json(card), "file": str(path)})
         return

@@ -40,11 +40,8 @@ def command(
         CatalogQuery.parse(query)  # reject an invalid query before connecting
         with connect(key_ring.name, peers=tuple(peer or ()), interface=interface, wait_s=seconds) as client:
             datasets = client.search(query)
-            any_owner_online = any(owner.here for owner in client.owners)
     if not datasets:
-        typer.echo(
-            f"p2pfl: {datasets.advice if any_owner_online else no_response_message(key_ring.name, seconds)}", err=True
-        )
+        typer.echo(f"p2pfl: {printable(datasets.advice)}", err=True)
     if json:
         printing.print_json({"network": key_ring.name, "datasets": _datasets_to_json(datasets)})
     elif datasets:
@@ -55,14 +52,6 @@ def command(
             printing.print_line(
                 console, printable(f"{policy}: the owner {policy_permissions(policy).says}"), style="dim"
             )
-
-
-def no_response_message(network: str, seconds: float) -> str:
-    """Return the error message for a network in which no data owner responded within `seconds`."""
-    return (
-        f"no data owner in network {network!r} responded within {seconds:g} s. Check that the owners are running "
-        "p2pfl serve. If multicast is blocked, pass an owner's address with --peer HOST:PORT."
-    )
 
 
 def _datasets_to_json(datasets: "FoundDatasets") -> list[dict[str, Any]]:

@@ -69,7 +69,13 @@ def resolve_key_ring(network: str | None, join: str | None) -> "KeyRing":
     Raises:
         UsageError: There is no key, or the network is ambiguous.
     """
-    from p2pfl.storage.keys.network_keys import default_network, join_network, load_key_ring, networks
+    from p2pfl.storage.keys.network_keys import (
+        default_network,
+        join_network,
+        load_key_ring,
+        networks,
+        other_networks_hint,
+    )
     from p2pfl.trust.network_key import NetworkKey
 
     if join is not None:
@@ -88,9 +94,9 @@ def resolve_key_ring(network: str | None, join: str | None) -> "KeyRing":
         )
     ring = load_key_ring(selected) if selected is not None else None
     if ring is None:
-        missing = (
-            f"this machine has no key for network {selected!r}." if selected else "this machine has no network key."
-        )
+        missing = "this machine has no network key."
+        if selected:
+            missing = f"this machine has no key for network {selected!r}.{other_networks_hint(selected)}"
         raise UsageError(NO_KEY_MESSAGE.format(missing=missing, name=shell_quote(selected or "home")))
     return ring
 

@@ -182,6 +182,11 @@ class GridNode:
         """The number of rejected incoming messages and connections, by reason code."""
         return self._events.refusals
 
+    @property
+    def lockout_message(self) -> str:
+        """The reason why the members reject this node, such as a ban, or an empty string."""
+        return self._lockout.message
+
     def peer_name(self, peer: PeerId) -> str:
         """Return the name that a peer announced, or the first 8 characters of its ID if the peer is unknown."""
         return self._connections.peer_name(peer)

@@ -9,6 +9,7 @@ from p2pfl.errors import UsageError
 from p2pfl.grid.catalog.cards import ModelCard
 from p2pfl.grid.catalog.queries import CatalogQuery, explain_no_match
 from p2pfl.grid.catalog.titles import display_rows
+from p2pfl.grid.node.not_found import explain_not_found
 from p2pfl.grid.node.session import Session
 from p2pfl.grid.publication.model_download import download_model
 from p2pfl.printable import format_columns, pluralize, printable
@@ -21,11 +22,15 @@ if TYPE_CHECKING:
 _CONNECT_TIMEOUT_S = 1.0  # wait for publishers that are only known from other members' catalogs
 
 
+class _UnknownModel(UsageError):
+    """Raised if no model has the requested name."""
+
+
 class FoundModels(Sequence[ModelCard]):
     """The published models that match a search. Printing this sequence shows a table.
 
     Attributes:
-        advice: A description of the available models if nothing matched, and "" otherwise.
+        advice: The reason why nothing matched, with the name of the network, and "" otherwise.
         away: The IDs of the publishers that are offline.
     """
 
@@ -82,9 +87,10 @@ def find_models(session: Session, query: str, wait_s: float) -> FoundModels:
         await node.wait_until(lambda: bool(node.table.search_models(query)), wait_s)
         cards = node.table.search_models(query)
         offline = await node.wait_for_peers({card.owner for card in cards}, _CONNECT_TIMEOUT_S)
-        return FoundModels(
-            cards, "" if cards else explain_no_match(CatalogQuery.parse(query), node.table.models, "model"), offline
-        )
+        if cards:
+            return FoundModels(cards, "", offline)
+        problem = explain_no_match(CatalogQuery.parse(query), node.table.models, "model")
+        return FoundModels((), explain_not_found(node, problem))
 
     return session.run_coroutine(search)
 
@@ -93,8 +99,7 @@ def fetch_model(session: Session, name: str, out: str | Path | None) -> "nn.Modu
     """Download a published model and load it as a PyTorch module (see `Network.model`)."""
     from p2pfl.learning.inference.predictor import load_model
 
-    card = choose_model(name, find_models(session, "", 0.0))
-    file = session.run_coroutine(lambda: download_model(session.node, card))
+    card, file = download_by_name(session, name)
     if out is not None:
         atomic_files.write_output(Path(out), file)
         return load_model(out)
@@ -102,6 +107,20 @@ def fetch_model(session: Session, name: str, out: str | Path | None) -> "nn.Modu
         path = Path(folder) / f"{card.name}.safetensors"
         path.write_bytes(file)
         return load_model(path)
+
+
+def download_by_name(session: Session, name: str) -> tuple[ModelCard, bytes]:
+    """Return the card and the file of the published model NAME or OWNER/NAME, or raise `UsageError`."""
+    cards = find_models(session, "", 0.0)
+
+    async def download() -> tuple[ModelCard, bytes]:
+        try:
+            card = choose_model(name, cards)
+        except _UnknownModel as error:
+            raise UsageError(explain_not_found(session.node, str(error))) from None
+        return card, await download_model(session.node, card)
+
+    return session.run_coroutine(download)
 
 
 def choose_model(name: str, cards: Sequence[ModelCard]) -> ModelCard:
@@ -123,7 +142,7 @@ def choose_model(name: str, cards: Sequence[ModelCard]) -> ModelCard:
             f"several members publish a model named {model_name!r}. Specify {' or '.join(qualified_names)}."
         )
     available = ", ".join(dict.fromkeys(card.name for card in cards))
-    raise UsageError(
+    raise _UnknownModel(
         f"no connected member publishes a model named {name!r}"
         + (f". Available models: {available}." if available else "")
     )

@@ -4,9 +4,10 @@ import warnings
 from collections.abc import Iterator, Mapping, Sequence
 from typing import TYPE_CHECKING, TypeAlias, overload
 
-from p2pfl.errors import UsageError
+from p2pfl.errors import SuspectData, UsageError
 from p2pfl.grid.catalog.cards import DatasetCard
 from p2pfl.grid.catalog.titles import display_rows
+from p2pfl.grid.node.not_found import explain_not_found
 from p2pfl.grid.node.session import Session
 from p2pfl.printable import format_columns, printable
 from p2pfl.types import PeerId
@@ -32,7 +33,7 @@ class FoundDatasets:
     reveals its individual contribution.
 
     Attributes:
-        advice: A description of the available datasets if nothing matched, and "" otherwise.
+        advice: The reason why nothing matched, with the name of the network, and "" otherwise.
         away: The IDs of the owners that are offline.
     """
 
@@ -77,6 +78,7 @@ class FoundDatasets:
                 reason.
             NetworkError: If the connection to an owner was lost.
         """
+        from p2pfl.grid.catalog.comparison import coding_warnings
         from p2pfl.grid.questions.scientist import request_statistics
 
         by_column = bins if isinstance(bins, Mapping) else {} if bins is None else dict.fromkeys(columns, bins)
@@ -92,6 +94,8 @@ class FoundDatasets:
             self._answers[key] = session.run_coroutine(
                 lambda: request_statistics(session.node, self._entries, column_bins)
             )
+            for warning in coding_warnings(self._entries, columns):
+                warnings.warn(warning, SuspectData, stacklevel=2)
         return self._answers[key]
 
     def fit(self, method: str, formula: str, *, times: BinSpec | None = None) -> "FitResult":
@@ -233,16 +237,7 @@ def search(session: Session, query: str, wait_s: float = 0.0) -> FoundDatasets:
         await node.wait_until(lambda: bool(node.table.search(query)), wait_s)
         entries = node.table.search(query)
         offline = await node.wait_for_peers({entry.owner for entry in entries}, _CONNECT_TIMEOUT_S)
-        return FoundDatasets(entries, "" if entries else node.table.explain_empty_search(query), offline, session)
+        advice = "" if entries else explain_not_found(node, node.table.explain_empty_search(query))
+        return FoundDatasets(entries, advice, offline, session)
 
     return session.run_coroutine(search)
-
-
-def any_member_reachable(session: Session) -> bool:
-    node = session.node
-
-    async def check() -> bool:
-        known_peers = {member.peer for member in node.peers} | {entry.owner for entry in node.table.datasets}
-        return any(map(node.is_online, known_peers))
-
-    return session.run_coroutine(check)

@@ -32,7 +32,7 @@ from p2pfl.storage.keys.known_peers import (
     store_known_peers,
     store_ledger_states,
 )
-from p2pfl.storage.keys.network_keys import RingWatch, load_key_ring, store_ring
+from p2pfl.storage.keys.network_keys import RingWatch, load_key_ring, other_networks_hint, store_ring
 from p2pfl.trust.identity import SECRET_BYTES, Identity
 from p2pfl.trust.network_key import GRID_PURPOSE, KeyRing, NetworkKey, companion_network_name
 from p2pfl.types import PeerId
@@ -67,9 +67,9 @@ def require_key_ring(network: str) -> KeyRing:
     ring = load_key_ring(network)
     if ring is None:
         raise UsageError(
-            f"this machine has no key for network {network!r}. To create the network, run  p2pfl network create "
-            f"{shell_quote(network)}\nTo join an existing network, run  p2pfl network join  with a code from a member "
-            "(p2pfl network invite)."
+            f"this machine has no key for network {network!r}.{other_networks_hint(network)} To create network "
+            f"{network!r}, run  p2pfl network create {shell_quote(network)}\n"
+            "To join an existing network, run  p2pfl network join  with a code from a member (p2pfl network invite)."
         )
     return ring
 

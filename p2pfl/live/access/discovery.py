@@ -16,7 +16,7 @@ from p2pfl.network.http.tls import TlsCredentials
 from p2pfl.network.http.transport import HttpTransport
 from p2pfl.protocol.messages import MemberRecord
 from p2pfl.protocol.participant import PeerDiscovered as FoundEvent
-from p2pfl.storage.keys.network_keys import networks
+from p2pfl.storage.keys.network_keys import networks, other_networks_hint
 from p2pfl.trust.network_key import GRID_PURPOSE
 from p2pfl.types import PeerId
 
@@ -71,21 +71,27 @@ class DiscoveryService:
                 hint_task.cancel()
 
     async def _warn_about_other_networks(self, discovery: Discovery) -> None:
-        """Warn if no member has joined after a delay, but peers of an unknown network are visible.
+        """Warn if no member has joined after a delay, but peers of another network are visible.
 
-        A likely cause is that each user created a separate network.
+        Likely causes are that each user created a separate network, or chose the wrong one of several.
         """
         await asyncio.sleep(_WRONG_NETWORK_HINT_S)
         if self._has_met_member or not self._access.encrypted or not isinstance(discovery, MdnsDiscovery):
             return
-        local_tags: set[str] = set()
+        network = self._access.network
+        visible: set[str] = set()  # the names of this machine's networks that have peers nearby
         with suppress(UsageError):  # a corrupt key is reported where it is used
-            local_tags = {
-                key.tag for ring in networks() for variant in (ring, ring.beside(GRID_PURPOSE)) for key in variant.keys
-            }
-        if discovery.other_networks and not discovery.other_networks & local_tags:
+            for ring in networks():
+                if any(key.tag in discovery.other_networks for key in (*ring.keys, *ring.beside(GRID_PURPOSE).keys)):
+                    visible.add(ring.name)
+        if visible and network not in visible:
             self._warn(
-                f"no other member of network {self._access.network!r} was found, but there are peers of another "
+                f"no other member of network {network!r} was found, but there are peers of network "
+                f"{min(visible)!r}.{other_networks_hint(network)}"
+            )
+        elif discovery.other_networks and not visible:
+            self._warn(
+                f"no other member of network {network!r} was found, but there are peers of another "
                 "network, for which this machine has no key. To join that network, run  p2pfl network invite  on one "
                 "of its machines. Then run  p2pfl network join --replace  on this machine with the invitation code."
             )

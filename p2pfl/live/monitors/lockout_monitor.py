@@ -10,6 +10,7 @@ from collections.abc import Callable, Iterable
 
 from p2pfl.events import PeerGone, PeerJoined, Refusal, RunEvent, Started
 from p2pfl.printable import shell_quote
+from p2pfl.storage.keys.network_keys import other_networks_hint
 from p2pfl.types import PeerId
 
 LOCKOUT_DELAY_S = 3.0  # delay before reporting a lockout, which gives other members time to accept this peer
@@ -81,7 +82,7 @@ class LockoutDetector:
                 f"former members of network {self._network!r} now use another key. The key was probably changed while "
                 "this machine was offline, or this peer was banned. Run  p2pfl network token "
                 f"{shell_quote(self._network)}  on a member's machine, then enter that token into  p2pfl network join "
-                "--replace -  on this machine."
+                f"--replace -  on this machine.{other_networks_hint(self._network)}"
             )
         return ""
 

@@ -9,7 +9,7 @@ import msgspec
 from msgspec import Meta
 
 from p2pfl.errors import UsageError
-from p2pfl.printable import shell_quote, without_period
+from p2pfl.printable import format_names, shell_quote, without_period
 from p2pfl.storage.files import atomic_files
 from p2pfl.storage.files.home import (
     PRIVATE_FILE_MODE,
@@ -25,6 +25,7 @@ from p2pfl.storage.files.home import (
 from p2pfl.storage.files.json_file import JsonFile
 from p2pfl.storage.keys.identities import running_peers
 from p2pfl.trust.network_key import KEY_BYTES, MAX_RETIRED_TAGS, KeyRing, NetworkKey
+from p2pfl.wording import worded
 
 
 class _StoredKeyRing(msgspec.Struct, frozen=True):
@@ -54,6 +55,24 @@ def default_network() -> str | None:
     """Return the name of the only network on this machine, or None if there is not exactly one network."""
     rings = networks()
     return rings[0].name if len(rings) == 1 else None
+
+
+def other_networks_hint(network: str) -> str:
+    """Return sentences on how to choose this machine's other networks, with a leading space, or "" if it has none.
+
+    A key decides whom a peer can see, so the wrong network looks like an empty one, or like a ban.
+    """
+    try:
+        others = [ring.name for ring in networks() if ring.name != network]
+    except UsageError:  # a damaged key is reported where it is used
+        return ""
+    if not others:
+        return ""
+    flags = " or ".join(f"--network {shell_quote(name)}" for name in others)
+    keywords = " or ".join(f"network={name!r}" for name in others)
+    choice = worded(f"{flags} ({keywords} in Python)", in_loop=keywords)
+    names = format_names([*map(repr, others)], conjunction="and")
+    return f" This machine has a key for {names}. If that is what you meant, pass {choice}."
 
 
 def create_network(name: str, *, exist_ok: bool = False) -> KeyRing:
