@@ -52,6 +52,10 @@ class SuspectData(UserWarning):
     """Warning that the owners' data is used as it is, although it probably needs a correction."""
 
 
+class ProposalWarning(UserWarning):
+    """Warning that a proposed training will not give the expected result. The message names the fix."""
+
+
 class P2pflError(Exception):
     """Base class of all exceptions that p2pfl raises intentionally."""
 

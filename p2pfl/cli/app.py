@@ -14,7 +14,7 @@ from p2pfl.cli.options.join_code import merge_code_arguments
 from p2pfl.cli.options.service import exit_status
 from p2pfl.cli.output.help import CommandApp
 from p2pfl.cli.output.shutdown import graceful_shutdown
-from p2pfl.errors import P2pflError, SuspectData, UnusedInput
+from p2pfl.errors import P2pflError, ProposalWarning, SuspectData, UnusedInput
 from p2pfl.printable import printable_lines
 from p2pfl.runtime.opened_files import skip_import_records
 from p2pfl.runtime.thread_limits import default_thread_limit, threads_for_new_libraries
@@ -71,8 +71,8 @@ _shown_warnings: set[str] = set()
 def _show_warning(
     message: Warning | str, category: type[Warning], filename: str, lineno: int, file: Any = None, line: Any = None
 ) -> None:
-    """Print a warning about the input once as a single line, and any other warning in Python's standard format."""
-    if issubclass(category, (UnusedInput, SuspectData)):
+    """Print a warning of p2pfl once as a single line, and any other warning in Python's standard format."""
+    if issubclass(category, (UnusedInput, SuspectData, ProposalWarning)):
         if str(message) in _shown_warnings:  # for example, when a file is read twice
             return
         _shown_warnings.add(str(message))

@@ -1,11 +1,12 @@
-"""Turns `model = "auto"` and `rounds = "auto"` into ordinary settings.
+"""Turns `model = "auto"` and `rounds = "auto"` into ordinary settings, for peers, simulations and proposals.
 
 The choices depend only on what all peers know: the agreed schema, the number of peers and the explicit settings.
+`_adapt_to_owners` contains every difference of a proposal, with its reason.
 """
 
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
-from math import sqrt
+from math import ceil, sqrt
 from typing import Any, Literal
 
 from p2pfl.errors import UsageError
@@ -38,6 +39,9 @@ _MIN_PHOTO_SIDE = 64  # pixels; smaller images lack the detail that a pretrained
 _MAX_PHOTO_SIZE = 160  # pixels; takes half the time of the backbone's own 224
 _NARROW_TABLE, _WIDE_TABLE = 50, 100  # inputs
 _GATE_LR, _NOISY_GATE_LR = 0.05, 0.1
+_MIN_IMAGE_SIDE = 8  # pixels
+_OWNER_STEPS, _MAX_OWNER_EPOCHS = 10, 3  # per round with noise; more epochs would need too much noise
+_OWNER_MOMENTUM = "sgd:momentum=.9"  # moves ten times as far as plain SGD at the same learning rate
 _KEEP = f"{AUTO}:keep="  # followed by the explicit settings that a recipe could not tell from their defaults
 _UNTIL_CONVERGED: Mapping[str, Setting] = {"rounds": 200, "stop_after": 15, "rollback": True}
 
@@ -54,15 +58,27 @@ class DataProfile:
     has_split_classes: bool = False  # whether every member's table lacks a class that another member has
 
 
+def is_image_shape(shape: Sequence[int]) -> bool:
+    """Return whether the built-in models treat samples of this shape as images."""
+    return len(shape) == 3 and min(shape[1:]) >= _MIN_IMAGE_SIDE
+
+
+def unbiased_clip(data: DataProfile) -> float:
+    """Return a clipping norm that keeps the predicted risk of a table's rare class right, or 0 for other data."""
+    if data.kind != "table" or data.outputs == 1:
+        return 0.0
+    # The gradient of a misclassified row has a norm of about the root of twice its number of columns.
+    columns = data.columns or data.input_shape[0]
+    return float(max(5, round(1.55 * sqrt(1 + columns))))
+
+
 def _for_tables(data: DataProfile, is_private: bool) -> dict[str, Setting]:
     is_regression = data.outputs == 1
     if is_private:
         private: dict[str, Setting] = {"model": "logistic", "lr": 0.3 if is_regression else 1.0, "batch_size": 128}
         if is_regression or not data.is_current:
             return private
-        # The gradient of a misclassified row has a norm of about the root of twice its number of columns.
-        columns = data.columns or data.input_shape[0]
-        clip = float(max(5, round(1.55 * sqrt(1 + columns))))
+        clip = unbiased_clip(data)
         return private | {"lr": float(f"{7.5 / clip**2:.2g}"), "clip": clip}
     lr = 0.004 if is_regression else 0.01
     if data.is_current:  # Adam moves every weight by about the same amount, so the outputs move more in a wide table
@@ -110,7 +126,38 @@ def choose_topology(peers: int) -> str:
     return "complete" if peers <= MAX_COMPLETE_PEERS else "expander:k=8"
 
 
-def _choices(settings: Mapping[str, Any], data: DataProfile, peers: int) -> dict[str, Setting]:
+def _adapt_to_owners(
+    choices: Mapping[str, Setting], settings: Mapping[str, Any], data: DataProfile, samples: Sequence[int]
+) -> dict[str, Setting]:
+    """Return the choices for a proposal to data owners who have about these numbers of samples."""
+    # Owners release no validation loss, final model or exact sample count, and may run a release that lacks newer
+    # settings. That rules out early stopping, a common model, weighting, `drop_last` and the `expander` topology.
+    topology = str(choices["topology"]).replace("expander", "random-regular")
+    adapted: dict[str, Setting] = {"topology": topology, "optimizer": "sgd"}
+    # Momentum needs the plain algorithm and a constant rate. An explicit learning rate is one for plain SGD.
+    has_momentum = data.kind == "table" and not settings.keys() & {"lr", "lr_schedule", "algorithm"}
+    if not _is_private(settings):
+        # Owners run only allowed operations, for a fixed number of rounds, so the model is plain and small. They
+        # always clip, and Adam would undo that protection. Without noise, their policies limit the norm to 1.
+        if data.kind == "image":
+            return adapted | {"model": "scattering", "lr": 0.5, "batch_size": 64}
+        adapted |= {"model": "mlp:hidden=64", "batch_size": 64, "steps": 15}
+        return adapted | {"optimizer": _OWNER_MOMENTUM, "lr": 0.2} if has_momentum else adapted
+    adapted |= {name: choices[name] for name in ("model", "lr", "batch_size", "clip") if name in choices}
+    if has_momentum:
+        # Owners declare ranges instead of means. Plain SGD oscillates if the values lie near one end of their ranges.
+        adapted |= {"optimizer": _OWNER_MOMENTUM, "lr": float(f"{float(choices['lr']) / 10:.2g}")}
+    if data.kind == "table":
+        # Only owners publish their sizes. One epoch of a small table has too few steps to learn a rare class's risk.
+        steps = sum(ceil(count / int(choices["batch_size"])) for count in samples)
+        if steps < _OWNER_STEPS * len(samples) and "batch_size" not in settings:
+            adapted["epochs"] = min(_MAX_OWNER_EPOCHS, ceil(_OWNER_STEPS * len(samples) / max(1, steps)))
+    return adapted
+
+
+def _choices(
+    settings: Mapping[str, Any], data: DataProfile, peers: int, owner_samples: Sequence[int] | None
+) -> dict[str, Setting]:
     choose = {"table": _for_tables, "image": _for_images, "text": _for_text, "chats": _for_text}[data.kind]
     choices = choose(data, _is_private(settings))
     if data.kind == "chats":  # this dataset is encoded for one model
@@ -119,27 +166,35 @@ def _choices(settings: Mapping[str, Any], data: DataProfile, peers: int) -> dict
     choices |= {"topology": "tree" if needs_tree else choose_topology(peers), "rollback": True, "common_model": True}
     choices = {"optimizer": SETTINGS["optimizer"].default, **choices}
     choices["personalize"] = not settings.get("tune")
-    if "epochs" in settings or "steps" in settings:
-        choices = {name: value for name, value in choices.items() if name not in ("epochs", "steps")}
+    steps = settings.get("steps") if "epochs" in settings or "steps" in settings else choices.get("steps")
     # With epochs, large peers already count more. With a robust rule, a dishonest peer could claim any sample count.
-    if {**choices, **settings}.get("steps") and settings.get("robust", "mean") == "mean":
+    if steps and settings.get("robust", "mean") == "mean":
         # If the largest peer dominates the average, the model never predicts the classes that this peer lacks.
         choices |= {"weighting": "peers" if data.has_split_classes else "examples", "exact_average": True}
     if "rounds" in settings and "stop_after" in choices:
         choices["stop_after"] = MAX_COUNT  # run all requested rounds, but still keep the best
+    if owner_samples is not None:
+        choices = _adapt_to_owners(choices, settings, data, owner_samples)
+    if "epochs" in settings or "steps" in settings:
+        choices = {name: value for name, value in choices.items() if name not in ("epochs", "steps")}
     return choices
 
 
 def choose_settings(
-    settings: Mapping[str, Any], data: DataProfile, peers: int, check: Callable[[Mapping[str, Any]], object]
+    settings: Mapping[str, Any],
+    data: DataProfile,
+    peers: int,
+    check: Callable[[Mapping[str, Any]], object],
+    owner_samples: Sequence[int] | None = None,
 ) -> dict[str, Any]:
     """Return explicit settings, which include `model = "auto"`, together with the settings that `auto` chooses.
 
     Args:
         check: A function that raises `UsageError` if settings conflict. A choice that causes a conflict is left out.
+        owner_samples: For a proposal, the rounded number of samples that each data owner publishes.
     """
     resolved = without_auto(settings)
-    choices = _choices(resolved, data, peers)
+    choices = _choices(resolved, data, peers, owner_samples)
     resolved["model"] = choices["model"]
     for group in _GROUPS:
         if group[0] in choices and group[0] not in resolved:

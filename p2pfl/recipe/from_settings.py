@@ -1,7 +1,7 @@
 """Builds recipes from user settings by validating them and filling in defaults."""
 
 import math
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, TypeVar, get_args, get_type_hints
@@ -134,12 +134,15 @@ def effective_settings(settings: Mapping[str, Setting]) -> dict[str, Setting]:
     return drop_new_defaults({**all_settings, **settings})
 
 
-def resolve_auto(settings: Mapping[str, Any], data: DataProfile | None, peers: int) -> dict[str, Any]:
+def resolve_auto(
+    settings: Mapping[str, Any], data: DataProfile | None, peers: int, *, owner_samples: Sequence[int] | None = None
+) -> dict[str, Any]:
     """Return explicit settings in which a `model` or `rounds` of "auto" is replaced with what it stands for.
 
     Args:
         data: The shape of the agreed data. It is only needed if the model is "auto".
         peers: The number of peers.
+        owner_samples: For a proposal, the rounded number of samples that each data owner publishes.
 
     Raises:
         RecipeError: The model is "auto", but the data is not described.
@@ -150,7 +153,7 @@ def resolve_auto(settings: Mapping[str, Any], data: DataProfile | None, peers: i
         raise setting_error(
             "model", "auto cannot choose for a custom module or learner. Use rounds = auto, or a model name.", AUTO
         )
-    return choose_settings(settings, data, peers, lambda chosen: _convert_and_check(chosen, Recipe))
+    return choose_settings(settings, data, peers, lambda chosen: _convert_and_check(chosen, Recipe), owner_samples)
 
 
 def build_run_recipe(settings: Mapping[str, Any]) -> Recipe:

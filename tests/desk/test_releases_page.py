@@ -7,6 +7,7 @@ import pytest
 from torch import nn
 
 from p2pfl.desk.desk import WebConsole
+from p2pfl.errors import ProposalWarning
 from p2pfl.grid.client import Network
 from p2pfl.grid.node.node import GridNode
 from p2pfl.page.machine import MachineSite
@@ -69,7 +70,8 @@ def test_release_log_shows_releases_denials_and_budget_controls(browser, owners,
             cards = network.search("#patients")
         settings = {"min_peers": 3, "topology": "complete", "rounds": 2, "batch_size": 20}
         models = (nn.Sequential(nn.Linear(2, width), nn.ReLU(), nn.Linear(width, 2)) for width in (4, 5))
-        run, denied_run = (network.propose(model, data="#patients", **settings) for model in models)
+        with pytest.warns(ProposalWarning):
+            run, denied_run = (network.propose(model, data="#patients", **settings) for model in models)
         decisions = [live.command(name, "approve", run.id) for name, live in owners.items()]
         decisions.append(ann.command("ann", "deny", denied_run.id, "--reason", "no consent"))
         assert [process.wait_for_exit() for process in decisions] == [0] * 4, decisions[0].output_tail()

@@ -20,6 +20,7 @@ from p2pfl.desk.scientist.proposal_form import (
     preview_for_owners,
     proposal_options,
     validate_proposal_form,
+    warning_for_scientist,
 )
 from p2pfl.desk.scientist.questions import histogram_bins
 from p2pfl.desk.scientist.tab import ScientistTab
@@ -200,6 +201,12 @@ def test_auto_is_preselected_and_preview_names_its_model(epsilon, model):
     first = proposal_options([make_card("north")], PATIENTS)["models"][0]["value"]
     form = ProposalForm(ids=[], purpose="to plan beds", model=first, epsilon=epsilon)
     assert (first, model in " ".join(preview_for_owners(form, PATIENTS, "sofia"))) == ("auto", True)
+
+
+@pytest.mark.parametrize(("model", "epsilon", "warns"), [("auto", 4, False), ("auto", 0, True), ("logistic", 4, True)])
+def test_preview_warns_about_biased_risks(model, epsilon, warns):
+    form = ProposalForm(ids=[], purpose="to plan beds", model=model, epsilon=epsilon)
+    assert ("risk" in warning_for_scientist(form, PATIENTS)) == warns
 
 
 def test_preview_shows_what_owners_will_read():

@@ -1,6 +1,6 @@
 """Provides the options, validation and preview for the console's training proposal form."""
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from typing import Any, NamedTuple
 
 import msgspec
@@ -9,9 +9,15 @@ from p2pfl.desk.scientist.datasets import DatasetGroup, policy_permissions
 from p2pfl.errors import UsageError
 from p2pfl.grid.catalog.schemas import Schema
 from p2pfl.grid.questions.grouping import MIN_OWNERS
-from p2pfl.grid.training.auto_proposal import DEFAULT_EPSILON, DEFAULT_ROUNDS, choose_model
+from p2pfl.grid.training.auto_proposal import (
+    BIASED_RISKS,
+    DEFAULT_EPSILON,
+    DEFAULT_ROUNDS,
+    choose_for_proposal,
+    clip_to_recommend,
+)
 from p2pfl.printable import format_names, pluralize
-from p2pfl.types import AUTO
+from p2pfl.types import AUTO, Setting
 
 
 class FormOption(NamedTuple):
@@ -136,7 +142,7 @@ def validate_proposal_form(form: ProposalForm, cards: DatasetGroup, schema: Sche
 
 def preview_for_owners(form: ProposalForm, schema: Schema, proposer: str) -> list[str]:
     """Return sentences that preview a training proposal from the data owners' point of view."""
-    name = choose_model(schema, is_private=bool(form.epsilon)).partition(":")[0] if form.model == AUTO else form.model
+    name = _model_and_settings(form, schema)[0].partition(":")[0]
     model = next((choice.title for choice in _model_options(schema) if choice.value == name), name)
     features_text = (
         (f"The model uses {format_names([column.name for column in schema.columns if column.width])}")
@@ -153,6 +159,21 @@ def preview_for_owners(form: ProposalForm, schema: Schema, proposer: str) -> lis
         else "No noise is added, so the model could reveal information about individuals.",
         f"The participating owners and {proposer} receive the model.",
     ]
+
+
+def warning_for_scientist(form: ProposalForm, schema: Schema) -> str:
+    """Return a warning if the proposed model will predict biased risks, or else ""."""
+    if not clip_to_recommend(schema, _model_and_settings(form, schema)[1]):
+        return ""
+    return f"{BIASED_RISKS}. If you need the probabilities, select “{_AUTO_MODEL.title}” and a privacy budget."
+
+
+def _model_and_settings(form: ProposalForm, schema: Schema) -> tuple[str, Mapping[str, Setting]]:
+    settings = {"epsilon": form.epsilon} if form.epsilon else {}
+    if form.model != AUTO:
+        return form.model, settings
+    model, _, chosen = choose_for_proposal(schema, (), None, settings)  # the owners do not affect model and clip
+    return model, chosen
 
 
 def _model_options(schema: Schema) -> Sequence[FormOption]:

@@ -24,15 +24,17 @@ from p2pfl.desk.scientist.proposal_form import (
     preview_for_owners,
     proposal_options,
     validate_proposal_form,
+    warning_for_scientist,
 )
 from p2pfl.desk.scientist.status_poller import RunStatusPoller
 from p2pfl.desk.shared.console_tab import ConsoleContext, TabAction
 from p2pfl.desk.shared.refusals import explain_all_denials
-from p2pfl.errors import P2pflError, UsageError
+from p2pfl.errors import P2pflError, UsageError, suppress_warnings
 from p2pfl.grid.catalog.cards import DatasetCard
 from p2pfl.grid.catalog.comparison import DIFFERENCE_FIXES, schema_differences
 from p2pfl.grid.catalog.schemas import Schema
 from p2pfl.grid.policy.owner_errors import OwnersError
+from p2pfl.grid.training.auto_proposal import BIASED_RISKS
 from p2pfl.grid.training.common_schema import compatible_schema
 from p2pfl.printable import printable
 from p2pfl.runtime.poller import Poller
@@ -219,9 +221,10 @@ class ScientistTab:
         return _sanitize(proposal_options(*self._datasets_and_schema(payload.get("ids"))))
 
     def preview_proposal(self, payload: Mapping[str, Any]) -> Mapping[str, Any]:
-        """Validate a training proposal without sending it, and return the owners' view of it as "sentences"."""
+        """Validate a proposal without sending it, and return the owners' view ("sentences") and a "warning"."""
         form, _, schema = self._parse_form(payload)
-        return _sanitize({"sentences": preview_for_owners(form, schema, self._session().node.name)})
+        sentences = preview_for_owners(form, schema, self._session().node.name)
+        return _sanitize({"sentences": sentences, "warning": warning_for_scientist(form, schema)})
 
     def propose(self, payload: Mapping[str, Any]) -> Mapping[str, Any]:
         """Send a training proposal, and return the run's "id" once the owners' nodes have checked the proposal."""
@@ -230,15 +233,16 @@ class ScientistTab:
         form, cards, _ = self._parse_form(payload)
         session = self._session()
         try:
-            run = session.propose(
-                form.model,
-                data=self._to_search_result(cards),
-                rounds=form.rounds,
-                name=cards[0].name,
-                purpose=form.purpose.strip(),
-                ranges=form.ranges,
-                epsilon=form.epsilon or None,
-            )
+            with suppress_warnings(BIASED_RISKS):  # the preview has shown it
+                run = session.propose(
+                    form.model,
+                    data=self._to_search_result(cards),
+                    rounds=form.rounds,
+                    name=cards[0].name,
+                    purpose=form.purpose.strip(),
+                    ranges=form.ranges,
+                    epsilon=form.epsilon or None,
+                )
         except MissingRanges as error:
             fix = "enter a range for each of these columns, and send the proposal again"
             raise UsageError(f"{explain_all_denials(error)}\n{fix}") from error

@@ -23,16 +23,16 @@ export function Propose({ group, act, back, follow, before }) {
     rounds: before ? String(before.rounds) : "",
     ranges: {},
   });
-  const [sentences, setSentences] = useState(null); // the preview of what the owners will read
+  const [preview, setPreview] = useState(null); // what the owners will read, and a warning for the scientist
   const [start, { busy, error }] = useActionState();
   const previewHeading = useRef(null);
   const change = (changes) => {
-    setSentences(null);
+    setPreview(null);
     setForm((form) => ({ ...form, ...changes }));
   };
   useEffect(() => {
     let isStale = false;
-    setSentences(null);
+    setPreview(null);
     setChoices(null);
     if (!ids.length) return;
     act("choices", { ids }).then(
@@ -41,7 +41,7 @@ export function Propose({ group, act, back, follow, before }) {
     );
     return () => (isStale = true);
   }, [ids]);
-  useEffect(() => previewHeading.current?.focus(), [sentences]);
+  useEffect(() => previewHeading.current?.focus(), [preview]);
 
   const ready = choices && !choices.problem;
   const proposal = ready && {
@@ -58,7 +58,7 @@ export function Propose({ group, act, back, follow, before }) {
   };
   const check = (event) => {
     event.preventDefault();
-    start(async () => setSentences((await act("check", proposal)).sentences));
+    start(async () => setPreview(await act("check", proposal)));
   };
   const send = () =>
     start(async () => {
@@ -115,20 +115,21 @@ export function Propose({ group, act, back, follow, before }) {
             </label>
           </details>
         `}
-        ${!sentences && html`
+        ${!preview && html`
           <p class="actions"><button class="main" disabled=${busy || !ready}>See what the owners will read</button></p>
         `}
       </form>
-      ${sentences && html`
+      ${preview && html`
         <section class="before" aria-label="What the owners will read">
           <h4 tabindex="-1" ref=${previewHeading}>${names(ownerNames)} will read</h4>
-          <ul>${sentences.map((text) => html`<li><bdi>${text}</bdi></li>`)}</ul>
+          <ul>${preview.sentences.map((text) => html`<li><bdi>${text}</bdi></li>`)}</ul>
+          ${preview.warning && html`<p class="caution">${preview.warning}</p>`}
           <p class="soft">Nothing is sent until you confirm.</p>
           <p class="actions">
             <button type="button" class="main" disabled=${busy} onClick=${send}>
               Ask ${count(ownerNames.length, "owner")}
             </button>
-            <button type="button" disabled=${busy} onClick=${() => setSentences(null)}>Edit the proposal</button>
+            <button type="button" disabled=${busy} onClick=${() => setPreview(null)}>Edit the proposal</button>
             <span role="status">
               ${busy && "The owners’ machines are checking the model. This can take a minute …"}
             </span>

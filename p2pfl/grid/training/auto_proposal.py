@@ -1,8 +1,4 @@
-"""Chooses the settings of a proposal whose model is `auto`, before the owners review it.
-
-The choices differ from those of `recipe.auto`. Owners clip each sample's gradient and release no validation loss, so
-the number of rounds is fixed, and the model must be small enough not to overfit in that time.
-"""
+"""Applies `recipe.auto` to the owners' published descriptions, before the owners review a proposal."""
 
 from collections.abc import Mapping, Sequence
 
@@ -10,38 +6,47 @@ from p2pfl.grid.catalog.cards import DatasetCard
 from p2pfl.grid.catalog.schemas import Schema
 from p2pfl.grid.policy.policy import read_policy
 from p2pfl.grid.policy.presets import PRESETS
-from p2pfl.recipe.auto import MAX_COMPLETE_PEERS
-from p2pfl.types import Setting
+from p2pfl.recipe.auto import DataProfile, is_image_shape, unbiased_clip
+from p2pfl.recipe.settings import SETTINGS
+from p2pfl.specs import parse_name
+from p2pfl.types import AUTO, Setting
 
 DEFAULT_ROUNDS = 20  # every preset allows several such runs
 DEFAULT_EPSILON = 4.0
-
-
-def choose_model(schema: Schema, *, is_private: bool) -> str:
-    """Return the name of the model that `auto` proposes, with or without differential privacy."""
-    return "scattering" if schema.is_image else "logistic" if is_private else "mlp:hidden=64"
+BIASED_RISKS = "If a class is rare, the model will underestimate its risk, often by half or more"
 
 
 def choose_for_proposal(
     schema: Schema, cards: Sequence[DatasetCard], optimizer: str | None, settings: Mapping[str, Setting]
-) -> tuple[str, str | None, Mapping[str, Setting]]:
-    """Return the model, the optimizer and the settings for one dataset per owner. Explicit values are kept.
+) -> tuple[str, str, Mapping[str, Setting]]:
+    """Return the model, the optimizer and the settings for one dataset per owner. Explicit values are kept."""
+    from p2pfl.recipe.from_settings import dependent_defaults, resolve_auto  # lazy, since it imports PyTorch
 
-    The optimizer is None if `default_optimizer_and_settings` is to choose it.
-    """
-    # Owners may run a release that has no `expander`.
-    topology = "complete" if len(cards) <= MAX_COMPLETE_PEERS else "random-regular:k=8"
-    choices: dict[str, Setting] = {} if "algorithm" in settings else {"topology": topology}
+    explicit = {**settings, "model": AUTO}
     policies = [read_policy(card.policy) for card in cards if card.policy in PRESETS]  # custom ones are not published
     limits = [policy.epsilon for policy in policies if policy.noise and "train" in policy.kinds]
     if limits and not settings.keys() & {"epsilon", "noise"}:
-        choices["epsilon"] = min(DEFAULT_EPSILON, *limits)
-    is_private = any({**choices, **settings}.get(name) for name in ("epsilon", "noise"))
-    if schema.is_image and not is_private:
-        choices |= {"batch_size": 64} if optimizer else {"batch_size": 64, "lr": 0.5}
-    elif not is_private:
-        choices |= {"batch_size": 64} if "epochs" in settings else {"batch_size": 64, "steps": 15}
-        # Adam would undo the protection that clipping gives. Momentum needs the plain algorithm and a constant rate.
-        if optimizer is None and not settings.keys() & {"lr", "lr_schedule", "algorithm"}:
-            optimizer, choices["lr"] = "sgd:momentum=.9", 0.2
-    return choose_model(schema, is_private=is_private), optimizer, {**choices, **settings}
+        explicit["epsilon"] = min(DEFAULT_EPSILON, *limits)
+    if optimizer is not None:  # a proposal's optimizer has its own options, and is not part of the recipe
+        explicit["optimizer"] = parse_name(optimizer)
+    chosen = resolve_auto(explicit, _profile(schema), len(cards), owner_samples=[card.samples for card in cards])
+    chosen = {**dependent_defaults(chosen), **chosen}
+    model = chosen.pop("model")
+    chosen_optimizer = chosen.pop("optimizer", "sgd")
+    return model, optimizer or chosen_optimizer, chosen
+
+
+def clip_to_recommend(schema: Schema, settings: Mapping[str, Setting]) -> float:
+    """Return the clipping norm that a table needs if the proposed one leads to `BIASED_RISKS`, or else 0.
+
+    The class frequencies are private, so the result depends only on the schema.
+    """
+    needed = unbiased_clip(_profile(schema)) if schema.columns else 0.0
+    return needed if float(settings.get("clip", SETTINGS["clip"].default)) < needed else 0.0
+
+
+def _profile(schema: Schema) -> DataProfile:
+    columns = sum(1 for column in schema.columns if column.width)
+    return DataProfile(
+        "image" if is_image_shape(schema.shape) else "table", schema.shape, schema.outputs, columns=columns
+    )

@@ -30,7 +30,7 @@ _OptimizerBuilder: TypeAlias = "Callable[[Sequence[nn.Parameter]], torch.optim.O
 def default_optimizer_and_settings(
     schema: "Schema", settings: Mapping[str, Setting]
 ) -> tuple[str, Mapping[str, Setting]]:
-    """Return the default optimizer for a dataset, and the given settings merged with matching defaults.
+    """Return the default optimizer for a model other than `auto`, and the settings merged with matching defaults.
 
     Differentially private training on a table uses Adam unless a learning rate is given. All other runs use SGD.
     """

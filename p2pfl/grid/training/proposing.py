@@ -14,7 +14,7 @@ from safetensors.torch import load_file, save
 from torch import nn
 
 from p2pfl.data.tables.declarations.column import Range
-from p2pfl.errors import ModelError, RecipeError, SuspectData, UsageError
+from p2pfl.errors import ModelError, ProposalWarning, RecipeError, SuspectData, UsageError
 from p2pfl.grid.catalog.cards import DatasetCard
 from p2pfl.grid.catalog.comparison import DIFFERENCE_FIXES, coding_warnings, schema_differences
 from p2pfl.grid.catalog.schema_inference import Moments
@@ -22,7 +22,7 @@ from p2pfl.grid.catalog.schemas import Schema
 from p2pfl.grid.node.session import Session
 from p2pfl.grid.policy.proposal import SCHEMA_KEY, Proposal
 from p2pfl.grid.questions.found_datasets import FoundDatasets, search
-from p2pfl.grid.training.auto_proposal import DEFAULT_ROUNDS, choose_for_proposal
+from p2pfl.grid.training.auto_proposal import BIASED_RISKS, DEFAULT_ROUNDS, choose_for_proposal, clip_to_recommend
 from p2pfl.grid.training.common_schema import are_equivalent, compatible_schema
 from p2pfl.grid.training.losses_and_optimizers import LOSSES, default_optimizer_and_settings, parse_optimizer_options
 from p2pfl.grid.training.owner_questions import answer_owner
@@ -224,9 +224,11 @@ def propose(
     chosen = _largest_per_owner(entries)
     settings = {**settings, "common_model": settings.get("common_model") or None}  # earlier releases reject the key
     explicit_settings: Mapping[str, Setting] = {key: value for key, value in settings.items() if value is not None}
+    if optimizer is not None:
+        parse_optimizer_options(optimizer)
     if is_automatic := model == AUTO:
         model, optimizer, explicit_settings = choose_for_proposal(schema, chosen, optimizer, explicit_settings)
-    if optimizer is None:
+    elif optimizer is None:
         optimizer, explicit_settings = default_optimizer_and_settings(schema, explicit_settings)
     rounds = DEFAULT_ROUNDS if rounds == AUTO else rounds
     run_settings = RequestedSettings.from_arguments(
@@ -234,7 +236,6 @@ def propose(
     ).settings
     if int(run_settings["min_peers"]) > len(chosen):
         raise UsageError(_too_few_owners_message(int(run_settings["min_peers"]), data, chosen))
-    parse_optimizer_options(optimizer)
     default_name = model if isinstance(model, str) else type(model).__name__
     if isinstance(model, str):
         model = build_model(model, schema.shape, schema.outputs, int(settings.get("seed") or 0))
@@ -257,6 +258,8 @@ def propose(
         if are_equivalent([entry.schema for entry in entries])
         else {**run_settings, SCHEMA_KEY: msgspec.json.encode(schema).decode()},
     )
+    if clip := clip_to_recommend(schema, run_settings):
+        warnings.warn(_biased_risks_warning(clip, is_private=is_private), ProposalWarning, stacklevel=3)
     run = ProposedRun(session, session.run_coroutine(lambda: ask_owners(node, proposal, weights, chosen)), model)
     if is_automatic:
         run.choices = {"model": default_name, "optimizer": optimizer, "rounds": rounds, **explicit_settings}
@@ -365,6 +368,14 @@ def _select_datasets(
     for warning in coding_warnings(entries):
         warnings.warn(warning, SuspectData, stacklevel=4)
     return online, entries, schema
+
+
+def _biased_risks_warning(clip: float, *, is_private: bool) -> str:
+    """Return the warning about a proposal whose clipping norm is below `clip`."""
+    fix = f"set clip to {clip:g}, as the model auto does"
+    if not is_private:
+        fix = f"use the model auto with an epsilon, or set clip to {clip:g} if the owners' policies allow that"
+    return f"{BIASED_RISKS}, because the owners clip each row's gradient. If you need the probabilities, {fix}."
 
 
 def _too_few_owners_message(min_owners: int, data: str, owners: list[DatasetCard]) -> str:

@@ -22,7 +22,7 @@ from p2pfl.learning.models import next_word, pretrained
 from p2pfl.learning.modules import module_device
 from p2pfl.learning.token_ids import register_token_id_cast
 from p2pfl.printable import without_period
-from p2pfl.recipe.auto import DataProfile
+from p2pfl.recipe.auto import DataProfile, is_image_shape
 from p2pfl.recipe.size_limits import check_model_size, parse_model_width, require_memory
 from p2pfl.recipe.user_code.loading import import_user_function
 from p2pfl.seeds import derive_seed
@@ -129,7 +129,7 @@ def data_profile(data: Data) -> DataProfile:
     if data.preparation.get("kind") == "table":
         columns = len(decode_table_preprocessing(data.preparation).columns)
         return DataProfile("table", data.input_shape, data.outputs, columns=columns)
-    return DataProfile("image" if _is_image_shape(data.input_shape) else "table", data.input_shape, data.outputs)
+    return DataProfile("image" if is_image_shape(data.input_shape) else "table", data.input_shape, data.outputs)
 
 
 def adapt_model_spec(data: Data, spec: str) -> str:
@@ -280,7 +280,7 @@ def _build_logistic(shape: tuple[int, ...], outputs: int, options: Mapping[str, 
 def _build_scattering(shape: tuple[int, ...], outputs: int, options: Mapping[str, str]) -> nn.Module:
     from p2pfl.learning.models.scattering import Scattering
 
-    if not _is_image_shape(shape):
+    if not is_image_shape(shape):
         return (_build_mlp if "hidden" in options else _build_logistic)(shape, outputs, options)
     widths = [parse_model_width("hidden", text) for text in options["hidden"].split("-")] if "hidden" in options else []
     features = Scattering(shape, with_moments=bool(widths))
@@ -297,7 +297,7 @@ def _build_cnn(shape: tuple[int, ...], outputs: int, options: Mapping[str, str])
 
     It has no BatchNorm layers, because their running statistics would have to be averaged between peers.
     """
-    if not _is_image_shape(shape):
+    if not is_image_shape(shape):
         raise ModelError(
             "model cnn needs inputs of shape [channels, height, width] with at least 8×8 pixels, but got "
             f"{list(shape)}. Use mlp instead."
@@ -383,10 +383,6 @@ def _vocabulary_size(shape: tuple[int, ...], options: Mapping[str, str]) -> int:
 
 def _builtin_vocabulary_size() -> int:
     return len(Vocabulary.builtin().words)
-
-
-def _is_image_shape(shape: tuple[int, ...]) -> bool:
-    return len(shape) == 3 and min(shape[1:]) >= 8
 
 
 def _dense_layers(inputs: int, widths: Sequence[int], outputs: int, dropout: float) -> list[nn.Module]:

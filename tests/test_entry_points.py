@@ -1,0 +1,114 @@
+"""Sends the same tables and settings through `start`, `simulate` and `propose`, and compares the saved files."""
+
+from contextlib import ExitStack
+
+import pandas as pd
+import pytest
+
+from p2pfl.grid.training.run_records import find_run
+from p2pfl.recipe.from_settings import build_network_recipe
+from p2pfl.recipe.toml import read_recipe
+from p2pfl.storage.models.model_metadata import SIMULATED, ModelPrivacy, peek_model_metadata
+from tests.support.entry_points import draw_patients, intended_differences, recipe_differences
+from tests.support.live import LOOPBACK, TIMEOUT_S, Live
+
+SIZES = {"north": 400, "south": 200}
+PREPARATION = """\
+kind = "table"
+target = "ill"
+labels = ["no", "yes"]
+columns = [
+  { kind = "number", name = "age", low = 20, high = 100 },
+  { kind = "number", name = "bmi", low = 10, high = 40 },
+  { kind = "category", name = "ward", categories = ["a", "b", "c"] },
+]
+"""
+
+
+def finish(*processes):
+    for process in processes:
+        assert process.wait_for_exit(2 * TIMEOUT_S) == 0, process.output_tail()
+
+
+def read_run(folder, model):
+    return read_recipe(folder / "recipe.toml").network, peek_model_metadata(folder / "models" / f"{model}.safetensors")
+
+
+def start(folder, reading, settings):
+    with Live(folder / "start") as north, Live(folder / "start-south", beside=north) as south:
+        machines = {"north": north, "south": south}
+        finish(
+            *[
+                live.start(name, "--data", str(folder / f"{name}.csv"), *reading, *settings, "--min-peers", "2")
+                for name, live in machines.items()
+            ]
+        )
+    return read_run(north.folder / "north", "north")
+
+
+def simulate(folder, reading, settings):
+    with Live(folder / "simulate") as live:
+        data = ("--data", str(folder / "both.csv"), *reading)
+        finish(
+            live.command("simulate", "simulate", *data, *settings, "--peers", "2", "--out", str(live.folder / "run"))
+        )
+    return read_run(live.folder / "run", "mean")
+
+
+def propose(folder, reading, settings, policy, monkeypatch):
+    """Return the recipe, the model's metadata, and the scientist's process."""
+    with ExitStack() as stack:
+        scientist = stack.enter_context(Live(folder / "scientist"))
+        network = ("--network", scientist.network, "--interface", LOOPBACK)
+        owners = {name: stack.enter_context(Live(folder / name, beside=scientist)) for name in SIZES}
+        for name, live in owners.items():
+            finish(
+                live.command(
+                    name, "dataset", "add", "patients", str(folder / f"{name}.csv"), *reading, "--policy", policy
+                )
+            )
+        nodes = [live.command(name, "serve", "--name", name, "--no-page", *network) for name, live in owners.items()]
+        scientist.wait_until("the nodes listen", lambda: all(node.output_contains(LOOPBACK) for node in nodes))
+        process = scientist.command("sofia", "propose", "--data", "#patients", *settings, "--owners", "2", *network)
+        finish(process)
+        run_id = next((scientist.home / "proposals").iterdir()).name
+        finish(*[live.command(name, "requests", "approve", run_id) for name, live in owners.items()])
+        model = ("--model", str(folder / "proposed.safetensors"))
+        finish(scientist.command("sofia", "runs", "show", run_id, "--wait", *model, "--interface", LOOPBACK))
+    monkeypatch.setenv("P2PFL_HOME", str(scientist.home))
+    run = find_run(run_id)
+    recipe = build_network_recipe(
+        {**run.proposal.recipe, "model": run.proposal.name, "optimizer": run.proposal.optimizer}
+    )
+    return recipe, peek_model_metadata(folder / "proposed.safetensors"), process
+
+
+@pytest.mark.exhaustive
+@pytest.mark.computes
+@pytest.mark.waits(40)
+@pytest.mark.parametrize("is_private", [False, True], ids=["plain", "private"])
+def test_entry_points_give_the_same_recipe_encoding_and_guarantee(is_private, tmp_path, monkeypatch):
+    tables = {name: draw_patients(rows, 0.2, rows) for name, rows in SIZES.items()}
+    for name, table in {**tables, "both": pd.concat(tables.values())}.items():
+        table.to_csv(tmp_path / f"{name}.csv", index=False)
+    (tmp_path / "columns.toml").write_text(PREPARATION, encoding="utf-8")
+    policy = "train-ask" if is_private else "train-clip"
+    reading = ("--target", "ill", "--preparation", str(tmp_path / "columns.toml"))
+    settings = ("--model", "auto", "--rounds", "3", *(("--epsilon", "2") if is_private else ()))
+
+    started, started_model = start(tmp_path, reading, settings)
+    simulated, simulated_model = simulate(tmp_path, reading, settings)
+    proposed, proposed_model, scientist = propose(tmp_path, reading, settings, policy, monkeypatch)
+
+    assert recipe_differences(simulated, started) == set()
+    assert recipe_differences(proposed, started) <= intended_differences(is_private=is_private)
+    assert started_model.preparation == simulated_model.preparation == proposed_model.preparation
+    assert started_model.labels == simulated_model.labels == proposed_model.labels == ("no", "yes")
+    if is_private:
+        assert started_model.protection == ModelPrivacy("ledger", 2.0, 1e-5, covers_origin=True)
+        # The owners cannot know where the scientist's initial weights come from.
+        assert proposed_model.protection == ModelPrivacy("ledger", 2.0, 1e-5, covers_origin=False)
+        assert simulated_model.protection == SIMULATED  # anyone can compute its noise from the seed
+    else:
+        assert started_model.protection is simulated_model.protection is proposed_model.protection is None
+    assert scientist.logged("risk", "clip") != is_private
