@@ -10,15 +10,16 @@ from abc import ABC, abstractmethod
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import asdict
 from datetime import UTC, datetime
-from pathlib import Path
 from typing import Protocol
 
 from msgspec.structs import replace
 
 from p2pfl.budget.account import Account
-from p2pfl.budget.ledger import Ledger, counted, counted_as, delta_for
+from p2pfl.budget.ledger import Ledger, delta_for
 from p2pfl.budget.log import ReleaseKind, ReleaseLogEntry, open_release_log
-from p2pfl.budget.model_cost import ModelCost, UnaccountedRun, model_cost, record_unaccounted_run, unaccounted_runs
+from p2pfl.budget.lost_entries import outdated_ledger_error, save_entry_counts
+from p2pfl.budget.model_cost import ModelCost, UnaccountedRun, model_cost, record_unaccounted_run
+from p2pfl.budget.refusals import model_refusal_reason, totals_refusal_reason
 from p2pfl.budget.runs import LogReservations
 from p2pfl.budget.source import ReleaseSource
 from p2pfl.errors import BudgetError, UsageError
@@ -83,6 +84,11 @@ class ReleasePolicy(ABC):
 
         If `entry` is None, check instead whether another round may be trained.
         """
+
+    @property
+    def has_fresh_weights(self) -> bool:
+        """Whether the owner has verified that all members of the run start from untrained weights."""
+        return False
 
     def observers(self) -> tuple[PeerId, ...]:
         """Return the peers that obtain information from every round without receiving the model directly."""
@@ -195,6 +201,8 @@ class ReleaseGate:
                 self._log.refresh()
                 if reason := self._policy.refusal(None, self._log.entries, self._account):
                     return reason
+            if self.has_noise and (error := outdated_ledger_error(self._ledger, self._log)):
+                return error
             return self._missing_noise_reason() or (self._budget.refusal() if self._budget is not None else "")
 
     def record(self, round: int, steps: int, recipients: Sequence[PeerId], summed: int = 0) -> HashChainSuffix | None:
@@ -282,14 +290,11 @@ class ReleaseGate:
         if self.source.provenance is not None and last_release is not None:
             entry = replace(entry, pretrained=entry.pretrained or self._cost_of(self.source.provenance).lacks_noise)
 
-        def charge() -> None:
-            if reason := model_refusal_reason(self.source, self._ledger, self._log.entries):
-                raise BudgetError(reason)
-            self._charge_recipients(entry, last_release)
-
-        self._authorize_and_log(
-            replace(entry, noise=0.0 if last_release is None or entry.guessed else last_release.noise), charge
-        )
+        self._log.refresh()
+        if reason := model_refusal_reason(self.source, self._ledger, self._log.entries):
+            raise BudgetError(reason)
+        noise = 0.0 if last_release is None or entry.guessed else last_release.noise
+        self._authorize_and_log(replace(entry, noise=noise), lambda: self._charge_recipients(entry, last_release))
 
     def release(
         self,
@@ -328,18 +333,24 @@ class ReleaseGate:
         """Check the owner's policy, charge the privacy ledger, and write the release log, in that order."""
         chain_suffix, policy = None, self._policy
 
-        def admit() -> str:  # runs under the log's lock, so two processes cannot spend the same remaining budget
+        def charge_and_count() -> None:
             nonlocal chain_suffix
+            entries_before = len(self._ledger.releases)
+            chain_suffix = charge()
+            if len(self._ledger.releases) > entries_before:
+                save_entry_counts(self._ledger)
+
+        def admit() -> str:  # runs under the log's lock, so two processes cannot spend the same remaining budget
             reason = policy.refusal(entry, self._log.entries, self._account) if policy is not None else ""
             if not reason:
-                chain_suffix = charge()
+                charge_and_count()
             return reason
 
         with self._lock:
             if policy is not None:
                 entry = policy.annotate(entry)
             if entry.is_run_model:
-                chain_suffix = charge()
+                charge_and_count()
                 self._reservations.record_model(entry)
             else:
                 self._log.append(self._add_peer_names(entry), admit)
@@ -437,71 +448,3 @@ def _no_epsilon_warning(cost: ModelCost) -> str:
         f"{cause}, so this run's models state no epsilon. To get one, start a new run with a built-in model and "
         "without initial weights."
     )
-
-
-def provenance_refusal_reason(
-    source: ReleaseSource, ledger: Ledger, log: Sequence[ReleaseLogEntry] | None = None
-) -> str:
-    """Return an error message if a model has learned a dataset with a privacy budget without noise, or else ""."""
-    if source.provenance is None:
-        return ""
-    if log is None:
-        log = open_release_log().entries
-    named = set(source.provenance.runs)
-    datasets = [run.data for run in unaccounted_runs(ledger, log) if run.run in named and not run.has_noise]
-    if model_cost(source.provenance, source.data, ledger, log).lacks_noise:
-        datasets.append(source.data)
-    for data in datasets:
-        if ledger.limit(data) is not None:
-            return (
-                f"{data} has a privacy budget, but this model's weights may have learned its rows without noise. "
-                "Use a model that was trained by p2pfl start with --epsilon from the beginning."
-            )
-    return ""
-
-
-def model_refusal_reason(source: ReleaseSource, ledger: Ledger, log: Sequence[ReleaseLogEntry] | None = None) -> str:
-    """Return the reason why a stored model must not be sent to any peer, or an empty string if it may be sent.
-
-    A model may be sent if its dataset has no privacy budget, or if its run is recorded in the privacy ledger. No run
-    that it comes from may have trained without noise on a dataset that has a budget. An outdated ledger cannot tell
-    what a private model costs.
-    """
-    if reason := provenance_refusal_reason(source, ledger, log):
-        return reason
-    if ledger.missing_releases_error and _uses_privacy_budget(source, ledger, log):
-        return ledger.missing_releases_error
-    if ledger.limit(source.data) is None or any(
-        release.run and release.run == source.run for release in ledger.releases_for(source.data)
-    ):
-        return ""
-    return (
-        f"{source.data} has a privacy budget, but the training of this model is not recorded in the privacy ledger. "
-        "Use a model that was trained by p2pfl start with --epsilon."
-    )
-
-
-def _uses_privacy_budget(source: ReleaseSource, ledger: Ledger, log: Sequence[ReleaseLogEntry] | None) -> bool:
-    """Return whether a stored model's dataset has a budget, or the model may come from a run with noise."""
-    if source.run or ledger.limit(source.data) is not None:  # a named run may be one that the ledger has lost
-        return True
-    if source.provenance is None:
-        return False
-    if log is None:
-        log = open_release_log().entries
-    private_runs = {release.run for release in ledger.releases} | {entry.run for entry in log if entry.noise}
-    return not private_runs.isdisjoint(source.provenance.runs)
-
-
-def totals_refusal_reason(data: str) -> str:
-    """Return the reason why exact totals of a dataset must not be released, or an empty string if they may be."""
-    advice = "Exact totals contain no noise and cannot be charged to the budget. Query a different dataset."
-    enclosing_dataset = counted_as(Path(data)) if Path(data).is_absolute() else ""
-    if name := data if data in counted() else enclosing_dataset:
-        return f"{name} has a privacy budget. {advice}"
-    ledger = Ledger()
-    if sharing_note := ledger.shared_budget_note(data):
-        return " ".join(
-            filter(None, (f"{sharing_note.removesuffix('.')}. {advice}", ledger.separate_budget_hint(data)))
-        )
-    return ""

@@ -115,11 +115,12 @@ class Ledger:
         shown = JsonFile(self._folder / SHOWN, Shown).read()
         if shown is None or self._log.matches_head(shown.count, shown.head):
             return ""
-        return (
-            f"the privacy ledger {self.path} is an outdated copy: it does not list some models that other peers have "
-            f"received. Restore the latest backup of {self._folder}. If there is no backup, run 'p2pfl privacy "
-            "rebuild', which marks every privacy budget as spent."
-        )
+        return describe_outdated_ledger(self.path, "some models that other peers have received")
+
+    @property
+    def is_rebuilt(self) -> bool:
+        """Whether `p2pfl privacy rebuild` has replaced an earlier ledger with this one."""
+        return self._log.count > len(self.releases)
 
     def append(self, release: Release, refusal: Callable[[], str] = lambda: "") -> None:
         """Append a release to the privacy ledger and sync it to disk.
@@ -256,6 +257,15 @@ class Ledger:
     limited_by = limiting_dataset  # name in release 0.1.0
     shared_with = shared_budget_note  # name in release 0.1.0
     limits_of = limits_for  # name in release 0.1.0
+
+
+def describe_outdated_ledger(path: Path, missing: str) -> str:
+    """Return the error message for a ledger that does not list what the phrase `missing` names."""
+    return (
+        f"the privacy ledger {path} is an outdated copy: it does not list {missing}. Restore the latest backup of "
+        f"{path.parent}. If there is no backup, run 'p2pfl privacy rebuild', which may mark every privacy budget as "
+        "spent."
+    )
 
 
 def remember_shown(count: int, head: bytes) -> None:

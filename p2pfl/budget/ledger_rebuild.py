@@ -16,10 +16,13 @@ from tempfile import TemporaryDirectory
 import msgspec
 
 from p2pfl.budget.ledger import SHOWN, Ledger, Limit, Shown, delta_for, limits
+from p2pfl.budget.log import ReleaseLogEntry
+from p2pfl.budget.lost_entries import count_lost_entries, save_entry_counts
+from p2pfl.budget.model_cost import UnaccountedRun, record_unaccounted_run
 from p2pfl.budget.row_overlaps import load_overlaps
 from p2pfl.privacy.accounting import Spend, compute_epsilon
 from p2pfl.privacy.release_chain import Release, release_spends
-from p2pfl.storage.files.home import explain_write_errors, home, lock_folder
+from p2pfl.storage.files.home import explain_write_errors, home, lock_folder, make_private_folder
 from p2pfl.storage.files.json_file import JsonFile
 from p2pfl.storage.files.signed_log import OFFSET_FILE, E, LogOffset, SignedLog, readable_entries
 
@@ -39,7 +42,10 @@ def rebuild_ledger(others: Iterable[str] = ()) -> list[str]:
         UsageError: The ledger's folder cannot be read or written.
     """
     folder = home() / "ledger"
+    make_private_folder(folder)  # it may have been deleted
     names = {*others, *limits(folder), *load_overlaps(folder)}
+    log_file = home() / "log" / f"{_LOG_NAME}.jsonl"
+    names.update(entry.data for entry in readable_entries(log_file, ReleaseLogEntry) if entry.noise)
 
     def make(new_folder: Path) -> None:
         for name in ("limits.json", "rows.json"):
@@ -54,11 +60,15 @@ def rebuild_ledger(others: Iterable[str] = ()) -> list[str]:
         for release in readable_entries(folder / f"{_LOG_NAME}.jsonl", Release):
             ledger.append(release)
             names.add(release.data)
+        for run, data in count_lost_entries(ledger):
+            names.add(data)
+            record_unaccounted_run(UnaccountedRun(run, data, has_noise=True))
         for data in sorted(names):
             if (placeholder := _exhausting_release(ledger, data)) is not None:
                 ledger.append(placeholder)
 
     _replace_log_files(folder, make)
+    save_entry_counts(Ledger(), forget_lost=True)
     return sorted(names)
 
 

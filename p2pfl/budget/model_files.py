@@ -13,7 +13,9 @@ import msgspec
 
 from p2pfl.budget.ledger import Ledger, counted, name_of
 from p2pfl.budget.log import open_release_log
+from p2pfl.budget.lost_entries import outdated_ledger_error
 from p2pfl.budget.model_cost import model_cost
+from p2pfl.budget.refusals import provenance_refusal_reason
 from p2pfl.budget.source import ReleaseSource
 from p2pfl.errors import UsageError
 from p2pfl.privacy.provenance import Provenance
@@ -59,6 +61,26 @@ def resolve_model_source(model: Path, metadata: ModelMetadata) -> ReleaseSource:
     return replace(source, provenance=provenance)
 
 
+def is_trained_without_noise(model: Path, metadata: ModelMetadata) -> bool:
+    """Return whether a file comes from a simulation, or from a run on this machine that added no noise."""
+    if (recorded := load_model_source(model)) is not None:
+        return not recorded.run
+    return not metadata.network and metadata.protection in (None, SIMULATED)
+
+
+def initial_model_refusal(model: Path, metadata: ModelMetadata, data: str, ledger: Ledger) -> str:
+    """Return why a run on `data` must not continue a model that has learned a budgeted dataset without noise, or ""."""
+    if is_trained_without_noise(model, metadata):
+        source = resolve_model_source(model, metadata)
+        if ledger.limit(source.data) is not None:
+            return (
+                f"{model} was trained on {source.data} without differential privacy, but that data has a privacy "
+                "budget. Start without --init, or from a model that was trained by p2pfl start with --epsilon."
+            )
+    reason = provenance_refusal_reason(ReleaseSource(data, provenance=Provenance(metadata.origin.runs)), ledger)
+    return f"cannot use --init {model}: {reason}" if reason else ""
+
+
 def _preceding_runs(data: str, provenance: Provenance) -> Provenance:
     """Return the private runs on a dataset that began before the listed runs had ended."""
     runs = [release.run for release in Ledger().releases_for(data) if release.steps and release.run]
@@ -83,9 +105,9 @@ def describe_average(metadata: ModelMetadata, source: ReleaseSource, provenance:
     own = metadata.protection
     if own is None or not own.epsilon:
         return metadata
-    log = open_release_log().entries
-    privacy = model_cost(provenance, source.data, Ledger(), log).privacy(own.delta)
-    if not privacy.epsilon:
+    log, ledger = open_release_log(), Ledger()
+    privacy = model_cost(provenance, source.data, ledger, log.entries).privacy(own.delta)
+    if not privacy.epsilon or outdated_ledger_error(ledger, log):
         return msgspec.structs.replace(metadata, privacy=UNACCOUNTED)
     privacy = msgspec.structs.replace(privacy, epsilon=max(privacy.epsilon, own.epsilon))
     return msgspec.structs.replace(metadata, privacy=privacy)

@@ -24,7 +24,7 @@ from p2pfl.budget.shared_budgets import strip_reader_options
 from p2pfl.data.sources.row_values import MAX_COLUMNS, hash_column, hash_row_sample, sample_row_indices
 from p2pfl.data.tables.parsing.decoding import is_table, read_text, sheet_names
 from p2pfl.data.tables.parsing.files import TableFile, is_string_column, read_table
-from p2pfl.errors import DataError
+from p2pfl.errors import DataError, UsageError
 from p2pfl.privacy.row_sketch import CellHasher, TableSketch, Words, build_sketch, merge_chunks
 
 if TYPE_CHECKING:  # importing PyTorch takes seconds, and tables do not need it
@@ -61,16 +61,17 @@ def store_row_hashes(
     if not (spends or budgets):
         return
     # Files with a budget may have changed, or an earlier release may have stored less information about them.
-    for name in sorted(budgets - {data}):
+    for name in sorted((budgets | _unaccounted_datasets()) - {data}):
         _store_dataset_hashes(name, ())
     _store_dataset_hashes(data, examples, spends)
 
 
-def store_unaccounted_row_hashes(data: str) -> None:
-    """Hash the other files that were trained on without noise, so that `data` is recognized if it has their rows."""
-    log = open_release_log().entries
-    for name in sorted({run.data for run in unaccounted_runs(Ledger(), log)} - {data}):
-        _store_dataset_hashes(name, ())
+def _unaccounted_datasets() -> set[str]:
+    """Return the datasets that were trained on without noise, whose rows another file may share."""
+    try:
+        return {run.data for run in unaccounted_runs(Ledger(), open_release_log().entries)}
+    except UsageError:  # the gate sends nothing while these records are damaged, but a limit can still be set
+        return set()
 
 
 def _store_dataset_hashes(data: str, examples: "Sequence[Examples]", spends: bool = True) -> None:

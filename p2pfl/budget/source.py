@@ -1,8 +1,15 @@
 """Defines the origin of released data, separately from the release gate so that listings need not import it."""
 
+import base64
+import secrets
 from dataclasses import dataclass
 
 from p2pfl.privacy.provenance import Provenance
+
+
+def random_id() -> str:
+    """Return a random 128-bit id, encoded as 26 base32 characters."""
+    return base64.b32encode(secrets.token_bytes(16)).decode().rstrip("=").lower()
 
 
 @dataclass(frozen=True)

@@ -13,6 +13,7 @@ from torch import nn
 from p2pfl.averaging.method import CustomComponent
 from p2pfl.budget.account import Account
 from p2pfl.budget.gate import ReleaseAccount, ReleasePolicy
+from p2pfl.budget.source import random_id
 from p2pfl.data.examples import JSON, Data, Task
 from p2pfl.errors import IdentityTaken, UsageError
 from p2pfl.events import Sink
@@ -32,7 +33,7 @@ from p2pfl.live.argument_groups import (
     TrainingArguments,
 )
 from p2pfl.live.driver.learner_setup import Build
-from p2pfl.live.peer_setup import random_id, set_up_peer
+from p2pfl.live.peer_setup import set_up_peer
 from p2pfl.live.result import Result
 from p2pfl.live.run import LivePeerRun, acquire_access
 from p2pfl.network.http.in_process_shortcut import InProcessRegistry

@@ -1,14 +1,13 @@
 """Turns the arguments of `Peer` into its configuration."""
 
-import base64
 import os
-import secrets
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any, Protocol
 
 from p2pfl.averaging.method import CustomComponent
+from p2pfl.budget.source import random_id
 from p2pfl.data.examples import Data
 from p2pfl.events import CHECK_DATA, GPU_UNUSABLE, Sink
 from p2pfl.learning.devices import DeviceChoice
@@ -121,11 +120,6 @@ def set_up_peer(given: PeerArguments, warn: _WarningCallback) -> PeerSetup:
         earlier=earlier,
     )
     return PeerSetup(config, requested, tracker_sink)
-
-
-def random_id() -> str:
-    """Return a random 128-bit id, encoded as 26 base32 characters."""
-    return base64.b32encode(secrets.token_bytes(16)).decode().rstrip("=").lower()
 
 
 def _read_options(given: PeerArguments) -> ReadOptions:

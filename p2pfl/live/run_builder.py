@@ -3,6 +3,7 @@
 from collections.abc import Iterable
 from dataclasses import replace
 
+from p2pfl.budget.gate import ReleasePolicy
 from p2pfl.errors import SchemaMismatch, UsageError
 from p2pfl.events import CHECK_DATA, Told
 from p2pfl.learning.learner import Learner
@@ -89,6 +90,8 @@ class RunBuilder:
                     + " reveal the model of a peer that takes part in only one of them. "
                     + worded("Remove --seed.", in_loop="Remove `seed`.")
                 )
+            policy = peer.release.gate
+            run.provenance.is_fresh = isinstance(policy, ReleasePolicy) and policy.has_fresh_weights
             if self._has_custom_model(recipe.model):  # the user's code or a proposal may have loaded any weights
                 run.provenance.adopt(UNKNOWN_ORIGIN)
             self.close_gate()  # the gate of an earlier recipe, if any

@@ -48,12 +48,17 @@ class ProvenanceTracker:
     """The provenance of a training peer's weights, which grows with all weights that it adopts.
 
     A driver that uses it from several threads passes a lock.
+
+    Attributes:
+        is_fresh: Whether all members are known to start from untrained weights. The origin then stays known, even if a
+            member could not verify that itself.
     """
 
     def __init__(self, lock: AbstractContextManager[object] | None = None) -> None:
         self.current = Provenance()
+        self.is_fresh = False
         self._lock = lock or nullcontext()
 
     def adopt(self, provenance: Provenance) -> None:
         with self._lock:
-            self.current |= provenance
+            self.current |= Provenance(provenance.runs) if self.is_fresh else provenance

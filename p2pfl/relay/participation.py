@@ -18,8 +18,10 @@ import msgspec
 import numpy as np
 
 from p2pfl.budget.gate import ReleaseGate
+from p2pfl.budget.ledger import Ledger
+from p2pfl.budget.refusals import model_refusal_reason
 from p2pfl.budget.source import ReleaseSource
-from p2pfl.errors import ModelError, NetworkError, ProtocolError, UsageError
+from p2pfl.errors import BudgetError, ModelError, NetworkError, ProtocolError, UsageError
 from p2pfl.printable import without_period
 from p2pfl.privacy.aggregation.ckks import check_ciphertexts
 from p2pfl.privacy.aggregation.homomorphic import (
@@ -161,6 +163,8 @@ class _RelaySession:
         # Check the model before uploading anything. Otherwise, the other members would wait for it indefinitely.
         if entry is None:
             check_range(vector.numpy(), round.weight, round.num_members)
+            if reason := model_refusal_reason(round.source, Ledger()):
+                raise BudgetError(reason)
         cards = await self._sync_cards()
         names = {peer: round.group.decrypt_name(card) for peer, card in cards.items()}
         result = RelayRoundProgress(tuple(sorted(names.values())))

@@ -13,6 +13,7 @@ import torch
 from torch import nn
 
 from p2pfl.averaging.attacks.selection import excess_attackers_warning, select_byzantine_peers
+from p2pfl.budget.model_cost import record_simulation
 from p2pfl.data.partition import union_of_partitions
 from p2pfl.data.sources.load import is_builtin_data
 from p2pfl.data.sources.seen_rows import record_split
@@ -402,7 +403,12 @@ def _with_training_record(problem: Problem, options: SimulationOptions) -> tuple
         if problem.validation is not None:
             validation = data.train.subset(torch.from_numpy(union_of_partitions(problem.parts))), problem.validation
         record_split(record, data.train, data.test, validation)
-    return replace(problem, record_ids=record.ids), [] if options.baseline else warnings
+    paths = {each.train.origin for each in problem.files or (data,)} - {""}
+    provenance = None
+    if options.folder is not None and paths:
+        with record.guarded():
+            provenance = record_simulation(paths)
+    return replace(problem, record_ids=record.ids, provenance=provenance), [] if options.baseline else warnings
 
 
 def _load_starting_state(

@@ -5,6 +5,7 @@ import shutil
 
 import numpy as np
 import pytest
+from safetensors.torch import save_file
 
 import p2pfl
 from p2pfl.budget.gate import ReleaseGate
@@ -15,6 +16,7 @@ from p2pfl.budget.row_hashes import store_row_hashes
 from p2pfl.errors import BudgetError, UsageError
 from p2pfl.fits.queries.secure_statistics import secure_statistics_async
 from p2pfl.grid.publication.publish import publish
+from p2pfl.learning.models.named import build_model
 from p2pfl.live.access.discovery import no_discovery
 from p2pfl.storage.models.model_files import read_model_metadata
 from tests.support.messages import naming
@@ -89,3 +91,34 @@ def test_statistics_on_copied_data_respect_limit_of_original(data):
     copy = shutil.copy(data, data.with_name("copy.npz"))
     with pytest.raises(BudgetError, match=r"rows\.npz"):
         asyncio.run(secure_statistics_async({"x": range(20)}, min_peers=3, dataset=str(copy), wait_s=0))
+
+
+def simulate(data, out, **settings):
+    run = p2pfl.simulate(data=str(data), model="logistic", peers=2, rounds=1, out=data.parent / out, **settings)
+    return run.folder / "models" / "mean.safetensors"
+
+
+@pytest.mark.system
+@pytest.mark.sampled(1)
+@pytest.mark.parametrize("source", ["same file", "copy", "with noise", "another machine"])
+def test_simulated_model_counts_as_trained_without_noise(data, home, source):
+    rows = shutil.copy(data, data.with_name("copy.npz")) if source == "copy" else data
+    simulated = simulate(rows, "trial", **({"noise": 4.0, "classes": "0,1"} if source == "with noise" else {}))
+    if source == "another machine":  # only the name of the data is left
+        shutil.rmtree(home / "ledger")
+        shutil.rmtree(home / "log")
+    continued = train(data, "continued", noise=4.0, init=simulated)
+    assert not read_model_metadata(continued).protection.epsilon
+    set_limit(str(data), Limit())
+    with pytest.raises(BudgetError, match=naming("privacy budget", "without noise")):
+        upload(continued)
+    with pytest.raises(UsageError, match=naming("--init", "privacy budget")):
+        train(data, "refused", noise=4.0, init=simulated)
+
+
+@pytest.mark.exhaustive
+def test_simulation_costs_nothing_for_weights_that_do_not_come_from_it(data):
+    assert simulate(data, "first").read_bytes() == simulate(data, "second").read_bytes()
+    plain = data.with_name("plain.safetensors")
+    save_file(build_model("logistic", (4,), 2).state_dict(), plain)
+    assert read_model_metadata(train(data, "private", noise=4.0, init=plain)).protection.epsilon

@@ -20,7 +20,16 @@ from p2pfl.privacy.accounting import Spend, compute_epsilon
 from p2pfl.privacy.release_chain import Release
 from tests.support.commands import run_command
 from tests.support.messages import line_mentions, mentions
-from tests.support.proposals import NO_NOISE_POLICY, OTHER, SCIENTIST, WEIGHTS, make_gate, proposal, request
+from tests.support.proposals import (
+    NO_NOISE_POLICY,
+    OTHER,
+    SCIENTIST,
+    WEIGHTS,
+    make_gate,
+    proposal,
+    publish_scans,
+    request,
+)
 
 Run = Callable[..., tuple[int, str, str]]
 MANUAL_APPROVAL_POLICY = 'recipes = ["train"]\nnoise = false\n'
@@ -36,8 +45,10 @@ def run(monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) -> 
     return run
 
 
-def queue_request(policy: str = MANUAL_APPROVAL_POLICY, nonce: int = 0, **settings: Any) -> str:
-    training_request = request(policy, proposal(nonce, **settings), now=datetime.now(UTC), proposer_name="alice")
+def queue_request(policy: str = MANUAL_APPROVAL_POLICY, nonce: int = 0, data: str = "scans", **settings: Any) -> str:
+    training_request = request(
+        policy, proposal(nonce, **settings), data=data, now=datetime.now(UTC), proposer_name="alice"
+    )
     return RequestQueue().put(training_request, WEIGHTS).id
 
 
@@ -74,11 +85,11 @@ def test_policy_explain_lists_presets_with_permissions(run: Run) -> None:
     assert all(sentence in run("policy", "explain", "locked")[1] for sentence in presets[-1]["sentences"])
 
 
-def test_request_can_be_listed_shown_approved_and_revoked(run: Run) -> None:
+def test_request_can_be_listed_shown_approved_and_revoked(run: Run, tmp_path: Path) -> None:
     status, out, err = run("requests")
     assert (status, out.count("\n"), err) == (0, 1, "")
     assert mentions(out, "no requests")
-    id = queue_request()
+    id = queue_request(data=publish_scans(tmp_path))
     out = run("requests")[1]
     assert [
         word for word in (id[:8], "waiting", "alice", "scans", "to read forms", "no noise") if word not in out

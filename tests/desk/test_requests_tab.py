@@ -25,15 +25,17 @@ from p2pfl.privacy.release_chain import Release
 from p2pfl.storage.keys.known_peers import KnownPeer, store_known_peers
 from p2pfl.storage.keys.network_keys import create_network
 from tests.support.messages import mentions, naming
-from tests.support.proposals import GRAPH_SUMMARY, OTHER, SCIENTIST, WEIGHTS, proposal, request
+from tests.support.proposals import GRAPH_SUMMARY, OTHER, SCIENTIST, WEIGHTS, proposal, publish_scans, request
 
 NO_NOISE_POLICY = 'recipes = ["train"]\nnoise = false\n'
 NOISE_POLICY = 'recipes = ["train"]\nepsilon = 8.0\n'
 SECURE_SETTINGS = {"secure": True, "topology": "complete", "min_peers": 5}
 
 
-def queue_request(policy: str = NO_NOISE_POLICY, nonce: int = 0, **settings: Any) -> TrainingRequest:
-    new_request = request(policy, proposal(nonce, **settings), now=datetime.now(UTC), proposer_name="alice")
+def queue_request(
+    policy: str = NO_NOISE_POLICY, nonce: int = 0, data: str = "scans", **settings: Any
+) -> TrainingRequest:
+    new_request = request(policy, proposal(nonce, **settings), data=data, now=datetime.now(UTC), proposer_name="alice")
     return RequestQueue().put(new_request, WEIGHTS)
 
 
@@ -137,7 +139,7 @@ def test_approved_request_counts_against_budget_before_it_runs() -> None:
     RequestQueue().approve(second.id, datetime.now(UTC))
     RequestQueue().revoke(first.id)
     assert summary_of(third).budgets[0].before == pytest.approx(4, abs=0.05)
-    TrainingRecord(request=second.id, state="failed").save()
+    RequestQueue().mark_ended(second.id)  # as the node does after a failure
     assert summary_of(third).budgets[0].before == 0
 
 
@@ -224,8 +226,8 @@ def test_request_cannot_be_approved_after_policy_expires() -> None:
 class TestRequestsTab:
     """The actions that the browser sends, and the state that it receives."""
 
-    def test_decision_is_returned_immediately_and_streamed(self) -> None:
-        queued, tab = queue_request(), RequestsTab(ConsoleContext())
+    def test_decision_is_returned_immediately_and_streamed(self, tmp_path) -> None:
+        queued, tab = queue_request(data=publish_scans(tmp_path)), RequestsTab(ConsoleContext())
         summary = tab.actions["ask"]({"id": queued.id, "text": " Who pays? "})["request"]
         assert [inquiry["text"] for inquiry in summary["inquiries"]] == ["Who pays?"]
         assert mentions(summary["standing"], "your question", "alice", "not answered")

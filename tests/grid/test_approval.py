@@ -221,8 +221,8 @@ class TestLedger:
         assert Ledger().epsilon("scans", 1e-5) == pytest.approx(compute_epsilon([Spend(2.0, 0.05, 60)], 1e-5))
 
     def test_only_the_proposer_gets_weights_that_may_lack_noise_once_there_is_a_budget(self) -> None:
-        record_unaccounted_run(UnaccountedRun("plain", "scans"))
         gated_run = self.start_with_account(self.POLICY + 'model = "members"')
+        record_unaccounted_run(UnaccountedRun("plain", "scans"))
         release_round(gated_run, 0, self.NOISY_SETTINGS)
         set_limit("scans", Limit())
         gated_run.approved.release_final_model(1, SCIENTIST, UNKNOWN_ORIGIN)
@@ -253,10 +253,11 @@ class TestLedger:
         single_run_epsilon = compute_epsilon([Spend(2.0, 0.05, 20)], 1e-5)
         policy = self.POLICY.replace("100.0", f"{1.2 * single_run_epsilon}")
         runs = []
-        for index in range(2):
-            proposed = proposal(index, noise=2.0, steps=20, rounds=1)
+        # Earlier releases approved each request without regard to the other.
+        requests = [request(policy, proposal(index, noise=2.0, steps=20, rounds=1)) for index in range(2)]
+        for index, approved in enumerate(requests):
             account = Account(Ledger(), "scans", "me", f"run {index}", self.PLAN)
-            runs.append(start_run(submit_request(policy, proposed), proposed, account=account))
+            runs.append(start_run(RequestQueue().put(approved, WEIGHTS).id, approved.proposal, account=account))
         assert [gated_run.gate.refusal() for gated_run in runs] == ["", ""]
         release_round(runs[0], 0, self.NOISY_SETTINGS)
         assert mentions(runs[1].gate.refusal(), "proposer", "exceed", "epsilon")

@@ -4,7 +4,8 @@ import msgspec
 import pytest
 
 from p2pfl.errors import RecipeError
-from p2pfl.grid.training.owner_training import approved_settings, check_recipe_approved
+from p2pfl.grid.training.owner_loop import run_settings
+from p2pfl.grid.training.owner_training import check_recipe_approved
 from p2pfl.recipe.from_settings import RequestedSettings, build_network_recipe
 from p2pfl.recipe.recipe import NetworkRecipe
 from tests.support.messages import naming
@@ -12,7 +13,7 @@ from tests.support.proposals import NO_NOISE_POLICY, proposal, request
 
 
 def test_approved_settings_are_complete() -> None:
-    settings = approved_settings(request(NO_NOISE_POLICY, proposal(steps=7, lr=0.5)))
+    settings = run_settings(proposal(steps=7, lr=0.5), "ab" * 32)
     assert (settings["steps"], settings["lr"], settings["model"]) == (7, 0.5, f"graph-{'ab' * 16}")
     unspecified = set(NetworkRecipe.__struct_fields__) - set(settings)
     # Steps override epochs, noise can only be added, and the classes come from the proposal. The next test covers the
@@ -48,7 +49,7 @@ def test_approved_settings_are_complete() -> None:
 )
 def test_unapproved_setting_unknown_to_release_0_1_0_is_rejected(name: str, value: object) -> None:
     approved = request(NO_NOISE_POLICY, proposal(steps=7, lr=0.5))
-    recipe = build_network_recipe(approved_settings(approved) | {"classes": "no,yes"})
+    recipe = build_network_recipe(run_settings(approved.proposal, approved.asked.graph) | {"classes": "no,yes"})
     assert check_recipe_approved(recipe, approved) is recipe
     with pytest.raises(RecipeError, match=naming(f"{name} = {value}", "approved")):
         check_recipe_approved(msgspec.structs.replace(recipe, **{name: value}), approved)

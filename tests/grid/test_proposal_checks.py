@@ -16,7 +16,7 @@ from p2pfl.grid.child.jobs import CheckProposalJob
 from p2pfl.grid.node.file_watch import scan_dataset_files
 from p2pfl.grid.policy.proposal import Proposal
 from p2pfl.grid.policy.queue import RequestQueue
-from p2pfl.grid.training.owner_training import get_approved_dataset
+from p2pfl.grid.training.approved_dataset import get_approved_dataset
 from p2pfl.grid.training.proposal_checks import check_proposal
 from p2pfl.grid.training.proposing import build_proposal
 from p2pfl.safe_graph.export import export

@@ -20,6 +20,7 @@ from p2pfl.grid.node.requests import Request
 from p2pfl.grid.policy.presets import PRESETS
 from p2pfl.grid.publication.publish import publish
 from p2pfl.storage.keys.network_keys import join_network, load_key_ring
+from p2pfl.storage.models.model_files import read_model_metadata
 from p2pfl.trust.identity import Identity
 from p2pfl.trust.network_key import GRID_PURPOSE
 from p2pfl.types import PeerId
@@ -163,7 +164,9 @@ def start_leaking_member(key: str, sample: bytes, address: str) -> Network:
 @pytest.mark.exhaustive
 @pytest.mark.computes
 @pytest.mark.waits(20)
-def test_published_model_has_no_epsilon_if_one_owner_has_none(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_after_training_without_noise_only_built_in_model_has_epsilon(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     policy = tmp_path / "policy.toml"
     policy.write_text('recipes = ["train"]\nwho = ["members"]\nepsilon = 8.0\nmodel = "members"\n', encoding="utf-8")
     with Live(tmp_path / "ann") as ann, Live(tmp_path / "ben") as ben:
@@ -180,8 +183,14 @@ def test_published_model_has_no_epsilon_if_one_owner_has_none(tmp_path: Path, mo
         with Network(GridNode("sofia", key=ann.key.token, observer=True, interface=LOOPBACK)) as network:
             ann.wait_until("both datasets are found", lambda: len(network.search("#digits")) == 2)
             run = network.propose(nn.Sequential(nn.Flatten(), nn.Linear(784, 10)), data="#digits", rounds=2, epsilon=2)
-            answers = run.wait(4 * TIMEOUT_S).refresh().answers
+            assert {reply.name: reply.standing.state for reply in run.refresh().answers}["ben"] == "waiting"
+            assert ben.command("owner", "requests", "approve", run.id).wait_for_exit() == 0
+            with pytest.warns(UserWarning, match="no epsilon for the rows of ben"):
+                answers = run.wait(4 * TIMEOUT_S).refresh().answers
             run.model()
+            built_in = network.propose("logistic", data="#digits", rounds=2, epsilon=2).wait(4 * TIMEOUT_S)
+            assert read_model_metadata(built_in.fetch()).protection.covers_origin
+            assert [reply.standing.model_epsilon for reply in built_in.refresh().answers] == [2.0, 2.0]
     assert {answer.name: answer.standing.model_epsilon for answer in answers} == {"ann": 2.0, "ben": 0.0}
     card = publish("digits", run.id).card
     assert not card.epsilon

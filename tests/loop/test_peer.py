@@ -315,9 +315,11 @@ def test_dataset_with_a_budget_is_refused(tmp_path, monkeypatch):
 def test_network_with_other_kind_of_training_is_refused(settings, word):
     loops, site = Loops(), Site(1)
     options = loops.options("site-0", wait_s=0.3, **settings)
-    waiting = start(p2pfl.Peer(options.pop("name"), lambda recipe: threading.Event().wait(0.3), **options).run_sync)
+    refused = threading.Event()  # the other peer must stay until the loop has seen its settings
+    waiting = start(p2pfl.Peer(options.pop("name"), lambda recipe: refused.wait(TIMEOUT_S), **options).run_sync)
     with pytest.raises(RecipeError, match=word):
-        loops.train(site, 1)
+        start(loops.train, site, 1).result(TIMEOUT_S)
+    refused.set()
     waiting.exception(TIMEOUT_S)
 
 

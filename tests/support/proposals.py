@@ -2,6 +2,7 @@
 
 import hashlib
 from datetime import UTC, datetime
+from pathlib import Path
 from typing import Any
 
 from p2pfl.budget.account import Account
@@ -47,6 +48,15 @@ def request(
     parsed_policy = parse_policy(policy, "rules.toml") if isinstance(policy, str) else policy
     arguments = {"facts": GRAPH_SUMMARY, "dataset": "scans", "data": "scans", "samples": 1000, "now": NOW, **overrides}
     return review_proposal(submitted or proposal(), proposer, policy=parsed_policy, **arguments)
+
+
+def publish_scans(folder: Path) -> str:
+    """Publish a table under the name that `request` uses, and return its name in the ledger."""
+    from p2pfl.grid.catalog.dataset_publication import make_dataset_source, publish_dataset
+
+    table = folder / "scans.csv"
+    table.write_text("\n".join(["age,ill", *(f"{20 + row},{row % 2}" for row in range(40))]), encoding="utf-8")
+    return publish_dataset("scans", make_dataset_source(str(table), target="ill")).ledger_name
 
 
 def make_gate(approved: ApprovedRun, account: Account | None = None) -> ReleaseGate:

@@ -11,12 +11,13 @@ from p2pfl.cli.options import common as options
 from p2pfl.cli.output import printing
 from p2pfl.cli.output.tables import number_column, print_table, text_column
 from p2pfl.errors import P2pflError
-from p2pfl.printable import printable
+from p2pfl.printable import pluralize, printable
 
 if TYPE_CHECKING:
     from p2pfl.budget.log import ReleaseLogEntry
     from p2pfl.budget.runs import RecipientSummary, RunReleaseSummary
     from p2pfl.desk.shared.release_summary import DisplayNames
+    from p2pfl.storage.files.signed_log import SignedLog
 
 EXAMPLES = """Examples:
 
@@ -52,7 +53,6 @@ def command(
     from p2pfl.budget.runs import summarize_sent_models
     from p2pfl.desk.shared.budgets import make_epsilon_lookup
     from p2pfl.desk.shared.release_summary import summarize_releases
-    from p2pfl.grid.policy.release_counts import count_ledger_differences
 
     log = open_release_log()  # also verifies every signature
     try:
@@ -69,18 +69,19 @@ def command(
     latest = slice(-last, None)
     report: dict[str, Any] = {"path": str(log.path), "entries": len(log.entries), "head": log.heads[-1].hex()}
     if verify:
-        missing_from_ledger, missing_from_log = count_ledger_differences(log.entries, Ledger().releases)
-        report |= {"unaltered": True, "not_in_ledger": missing_from_ledger, "only_in_ledger": missing_from_log}
+        report |= _compare_with_ledger(log)
     if json:
         report["releases"] = [asdict(item) for item in entries if _is_request_result(item)][latest]
         report["other_releases"] = [asdict(item) for item in entries if not _is_request_result(item)][latest]
         report["runs"] = [{**asdict(run), "sent": [asdict(item) for item in run.sent]} for run in runs[latest]]
         printing.print_json(report)
-        return
     console = printing.console(json)
-    if verify:
+    if verify and not json:
         for line in _verification_report(report):
-            printing.print_line(console, line)
+            printing.print_line(console, printable(line))
+    if report.get("ledger_error"):
+        raise typer.Exit(1)
+    if verify or json:
         return
     if not entries and not runs:
         console.print(Text("this machine has not released any data" + (" for this request" if request else "")))
@@ -106,6 +107,22 @@ def command(
         print_table(console, columns, (tuple(map(printable, _entry_row(item, names))) for item in entries[latest]))
         if 0 < last < len(entries):
             console.print(Text(f"showing the latest {last} of {len(entries)} entries. Use --last 0 to show all."))
+
+
+def _compare_with_ledger(log: "SignedLog[ReleaseLogEntry]") -> dict[str, Any]:
+    from p2pfl.budget.ledger import Ledger
+    from p2pfl.budget.lost_entries import count_lost_entries, outdated_ledger_error
+    from p2pfl.grid.policy.release_counts import count_ledger_differences
+
+    ledger = Ledger()
+    error = outdated_ledger_error(ledger, log)
+    lost_rounds, unlogged_rounds = count_ledger_differences(log.entries, ledger.releases)
+    return {
+        "unaltered": True,
+        "not_in_ledger": max(lost_rounds, count_lost_entries(ledger).total()),
+        "only_in_ledger": unlogged_rounds,
+        "ledger_error": error,
+    }
 
 
 def _zero_epsilon(run: str) -> float:
@@ -161,10 +178,10 @@ def _verification_report(report: dict[str, Any]) -> list[str]:
         "entries)"
     ]
     if report["not_in_ledger"]:
-        lines.append(
-            f"{report['not_in_ledger']} logged rounds are missing from the privacy ledger. The ledger was replaced or "
-            "restored from an old copy."
-        )
+        cause = "" if report["ledger_error"] else " They were written off when the ledger was rebuilt."
+        lines.append(f"the privacy ledger lacks at least {pluralize(report['not_in_ledger'], 'release')}.{cause}")
+    if report["ledger_error"]:
+        lines.append(report["ledger_error"])
     if report["only_in_ledger"]:
         lines.append(
             f"{report['only_in_ledger']} rounds are in the privacy ledger but not in the log. Either the process "

@@ -95,20 +95,12 @@ def replay(
     """Show how a policy would decide on a request today. Nothing is modified."""
     from datetime import UTC, datetime
 
-    from p2pfl.budget.ledger import Ledger
-    from p2pfl.budget.log import open_release_log
-    from p2pfl.grid.policy.decision import decide_request
     from p2pfl.grid.policy.policy import read_policy
     from p2pfl.grid.policy.queue import RequestQueue
-    from p2pfl.grid.policy.release_counts import count_updates
-    from p2pfl.grid.policy.terms import load_release_history
+    from p2pfl.grid.policy.review import decide_now
 
     parsed_policy, stored_request = read_policy(policy), RequestQueue().get(request)
-    released_updates = count_updates(
-        open_release_log().entries, stored_request.data, stored_request.proposer if stored_request.asked.noise else None
-    )
-    history = load_release_history(stored_request.data, stored_request.proposer, released_updates, Ledger())
-    decision = decide_request(parsed_policy, stored_request.asked, history, datetime.now(UTC).date())
+    decision = decide_now(stored_request, parsed_policy, datetime.now(UTC))
     if json:
         result = {
             "request": stored_request.id,

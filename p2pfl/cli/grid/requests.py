@@ -99,9 +99,10 @@ def show(id: _RequestId, json: options.Json = False) -> None:
     """Show the proposer, purpose, privacy risk, budget cost and result of a request."""
     from p2pfl.desk.requests.details import privacy_loss_by_recipient, request_details
     from p2pfl.desk.requests.summary import load_owner_records, request_stage, summarize_request
-    from p2pfl.grid.policy.owner_decisions import find_study
+    from p2pfl.grid.owner_decisions import find_study
     from p2pfl.grid.policy.queue import RequestQueue
     from p2pfl.grid.policy.release_counts import count_releases
+    from p2pfl.grid.policy.review import will_lack_epsilon
 
     now = datetime.now(UTC)
     if study := find_study(id):
@@ -123,6 +124,7 @@ def show(id: _RequestId, json: options.Json = False) -> None:
             "operations": request.operations,
             "shapes": request.shapes,
             "warnings": request.asked.warnings,
+            "lacks_epsilon": will_lack_epsilon(request),
             "released": count_releases(records.log, request.id).models,
             "learned": learned,
             "questions": request.inquiries,
@@ -159,8 +161,10 @@ def approve(
     ] = None,
 ) -> None:
     """Approve a request, allowing its model to be trained or its study to be run, for this proposer only."""
+    from p2pfl.desk.requests.summary import NO_EPSILON_WARNING
     from p2pfl.desk.requests.tab import parse_expiry
-    from p2pfl.grid.policy.owner_decisions import approve_request
+    from p2pfl.grid.owner_decisions import approve_request
+    from p2pfl.grid.policy.review import will_lack_epsilon
     from p2pfl.grid.policy.study_queue import StudyRequest
 
     now = datetime.now(UTC)
@@ -171,7 +175,10 @@ def approve(
     else:
         assert request.approval is not None
         until = request.approval.expires
-        for warning in request.asked.risks:
+        warnings = list(request.asked.risks)
+        if will_lack_epsilon(request):
+            warnings.append(f"{NO_EPSILON_WARNING} To withdraw, run: p2pfl requests revoke {request.id[:8]}")
+        for warning in warnings:
             print_line(printing.console(False), printable(f"warning: {warning}"))
     message = f"request {request.id[:8]} is approved until {until:%Y-%m-%d}. To see what is released, run: p2pfl log"
     print_line(printing.console(False), message)
@@ -185,7 +192,7 @@ def deny(
     ],
 ) -> None:
     """Deny a request permanently."""
-    from p2pfl.grid.policy.owner_decisions import deny_request
+    from p2pfl.grid.owner_decisions import deny_request
 
     print_line(printing.console(False), f"request {deny_request(id, reason).id[:8]} is denied")
 
@@ -213,7 +220,7 @@ def revoke(id: _RequestId) -> None:
 
     Recipients keep the models that were already released.
     """
-    from p2pfl.grid.policy.owner_decisions import revoke_request
+    from p2pfl.grid.owner_decisions import revoke_request
 
     revoked = revoke_request(id)
     print_line(

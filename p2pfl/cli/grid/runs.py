@@ -2,6 +2,7 @@
 
 import time
 from collections.abc import Sequence
+from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any
 
@@ -14,13 +15,14 @@ from p2pfl.cli.output import printing
 from p2pfl.cli.output.help import CommandApp
 from p2pfl.cli.output.printing import print_line
 from p2pfl.cli.output.tables import number_column, print_table, text_column
-from p2pfl.errors import UsageError
+from p2pfl.errors import ModelError, UsageError
 from p2pfl.printable import format_percent, pluralize, printable, shell_quote, without_period
 
 if TYPE_CHECKING:
     from p2pfl.grid.client import Network
     from p2pfl.grid.training.proposing import ProposedRun
     from p2pfl.grid.training.run_records import RunRecord
+    from p2pfl.storage.models.model_metadata import ModelPrivacy
 
 app = CommandApp(
     help="List the training runs that you proposed to data owners, and download their models.\n\nThe list shows the "
@@ -197,6 +199,7 @@ def _poll_until_finished(console: Console, run: "ProposedRun", poll_interval_s: 
 
     last_printed: tuple[str, str, int] | None = None
     questions: dict[str, str] = {}
+    warning = ""
     with console.status("") as status:
         while (record := run.refresh()).state in _ACTIVE_STATES:
             running = [answer.standing for answer in record.answers if answer.standing.state == "running"]
@@ -215,6 +218,9 @@ def _poll_until_finished(console: Console, run: "ProposedRun", poll_interval_s: 
             if not console.is_terminal and last_printed != (record.state, participants, tenth):
                 print_line(console, printable(line))
             last_printed = record.state, participants, tenth
+            if record.epsilon_warning not in ("", warning):
+                warning = record.epsilon_warning
+                print_line(console, printable(f"warning: {warning}"))
             if record.questions != questions:
                 questions = record.questions
                 _print_questions(console, record, "press Ctrl-C and ")
@@ -259,9 +265,24 @@ def print_run(console: Console, run: "RunRecord", json: bool, model: Path | None
         print_line(console, printable(text))
     if run.state == "incomplete":
         print_line(console, INCOMPLETE_ADVICE)
+    if run.epsilon_warning:
+        print_line(console, printable(f"warning: {run.epsilon_warning}"))
     _print_questions(console, run)
-    if run.model_path.exists():
-        print_line(console, f"model: {model or run.model_path}")
+    if not run.model_path.exists():
+        return
+    if not run.epsilon_warning and (privacy := _model_privacy(run)) is not None:
+        print_line(console, f"privacy: {privacy}")
+    print_line(console, f"model: {model or run.model_path}")
+
+
+def _model_privacy(run: "RunRecord") -> "ModelPrivacy | None":
+    """Return the protection that the downloaded model states, or None if it was trained without noise."""
+    from p2pfl.storage.models.model_metadata import peek_model_metadata
+
+    with suppress(ModelError, OSError):  # a damaged file is reported when it is used
+        if (metadata := peek_model_metadata(run.model_path)) is not None:
+            return metadata.protection
+    return None
 
 
 def _accuracy_suffix(run: "RunRecord") -> str:
@@ -317,6 +338,7 @@ def run_to_json(run: "RunRecord") -> dict[str, Any]:
                 "metrics": answer.standing.metrics,
                 "averaged_with": run.averaged_with(answer),
                 "question": answer.standing.question,
+                "lacks_epsilon": answer.standing.lacks_epsilon,
                 "unheard": answer.unheard,
                 "asked": answer.asked,
             }

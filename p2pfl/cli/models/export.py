@@ -27,9 +27,9 @@ def command(
 ) -> None:
     """Write a model card (NAME.card.md), and an ONNX file that includes the preprocessing."""
     from p2pfl.analysis.model_card import model_card
-    from p2pfl.budget.gate import model_refusal_reason
     from p2pfl.budget.ledger import Ledger
     from p2pfl.budget.model_files import resolve_model_source
+    from p2pfl.budget.refusals import model_refusal_reason
     from p2pfl.learning.inference.predictor import open_saved_model
     from p2pfl.telemetry.run_folder.folder import RunFolder
 

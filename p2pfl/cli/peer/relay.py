@@ -167,7 +167,7 @@ def average(
     member_name = name or _default_member_name(ring.name)
     with console.status("loading the model …"):
         from p2pfl.budget.model_files import describe_average, resolve_model_source
-        from p2pfl.budget.row_hashes import store_row_hashes, store_unaccounted_row_hashes
+        from p2pfl.budget.row_hashes import store_row_hashes
         from p2pfl.privacy.aggregation.homomorphic import estimate_encryption_cost
         from p2pfl.relay.messages import RelayGroup
         from p2pfl.relay.participation import RelayRound, advance_round
@@ -194,8 +194,6 @@ def average(
     with console.status(f"contacting the relay at {at} …"):
         progress = asyncio.run(advance_round(at, relay_round, vector, layout, time.process_time))
     if progress.average is not None:
-        if metadata.protection is not None:
-            store_unaccounted_row_hashes(source.data)
         metadata = describe_average(metadata, source, progress.provenance)
         _save_average(progress.average, out, metadata, layout, relay_round)
     message = printable(_progress_message(progress, members, out))

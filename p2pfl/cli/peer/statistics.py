@@ -146,8 +146,8 @@ def _read_columns(
     Raises:
         UsageError: A column does not exist, or it has empty cells and `missing` is "refuse".
     """
-    from p2pfl.budget.gate import totals_refusal_reason
     from p2pfl.budget.ledger import name_of
+    from p2pfl.budget.refusals import totals_refusal_reason
     from p2pfl.budget.row_hashes import store_row_hashes
     from p2pfl.data.tables.interpreting.reading import read_with_schema
     from p2pfl.fits.pooling.columns import with_declared_categories

@@ -39,11 +39,14 @@ def register_commands(app: typer.Typer) -> None:
 def ledger(json: options.Json = False) -> None:
     """Show the privacy budget that each dataset has spent over all differentially private runs."""
     from p2pfl.budget.ledger import Ledger, limits
+    from p2pfl.budget.lost_entries import outdated_ledger_error
     from p2pfl.budget.shared_budgets import strip_reader_options
     from p2pfl.desk.shared.budgets import budget_usage, format_remaining_budget
     from p2pfl.storage.keys.known_peers import known_peer_names
 
     privacy_ledger = Ledger()
+    if problem := _problem_message(lambda: outdated_ledger_error(privacy_ledger)):
+        typer.echo(f"warning: {printable(problem)}", err=True)
     budget_limits = limits()
     peers = known_peer_names()
     names = dict.fromkeys(
@@ -246,37 +249,43 @@ def _resolve_peer_id(text: str, network: str | None) -> str:
 def rebuild() -> None:
     """Rebuild a privacy ledger or release log that has lost entries. Prefer restoring a backup.
 
-    All readable entries are kept. Because the lost releases are unknown, the privacy budget of every dataset is marked
-    as spent.
+    All readable entries are kept. Unless the release log describes all lost releases, the privacy budget of every
+    dataset is marked as spent.
     """
     from p2pfl.budget.ledger import Ledger
     from p2pfl.budget.ledger_rebuild import rebuild_ledger, rebuild_log
     from p2pfl.budget.log import ReleaseLogEntry, open_release_log
+    from p2pfl.budget.lost_entries import outdated_ledger_error
     from p2pfl.grid.catalog.published_datasets import read_published_datasets
+    from p2pfl.grid.policy.ledger_recovery import recover_releases
+    from p2pfl.grid.policy.queue import RequestQueue
     from p2pfl.storage.files.home import home
 
     console = printing.console(False)
-    ledger_problem, log_problem = (
-        _problem_message(lambda: Ledger().missing_releases_error),
-        _problem_message(open_release_log),
-    )
-    if not (ledger_problem or log_problem):
+    log_problem = _problem_message(open_release_log)
+    if log_problem:
+        printing.print_line(console, printable(log_problem))
+        rebuild_log(home() / "log", ReleaseLogEntry)
+        console.print(Text("rebuilt the release log from all entries that were still readable"))
+    was_outdated = bool(_problem_message(lambda: outdated_ledger_error(Ledger())))
+    if not (was_outdated or log_problem):
         raise UsageError(
-            "the privacy ledger and the release log are not damaged, and no peer has reported missing entries, so "
-            "there is nothing to rebuild"
+            "the privacy ledger and the release log are not damaged, and no entry is known to be missing, so there is "
+            "nothing to rebuild"
         )
-    for problem in filter(None, (ledger_problem, log_problem)):
-        printing.print_line(console, printable(problem))
+    _problem_message(lambda: recover_releases(RequestQueue()))  # a damaged ledger is reported next
+    ledger_problem = _problem_message(lambda: outdated_ledger_error(Ledger()))
     if ledger_problem:
+        printing.print_line(console, printable(ledger_problem))
         with console.status("rebuilding the ledger …"):
             names = rebuild_ledger(dataset.ledger_name for dataset in read_published_datasets().values())
+            recover_releases(RequestQueue())
         console.print(Text("rebuilt the ledger. The privacy budgets of these datasets are marked as spent:"))
         for name in names:
             printing.print_line(console, printable(f"  {name}"))
         console.print(Text("to raise a budget, run:  p2pfl privacy limit DATA --epsilon N"))
-    if log_problem:
-        rebuild_log(home() / "log", ReleaseLogEntry)
-        console.print(Text("rebuilt the release log from all entries that were still readable"))
+    elif was_outdated:
+        console.print(Text("restored all missing entries of the ledger from the release log"))
 
 
 def _problem_message(probe: Callable[[], object]) -> str:

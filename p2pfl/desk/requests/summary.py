@@ -17,9 +17,10 @@ from p2pfl.desk.shared.budgets import make_epsilon_lookup
 from p2pfl.desk.shared.refusals import explain_denial_to_owner
 from p2pfl.desk.shared.release_summary import DisplayNames, summarize_releases
 from p2pfl.grid.catalog.published_datasets import PublishedDataset, read_published_datasets
-from p2pfl.grid.policy.budgets import BudgetUsage, compute_budget_usage, epsilon_spent
+from p2pfl.grid.policy.budgets import BudgetUsage, compute_budget_usage, epsilon_spent, pending_requests
 from p2pfl.grid.policy.queue import MAX_QUESTIONS, OwnerQuestion, RequestQueue, TrainingRequest, approval_expiry
 from p2pfl.grid.policy.release_counts import count_releases
+from p2pfl.grid.policy.review import will_lack_epsilon
 from p2pfl.grid.training.training_records import TrainingRecord, display_reason, read_training
 from p2pfl.printable import format_names, pluralize, printable
 from p2pfl.storage.keys.known_peers import known_peer_names
@@ -30,6 +31,10 @@ OwnerDecision: TypeAlias = Literal["approve", "deny", "ask", "revoke"]
 LabeledText: TypeAlias = tuple[str, str]  # (title, text)
 
 OPEN_STAGES: tuple[RequestStage, ...] = ("waiting", "approved", "running")
+NO_EPSILON_WARNING = (
+    "The run would spend privacy budget, but its model would state no epsilon. This machine has trained on these rows "
+    "without a guarantee, and the proposed initial weights may contain that training. Ask for a built-in model."
+)
 _MAX_LISTED_NAMES = 30  # maximum number of names in one sentence
 
 
@@ -90,8 +95,7 @@ def load_owner_records(now: datetime) -> OwnerRecords:
     """Load the release log, privacy ledger, published datasets and member names. Raises `UsageError`."""
     log, requests = open_release_log().entries, RequestQueue().all()
     names = {request.proposer: request.proposer_name for request in requests} | known_peer_names()
-    approved = [request for request in requests if request_stage(request, log, now) in ("approved", "running")]
-    return OwnerRecords(log, Ledger(), read_published_datasets(), names, approved, now)
+    return OwnerRecords(log, Ledger(), read_published_datasets(), names, pending_requests(log, now), now)
 
 
 def request_stage(request: TrainingRequest, log: Sequence[ReleaseLogEntry], now: datetime) -> RequestStage:
@@ -237,6 +241,8 @@ def _overview_rows(request: TrainingRequest, stage: RequestStage, records: Owner
         f"{proposer_display_name(request)} (member ID {request.proposer[:8]}). Members choose their own names.",
     )
     yield "Purpose", stated_purpose(request)
+    if stage in OPEN_STAGES and will_lack_epsilon(request):
+        yield "No guarantee", NO_EPSILON_WARNING
     yield from _data_usage_rows(request, records.published.get(request.dataset))
     other_owners, released = _other_owner_names(request, records.names), _describe_releases(request, records)
     if stage in OPEN_STAGES:  # for closed requests, the release summary names the actual participants

@@ -14,7 +14,7 @@ from p2pfl.desk.requests.summary import OPEN_STAGES, OwnerRecords, load_owner_re
 from p2pfl.desk.shared.cached_loader import CachedLoader
 from p2pfl.desk.shared.console_tab import ConsoleContext, TabAction
 from p2pfl.errors import UsageError
-from p2pfl.grid.policy.owner_decisions import approve_request, deny_request, revoke_request
+from p2pfl.grid.owner_decisions import approve_request, deny_request, revoke_request
 from p2pfl.grid.policy.queue import RequestQueue, TrainingRequest
 from p2pfl.grid.policy.study_queue import StudyRequest, read_study_requests
 from p2pfl.printable import printable

@@ -52,7 +52,7 @@ def describe_run(run: RunRecord) -> dict[str, Any]:
         "epsilon": run.proposal.settings.get("epsilon") or 0,
         "accuracy": run.metrics.get("accuracy"),
         "accuracy_source": describe_accuracy_source(run),
-        "advice": INCOMPLETE_ADVICE if run.state == "incomplete" else "",
+        "advice": INCOMPLETE_ADVICE if run.state == "incomplete" else _sentence(run.epsilon_warning),
         "over": run.state in FINAL_STATES,
         "owners": [
             {
@@ -76,6 +76,10 @@ def describe_run(run: RunRecord) -> dict[str, Any]:
     return description
 
 
+def _sentence(text: str) -> str:
+    return text[:1].upper() + text[1:]
+
+
 def describe_run_status(run: RunRecord, *, is_brief: bool = False) -> str:
     """Summarize the status of a training run in one sentence, using the same wording as `p2pfl runs`."""
     if run.state == "denied" and run.possible:
@@ -84,7 +88,7 @@ def describe_run_status(run: RunRecord, *, is_brief: bool = False) -> str:
         return f"Incomplete: {describe_participation(run, is_brief=is_brief)}."
     state_texts = {"done": "training has finished", "running": "training is in progress"}
     if text := describe_participation(run, is_brief=is_brief) or state_texts.get(run.state, ""):
-        return f"{text[:1].upper()}{text[1:]}."
+        return _sentence(f"{text}.")
     return f"{run.answers[0].name} {describe_owner_status(run.answers[0]).rstrip('.')}."
 
 

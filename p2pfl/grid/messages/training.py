@@ -62,6 +62,7 @@ class ProposalStatus(msgspec.Struct, frozen=True, kw_only=True):
         averaged: The averaging history with each other owner, by peer ID. None for releases that do not report it.
         model_epsilon: The epsilon of this owner's model file, which includes earlier runs, or 0 for no guarantee. None
             without noise, if the model may not be published, and for releases that do not report it.
+        lacks_epsilon: Whether this owner's model states, or will state, no epsilon although the run adds noise.
     """
 
     state: State
@@ -76,6 +77,7 @@ class ProposalStatus(msgspec.Struct, frozen=True, kw_only=True):
     question: _Text = ""
     averaged: Annotated[dict[_ShortString, AveragingHistory], Meta(max_length=1024)] | None = None
     model_epsilon: Annotated[float, Meta(ge=0)] | None = None
+    lacks_epsilon: bool = False
 
 
 class Propose(Request[ProposalStatus], frozen=True):

@@ -173,6 +173,10 @@ class ApprovedRun(ReleasePolicy):
             case _:
                 return ""
 
+    @property
+    def has_fresh_weights(self) -> bool:
+        return self._request.asked.has_fresh_weights
+
     def observers(self) -> tuple[PeerId, ...]:
         """Return the proposer if it will receive the final model, which reflects every round, or () otherwise."""
         return () if self._request.policy.model == "owners" else (self._proposer,)

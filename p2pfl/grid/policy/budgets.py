@@ -1,16 +1,21 @@
 """Computes how much of an owner's privacy budgets a training request would use or has used."""
 
 from collections.abc import Iterable, Sequence
+from datetime import datetime
 from typing import Literal, TypeAlias
 
 import msgspec
 
-from p2pfl.budget.ledger import Ledger, Limit
+from p2pfl.budget.ledger import Ledger, Limit, delta_for
 from p2pfl.budget.log import ReleaseLogEntry
-from p2pfl.grid.policy.queue import TrainingRequest
+from p2pfl.budget.model_cost import model_cost
+from p2pfl.grid.policy.decision import ReleaseHistory
+from p2pfl.grid.policy.queue import RequestQueue, TrainingRequest
 from p2pfl.grid.policy.release_counts import count_releases, count_updates
 from p2pfl.privacy.accounting import Spend, compute_epsilon
-from p2pfl.privacy.release_chain import Release, release_spends, releases_visible_to
+from p2pfl.privacy.provenance import UNKNOWN_ORIGIN
+from p2pfl.privacy.release_chain import release_spends, releases_visible_to
+from p2pfl.types import PeerId
 
 BudgetScope: TypeAlias = Literal["proposer", "everybody"]
 
@@ -46,57 +51,75 @@ class BudgetUsage(msgspec.Struct, frozen=True, kw_only=True):
         return 0.0 if self.allowed is None else max(0.0, self.allowed - self.after)
 
 
-def compute_budget_usage(
-    request: TrainingRequest, log: Sequence[ReleaseLogEntry], ledger: Ledger, approved: Iterable[TrainingRequest] = ()
-) -> tuple[BudgetUsage, ...]:
-    """Return the usage of each privacy budget that a request draws on, the most heavily used first.
+def pending_requests(log: Sequence[ReleaseLogEntry], now: datetime) -> list[TrainingRequest]:
+    """Return the approved requests that may still release models."""
+    requests = (request for request in RequestQueue().all() if not request.over)
+    return [request for request in requests if request.state(now, count_releases(log, request.id)) == "approved"]
 
-    The amount that the request has already spent counts as part of the request, not as earlier usage.
+
+def load_release_history(
+    request: TrainingRequest, log: Sequence[ReleaseLogEntry], ledger: Ledger, approved: Iterable[TrainingRequest] = ()
+) -> ReleaseHistory:
+    """Return the history of a request's dataset, without what the request itself has released.
 
     Args:
         approved: Approved requests that may still release models. Their full cost counts as earlier usage.
     """
     terms = request.asked
-    policy = request.policy
     linked_datasets = ledger.budget_names(request.data)
-    other_requests = [item for item in approved if item.id != request.id and item.data in linked_datasets]
+    pending = [item for item in approved if item.id != request.id and item.data in linked_datasets]
+    unfinished = {request.id, *(item.id for item in pending)}
+    unfinished_runs = {entry.run for entry in log if entry.request in unfinished}
+    releases = ledger.releases_for(request.data)
+    past_releases = [release for release in releases if release.run not in unfinished_runs]
+
+    def spends_toward(peer: PeerId) -> list[Spend]:
+        requests = (item for item in pending if peer in (item.proposer, *item.asked.others))
+        reserved = (spend for item in requests for spend in item.asked.spends)
+        return [*release_spends(releases_visible_to(past_releases, peer)), *reserved]
+
+    proposer = request.proposer if terms.noise else None
+    past_updates = count_updates([entry for entry in log if entry.request not in unfinished], request.data, proposer)
+    pending_updates = sum(item.asked.rounds for item in pending if proposer in (None, item.proposer))
+    own_limit = ledger.limit(request.data)
+    limit = own_limit or Limit()
+    return ReleaseHistory(
+        proposer_spends=spends_toward(request.proposer),
+        total_spends=[*release_spends(past_releases), *(spend for item in pending for spend in item.asked.spends)],
+        releases=past_updates + pending_updates,
+        max_total_epsilon=limit.epsilon,
+        delta=delta_for(limit, [terms.delta, *(release.delta for release in releases)]),
+        owner_spends={peer: spends_toward(peer) for peer in terms.others},
+        recipient_limits=limit.recipients,
+        has_limit=own_limit is not None,
+        has_unaccounted_training=bool(model_cost(UNKNOWN_ORIGIN, request.data, ledger, log).unaccounted),
+    )
+
+
+def compute_budget_usage(
+    request: TrainingRequest, log: Sequence[ReleaseLogEntry], ledger: Ledger, approved: Iterable[TrainingRequest] = ()
+) -> tuple[BudgetUsage, ...]:
+    """Return the usage of each privacy budget that a request draws on, the most heavily used first.
+
+    The arguments are those of `load_release_history`.
+    """
+    terms, policy = request.asked, request.policy
+    history = load_release_history(request, log, ledger, approved)
     if not terms.noise:
-        pending_models = sum(item.asked.rounds - count_releases(log, item.id).models for item in other_requests)
-        before = (
-            count_updates(log, request.data, None) - count_releases(log, request.id).models + max(0, pending_models)
-        )
+        before = history.releases
         after = before + terms.rounds
         return (BudgetUsage(whose="everybody", unit="models", before=before, after=after, allowed=policy.releases),)
-    unfinished = {request.id, *(item.id for item in other_requests)}
-    runs = {item.run for item in log if item.request in unfinished}
-    past_releases = [release for release in ledger.releases_for(request.data) if release.run not in runs]
-    visible_to_proposer = [item for item in other_requests if request.proposer in (item.proposer, *item.asked.others)]
-    allowed = policy.epsilon if policy.noise else None
+
+    def usage(scope: BudgetScope, earlier: Sequence[Spend], delta: float, limit: float | None) -> BudgetUsage:
+        total = (*earlier, *terms.spends)
+        before, after = compute_epsilon(earlier, delta), compute_epsilon(total, delta)
+        return BudgetUsage(whose=scope, unit="epsilon", before=before, after=after, allowed=limit, spends=total)
+
     usages = (
-        _epsilon_usage(
-            request, "proposer", releases_visible_to(past_releases, request.proposer), visible_to_proposer, allowed
-        ),
-        _epsilon_usage(
-            request, "everybody", past_releases, other_requests, (ledger.limit(request.data) or Limit()).epsilon
-        ),
+        usage("proposer", history.proposer_spends, policy.delta, policy.epsilon if policy.noise else None),
+        usage("everybody", history.total_spends, history.delta, history.max_total_epsilon),
     )
     return tuple(sorted(usages, key=lambda budget: -budget.after / budget.allowed if budget.allowed else 0.0))
-
-
-def _epsilon_usage(
-    request: TrainingRequest,
-    scope: BudgetScope,
-    past_releases: Sequence[Release],
-    other_requests: Sequence[TrainingRequest],
-    limit: float | None,
-) -> BudgetUsage:
-    earlier_spends, delta = (
-        [*release_spends(past_releases), *(spend for other in other_requests for spend in other.asked.spends)],
-        request.policy.delta,
-    )
-    total = (*earlier_spends, *request.asked.spends)
-    before, after = compute_epsilon(earlier_spends, delta), compute_epsilon(total, delta)
-    return BudgetUsage(whose=scope, unit="epsilon", before=before, after=after, allowed=limit, spends=total)
 
 
 def epsilon_spent(request: TrainingRequest, log: Sequence[ReleaseLogEntry], ledger: Ledger) -> float | None:

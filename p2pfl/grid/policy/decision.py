@@ -4,14 +4,14 @@ The reasons are sent to the proposer, whose console recognizes them by the `Reas
 """
 
 import math
-from collections.abc import Iterator, Sequence
-from dataclasses import dataclass
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass, field
 from datetime import date
 from typing import Literal, TypeAlias
 
 import msgspec
 
-from p2pfl.budget.ledger import EPSILON
+from p2pfl.budget.ledger import DELTA, EPSILON
 from p2pfl.grid.policy.policy import DatasetPolicy, RequestKind
 from p2pfl.grid.policy.reason_codes import ReasonCode
 from p2pfl.printable import pluralize
@@ -20,6 +20,10 @@ from p2pfl.types import PeerId
 
 Verdict: TypeAlias = Literal["approved", "queued", "denied"]
 
+NO_EPSILON_REASON = (
+    "the model would state no epsilon, because the owner has trained on these rows without a guarantee and cannot "
+    "verify that the initial weights are untrained: propose a built-in model, such as auto"
+)
 _MIN_PLAUSIBLE_DATE = date(2026, 1, 1)  # an earlier date means a wrong clock, as on a board without a battery
 
 
@@ -36,6 +40,8 @@ class RequestTerms(msgspec.Struct, frozen=True, kw_only=True):
         summed: The minimum number of models in a secure sum according to the request, or 0 if models are sent unmasked.
         warnings: Descriptions of suspicious properties of the model graph.
         others: The other owners in the run, which receive this owner's models.
+        delta: The delta that the request's settings name.
+        has_fresh_weights: Whether the owner has verified that the initial weights are untrained.
     """
 
     proposer: PeerId
@@ -50,6 +56,8 @@ class RequestTerms(msgspec.Struct, frozen=True, kw_only=True):
     summed: int = 0
     warnings: tuple[str, ...] = ()
     others: tuple[PeerId, ...] = ()
+    delta: float = DELTA
+    has_fresh_weights: bool = False
 
     @property
     def risks(self) -> tuple[str, ...]:
@@ -64,19 +72,34 @@ class RequestTerms(msgspec.Struct, frozen=True, kw_only=True):
 
 @dataclass(frozen=True)
 class ReleaseHistory:
-    """The privacy loss and the number of releases that a dataset has accumulated so far.
+    """What a dataset has released and what approved requests may still release, with the limits of its ledger.
 
     Attributes:
         proposer_spends: The privacy loss with respect to the proposer.
         total_spends: The privacy loss with respect to all recipients, assuming that they collude.
-        releases: The number of updates released by this proposer's runs.
+        releases: The number of updates that count toward the policy's limit (see `count_updates`).
         max_total_epsilon: The maximum epsilon that the owner allows for all recipients combined.
+        delta: The delta at which the ledger computes epsilon.
+        owner_spends: The privacy loss with respect to each other owner in the run.
+        recipient_limits: The ledger's maximum epsilon for each approved recipient, or None if it accepts all.
+        has_limit: Whether the owner has set a privacy limit, which forbids training without noise.
+        has_unaccounted_training: Whether this machine has trained on the rows in a run that no epsilon covers.
     """
 
     proposer_spends: Sequence[Spend] = ()
     total_spends: Sequence[Spend] = ()
     releases: int = 0
     max_total_epsilon: float = EPSILON
+    delta: float = DELTA
+    owner_spends: Mapping[PeerId, Sequence[Spend]] = field(default_factory=dict)
+    recipient_limits: Mapping[PeerId, float] | None = None
+    has_limit: bool = False
+    has_unaccounted_training: bool = False
+
+
+def lacks_epsilon(terms: RequestTerms, history: ReleaseHistory) -> bool:
+    """Return whether a private run's model will state no epsilon, as its weights may contain unaccounted training."""
+    return bool(terms.noise) and history.has_unaccounted_training and not terms.has_fresh_weights
 
 
 class Decision(msgspec.Struct, frozen=True):
@@ -110,6 +133,8 @@ def decide_request(policy: DatasetPolicy, terms: RequestTerms, history: ReleaseH
     if violations:
         return Decision("denied", tuple(violations))
     review_reasons = list(_manual_review_reasons(policy, terms))
+    if lacks_epsilon(terms, history):
+        review_reasons.append(NO_EPSILON_REASON)
     if review_reasons and policy.others == "deny":
         return Decision("denied", tuple(review_reasons))
     if policy.expires is not None and today < _MIN_PLAUSIBLE_DATE:
@@ -157,26 +182,54 @@ def _training_violations(policy: DatasetPolicy, terms: RequestTerms, history: Re
             f"{policy.releases} that the {ReasonCode.TOO_MANY_RELEASES}"
         )
     if not terms.noise:
-        if policy.noise:
+        if policy.noise or history.has_limit:
             yield f"the owner requires differential privacy, but the request adds no noise: {ReasonCode.NOISE_REQUIRED}"
         elif terms.clip > policy.clip:
             yield f"the clipping norm is {terms.clip:g}, but the owner allows at most {policy.clip:g}: set clip lower"
         return
+    yield from _epsilon_violations(policy, terms, history)
+    yield from _recipient_violations(policy, terms, history)
+
+
+def _epsilon_violations(policy: DatasetPolicy, terms: RequestTerms, history: ReleaseHistory) -> Iterator[str]:
+    """Yield a reason if a request exceeds the budget of its proposer, and one if it exceeds the dataset's budget."""
     proposer_epsilon = compute_epsilon([*history.proposer_spends, *terms.spends], policy.delta)
     if policy.noise and proposer_epsilon > policy.epsilon:
         spent_epsilon = compute_epsilon(history.proposer_spends, policy.delta)
-        spent_note = f" (including {spent_epsilon:.2f} from earlier runs)" if spent_epsilon else ""
+        spent_note = f" (including {spent_epsilon:.2f} from earlier or approved runs)" if spent_epsilon else ""
         yield (
             f"the total privacy loss to the proposer would be epsilon {proposer_epsilon:.2f}{spent_note}, but the "
             f"owner allows {policy.epsilon:g} per recipient: {_epsilon_hint(policy.epsilon - spent_epsilon)}"
         )
     # Recipients may collude. A combined budget also means that a second identity gains nothing.
-    total_epsilon = compute_epsilon([*history.total_spends, *terms.spends], policy.delta)
+    total_epsilon = compute_epsilon([*history.total_spends, *terms.spends], history.delta)
     if total_epsilon > history.max_total_epsilon:
-        remaining_epsilon = history.max_total_epsilon - compute_epsilon(history.total_spends, policy.delta)
+        remaining_epsilon = history.max_total_epsilon - compute_epsilon(history.total_spends, history.delta)
         yield (
             f"the combined privacy loss to all recipients would be epsilon {total_epsilon:.2f}, but the owner allows "
             f"{history.max_total_epsilon:g}: {_epsilon_hint(remaining_epsilon)}"
+        )
+
+
+def _recipient_violations(policy: DatasetPolicy, terms: RequestTerms, history: ReleaseHistory) -> Iterator[str]:
+    """Yield a reason if the release gate would withhold the model from the proposer or from another owner."""
+
+    def exceeds_ledger_limit(peer: PeerId, spends: Sequence[Spend]) -> bool:
+        limits = history.recipient_limits
+        return limits is not None and compute_epsilon([*spends, *terms.spends], history.delta) > limits.get(peer, 0.0)
+
+    def exceeds_policy(spends: Sequence[Spend]) -> bool:
+        if not policy.noise or not spends:  # without earlier runs, the proposer's budget is at least as strict
+            return False
+        return compute_epsilon([*spends, *terms.spends], policy.delta) > policy.epsilon
+
+    if policy.model != "owners" and exceeds_ledger_limit(terms.proposer, history.proposer_spends):
+        yield f"the owner has not approved this much privacy loss to the proposer, and {ReasonCode.BUDGET_EXHAUSTED}"
+    owners = history.owner_spends.items()
+    if excluded := [peer for peer, spends in owners if exceeds_ledger_limit(peer, spends) or exceeds_policy(spends)]:
+        yield (
+            f"the privacy loss to {len(excluded)} of the {len(owners)} other owners would exceed the owner's limit "
+            f"per recipient: select other owners, or {ReasonCode.EPSILON_TOO_HIGH}"
         )
 
 

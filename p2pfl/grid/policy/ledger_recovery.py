@@ -10,51 +10,48 @@ from functools import partial
 
 from p2pfl.budget.ledger import DELTA, Ledger
 from p2pfl.budget.log import ReleaseLogEntry, open_release_log
+from p2pfl.budget.lost_entries import lost_rounds
 from p2pfl.errors import BudgetError, UsageError
 from p2pfl.grid.policy.queue import RequestQueue
 from p2pfl.privacy.release_chain import Release
 
 
 def recover_releases(queue: RequestQueue) -> int:
-    """Add the logged rounds that are missing from the privacy ledger, and return how many were added.
+    """Add the logged releases of requests that the privacy ledger lacks, and return the number of added rounds.
+
+    The log does not describe the other runs fully, so only a backup or a rebuild restores those.
 
     Raises `UsageError` if the log or the ledger cannot be accessed.
     """
-    entries = open_release_log().entries  # read before the ledger, which active runs may extend
-    ledger, added = Ledger(), 0
-    for entry in _entries_missing_from_ledger(entries, ledger.releases):
-        with suppress(BudgetError):  # another process or thread has already added this round
-            ledger.append(
-                _reconstruct_release(entry, queue), partial(_duplicate_refusal, entry, entries, ledger.releases)
-            )
-            added += 1
-    return added
+    entries = [entry for entry in open_release_log().entries if entry.request]
+    ledger = Ledger()  # read after the log, because active runs write the ledger first
+
+    def duplicate_refusal(entry: ReleaseLogEntry) -> str:
+        return "" if entry in _lost_releases(entries, ledger.releases) else "the ledger already lists the release"
+
+    added_rounds = 0
+    for entry in _lost_releases(entries, ledger.releases):
+        with suppress(BudgetError):  # another process or thread has already added this release
+            ledger.append(_reconstruct_release(entry, queue), partial(duplicate_refusal, entry))
+            if entry.what == "update":
+                added_rounds += 1
+    return added_rounds
 
 
-def _duplicate_refusal(entry: ReleaseLogEntry, entries: Sequence[ReleaseLogEntry], releases: Sequence[Release]) -> str:
-    """Return a refusal reason if the ledger already contains a logged round, or "" if it is still missing."""
-    return (
-        ""
-        if entry in _entries_missing_from_ledger(entries, releases)
-        else "the round is already recorded in the privacy ledger"
-    )
-
-
-def _entries_missing_from_ledger(
-    entries: Sequence[ReleaseLogEntry], releases: Sequence[Release]
-) -> list[ReleaseLogEntry]:
-    counted = Counter((release.run, release.round) for release in releases if release.steps)
-    missing = []
+def _lost_releases(entries: Sequence[ReleaseLogEntry], releases: Sequence[Release]) -> list[ReleaseLogEntry]:
+    """Return the logged rounds that the ledger lacks, and then the whole models that it has not charged."""
+    lost = lost_rounds(entries, releases)
+    charged = Counter((release.run, release.recipients) for release in releases if not release.steps)
     for entry in entries:
-        if entry.request and entry.run and entry.what == "update":
-            counted[entry.run, entry.round] -= 1
-            if counted[entry.run, entry.round] < 0:
-                missing.append(entry)
-    return missing
+        if entry.what in ("snapshot", "model") and entry.run and entry.noise:
+            charged[entry.run, entry.recipients] -= 1
+            if charged[entry.run, entry.recipients] < 0:
+                lost.append(entry)
+    return lost
 
 
 def _reconstruct_release(entry: ReleaseLogEntry, queue: RequestQueue) -> Release:
-    """Reconstruct the ledger record of a logged round, assuming the worst-case cost if its request is missing."""
+    """Reconstruct the ledger record of a logged release, assuming the worst-case cost if its request is missing."""
     from p2pfl.recipe.from_settings import (
         build_network_recipe,  # imports PyTorch, which an owner's node otherwise avoids
     )
@@ -81,6 +78,6 @@ def _reconstruct_release(entry: ReleaseLogEntry, queue: RequestQueue) -> Release
         steps=entry.steps,
         unit="sample",
         delta=delta,
-        recipients=tuple(dict.fromkeys(recipients)),
+        recipients=tuple(dict.fromkeys(recipients)) if entry.what == "update" else entry.recipients,
         time=entry.time,
     )

@@ -6,6 +6,7 @@ from typing import NamedTuple
 
 from p2pfl.budget.ledger import Ledger
 from p2pfl.budget.log import ReleaseLogEntry
+from p2pfl.budget.lost_entries import lost_rounds
 from p2pfl.privacy.release_chain import Release
 from p2pfl.types import PeerId
 
@@ -13,14 +14,14 @@ from p2pfl.types import PeerId
 def count_ledger_differences(entries: Sequence[ReleaseLogEntry], releases: Sequence[Release]) -> tuple[int, int]:
     """Return how many differentially private rounds are only in the release log, and how many only in the ledger.
 
-    The ledger is written first, so it can have one extra round after a crash. Truncating the log has the same effect.
+    Only a request logs each round. Its run can have one extra round in the ledger after a crash or a truncated log.
     """
     logged = Counter(
         (record.run, record.round) for record in entries if record.request and record.run and record.what == "update"
     )
     runs = {run for run, _ in logged}
     counted = Counter((record.run, record.round) for record in releases if record.run in runs and record.steps)
-    return (logged - counted).total(), (counted - logged).total()
+    return len(lost_rounds(entries, releases)), (counted - logged).total()
 
 
 class ReleaseCounts(NamedTuple):

@@ -2,14 +2,18 @@
 
 from datetime import datetime
 
+from msgspec.structs import replace
+
 from p2pfl.budget.ledger import Ledger
 from p2pfl.budget.log import open_release_log
-from p2pfl.grid.policy.decision import decide_request
+from p2pfl.budget.lost_entries import outdated_ledger_error
+from p2pfl.errors import UsageError
+from p2pfl.grid.policy.budgets import load_release_history, pending_requests
+from p2pfl.grid.policy.decision import Decision, decide_request, lacks_epsilon
 from p2pfl.grid.policy.policy import DatasetPolicy
 from p2pfl.grid.policy.proposal import Proposal
 from p2pfl.grid.policy.queue import Approval, TrainingRequest, approval_expiry, default_release_limit
-from p2pfl.grid.policy.release_counts import count_updates
-from p2pfl.grid.policy.terms import GraphSummary, compute_terms, load_release_history
+from p2pfl.grid.policy.terms import GraphSummary, compute_terms
 from p2pfl.privacy.accounting import compute_epsilon
 from p2pfl.types import PeerId
 
@@ -39,19 +43,10 @@ def review_proposal(
 
     Raises:
         ProtocolError: If the proposal has invalid settings.
-        UsageError: If the privacy ledger or the release log was tampered with.
+        UsageError: See `decide_now`.
     """
     terms = compute_terms(proposal, proposer, samples, facts, owner_id)
-    released_updates = count_updates(open_release_log().entries, data, proposer if terms.noise else None)
-    decision = decide_request(
-        policy, terms, load_release_history(data, proposer, released_updates, Ledger()), now.date()
-    )
-    approval = None
-    if decision.verdict == "approved":
-        approval = Approval(
-            by="policy", given=now, expires=approval_expiry(policy, now), releases=default_release_limit(terms.rounds)
-        )
-    return TrainingRequest(
+    request = TrainingRequest(
         id=proposal.request_id(proposer),
         proposer=proposer,
         proposer_name=proposer_name,
@@ -60,10 +55,34 @@ def review_proposal(
         dataset=dataset,
         asked=terms,
         policy=policy,
-        decision=decision,
+        decision=Decision("queued"),
         received=now,
         epsilon=compute_epsilon(terms.spends, policy.delta) if terms.noise else None,
         operations=dict(facts.operations),
         shapes=dict(facts.shapes),
-        approval=approval,
     )
+    request = replace(request, decision=decide_now(request, policy, now))
+    if request.decision.verdict != "approved":
+        return request
+    releases = default_release_limit(terms.rounds)
+    return replace(
+        request, approval=Approval(by="policy", given=now, expires=approval_expiry(policy, now), releases=releases)
+    )
+
+
+def decide_now(request: TrainingRequest, policy: DatasetPolicy, now: datetime) -> Decision:
+    """Decide on a request by the current state of the dataset's budgets.
+
+    Raises:
+        UsageError: If the privacy ledger is outdated, or if the ledger or the release log was tampered with.
+    """
+    log, ledger = open_release_log(), Ledger()
+    if request.asked.noise and (error := outdated_ledger_error(ledger, log)):
+        raise UsageError(error)
+    history = load_release_history(request, log.entries, ledger, pending_requests(log.entries, now))
+    return decide_request(policy, request.asked, history, now.date())
+
+
+def will_lack_epsilon(request: TrainingRequest) -> bool:
+    """Return whether the model of a request with noise would state no epsilon if it were saved now."""
+    return lacks_epsilon(request.asked, load_release_history(request, open_release_log().entries, Ledger()))

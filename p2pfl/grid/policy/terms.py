@@ -1,16 +1,15 @@
-"""Computes a proposal's batch size, steps and noise for an owner's dataset, and the dataset's release history."""
+"""Computes a proposal's batch size, steps and noise for an owner's dataset."""
 
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
-from p2pfl.budget.ledger import Ledger, Limit
 from p2pfl.errors import MissingExtra, ProtocolError, UsageError
-from p2pfl.grid.policy.decision import ReleaseHistory, RequestTerms
+from p2pfl.grid.policy.decision import RequestTerms
 from p2pfl.grid.policy.proposal import Proposal
 from p2pfl.privacy.aggregation.masks import MIN_SENDERS
 from p2pfl.privacy.aggregation.recovery import recovery_threshold
-from p2pfl.privacy.release_chain import Release, release_spends, releases_visible_to
+from p2pfl.privacy.release_chain import Release, releases_visible_to
 from p2pfl.types import AUTO, PeerId
 
 if TYPE_CHECKING:
@@ -27,6 +26,7 @@ class GraphSummary:
     operations: Mapping[str, int] = field(default_factory=dict)  # number of calls to each operation
     shapes: Mapping[str, tuple[int, ...]] = field(default_factory=dict)  # parameter shapes
     warnings: tuple[str, ...] = ()
+    has_fresh_weights: bool = False  # see `RequestTerms`
 
 
 def compute_terms(
@@ -84,6 +84,8 @@ def compute_terms(
         summed=min_secure_sum_size(recipe),
         warnings=facts.warnings,
         others=tuple(peer for peer in proposal.owners if peer != owner_id),
+        delta=recipe.delta,
+        has_fresh_weights=facts.has_fresh_weights,
     )
 
 
@@ -96,23 +98,6 @@ def min_secure_sum_size(recipe: "NetworkRecipe") -> int:
     if min_senders < MIN_SENDERS:
         return 0
     return recovery_threshold(min_senders) if recipe.recover else min_senders
-
-
-def load_release_history(data: str, proposer: PeerId, released_updates: int, ledger: Ledger) -> ReleaseHistory:
-    """Return the accumulated privacy loss and release count of a dataset, based on the local privacy ledger.
-
-    Args:
-        data: The name of the dataset in the ledger.
-        released_updates: The number of updates released by this proposer's runs, according to the release log.
-    """
-    releases = ledger.releases_for(data)
-    limit = ledger.limit(data) or Limit()
-    return ReleaseHistory(
-        proposer_spends=release_spends(releases_visible_to(releases, proposer)),
-        total_spends=release_spends(releases),
-        releases=released_updates,
-        max_total_epsilon=limit.epsilon,
-    )
 
 
 def releases_known_to(releases: Iterable[Release], peers: Iterable[PeerId]) -> list[Release]:

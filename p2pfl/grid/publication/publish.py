@@ -14,9 +14,9 @@ import msgspec
 import torch
 
 from p2pfl.analysis.loading.run import Run as OwnRun
-from p2pfl.budget.gate import model_refusal_reason, provenance_refusal_reason
 from p2pfl.budget.ledger import Ledger, name_of
 from p2pfl.budget.model_files import model_privacy, provenance_to_check, resolve_model_source, withholds_totals
+from p2pfl.budget.refusals import model_refusal_reason, provenance_refusal_reason
 from p2pfl.budget.row_hashes import store_row_hashes
 from p2pfl.budget.source import ReleaseSource
 from p2pfl.data.sources.load import NAMES, load_data

@@ -6,8 +6,8 @@ from datetime import UTC, datetime
 from typing import NamedTuple
 
 from p2pfl.budget import queried_groups
-from p2pfl.budget.gate import totals_refusal_reason
 from p2pfl.budget.log import open_release_log
+from p2pfl.budget.refusals import totals_refusal_reason
 from p2pfl.errors import Denied, UsageError
 from p2pfl.fits.requests.plan import parse_plan
 from p2pfl.fits.requests.request import REVISION, FitError

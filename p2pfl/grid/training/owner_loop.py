@@ -16,9 +16,11 @@ from p2pfl.grid.training.losses_and_optimizers import get_loss, get_optimizer_fa
 from p2pfl.learning.learner import Loss, OutgoingModelHook
 from p2pfl.learning.training.torch_learner import TorchLearner
 from p2pfl.privacy.differential import PrivacySettings
+from p2pfl.recipe.from_settings import effective_settings
 from p2pfl.recipe.recipe import LocalTraining, NetworkRecipe
 from p2pfl.safe_graph.graph import SafeGraph
 from p2pfl.safe_graph.module import SafeModule
+from p2pfl.types import Setting
 from p2pfl.vectors.layout import Vector
 
 ReleaseHook = Callable[[int, Vector, Vector, LoopSettings], Vector]  # see `ApprovedRun.prepare_release`
@@ -73,6 +75,16 @@ class CheckedTraining:
             evaluated_at_once=recipe.batch_size,  # the graph's memory use was checked for this batch size
             **training,
         )
+
+
+def run_settings(proposal: Proposal, graph_digest: str) -> dict[str, Setting]:
+    """Return the complete settings of a training run as the owner approves them.
+
+    Settings that the proposal omits are included with their defaults. Otherwise, the peer with the lowest seat could
+    choose them after the owner's approval.
+    """
+    settings = effective_settings({**proposal.recipe, "model": f"graph-{graph_digest[:32]}"})
+    return {key: value for key, value in settings.items() if key not in ("epsilon", "noise") or value}
 
 
 def proposal_loss(proposal: Proposal) -> Loss:

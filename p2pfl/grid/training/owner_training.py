@@ -7,31 +7,29 @@ from threading import Event as Flag
 import msgspec
 from safetensors.torch import load
 
-from p2pfl.errors import Denied, FolderInUse, P2pflError, RecipeError, TopologyError, UsageError
+from p2pfl.errors import FolderInUse, P2pflError, RecipeError, TopologyError
 from p2pfl.events import Finished, Listening, RoundFinished, RunEvent, Started
 from p2pfl.graphs import named
-from p2pfl.grid.catalog.published_datasets import PublishedDataset, get_published_dataset
 from p2pfl.grid.child.commands import CommandListener, make_command_handler
 from p2pfl.grid.child.jobs import TrainJob
 from p2pfl.grid.policy.approval import ApprovedRun
 from p2pfl.grid.policy.proposal import Proposal
 from p2pfl.grid.policy.queue import RequestQueue, TrainingRequest
-from p2pfl.grid.training.common_schema import schema_digest
+from p2pfl.grid.training.approved_dataset import get_approved_dataset
 from p2pfl.grid.training.contributions import AveragingCounter, uses_pairwise_averaging
-from p2pfl.grid.training.owner_loop import CheckedTraining
+from p2pfl.grid.training.owner_loop import CheckedTraining, run_settings
 from p2pfl.grid.training.table_preprocessing import load_proposal_data
 from p2pfl.grid.training.training_records import TrainingRecord, read_training
 from p2pfl.learning.learner import Evaluation
 from p2pfl.learning.training.converged import train_alone
 from p2pfl.learning.training.torch_learner import TorchLearner
 from p2pfl.live.peer import Peer
-from p2pfl.recipe.from_settings import build_network_recipe, effective_settings
+from p2pfl.recipe.from_settings import build_network_recipe
 from p2pfl.recipe.recipe import NetworkRecipe
 from p2pfl.recipe.settings import SETTINGS
 from p2pfl.runtime.processes import nice
 from p2pfl.storage.run_layout import CHECKPOINTS_DIR
 from p2pfl.trust.identity import Identity
-from p2pfl.types import Setting
 
 _LOW_PRIORITY = 10
 _DATA_DEPENDENT_SETTINGS = ("classes",)  # settings that are determined by the data
@@ -84,7 +82,7 @@ async def run_approved_training(job: TrainJob, emit: Callable[[RunEvent], None],
         gate=approved,
         only=frozenset(request.proposal.owners),
     )
-    peer.request_settings(**approved_settings(request))
+    peer.request_settings(**run_settings(request.proposal, request.asked.graph))
     try:
         result = await peer.run()
     except FolderInUse:
@@ -104,40 +102,6 @@ async def run_approved_training(job: TrainJob, emit: Callable[[RunEvent], None],
         progress.update(alone=baseline_metrics)
     elif not stopped.is_set():
         progress.finish("failed", approved.last_refusal or "the training ended before all rounds were finished")
-
-
-def get_approved_dataset(request: TrainingRequest) -> PublishedDataset:
-    """Return the published dataset of a training request, after checking that it has not changed since.
-
-    Raises:
-        Denied: If the data files have changed since publication, so that their contents are unknown.
-        UsageError: If the dataset was withdrawn or replaced, or its schema has changed.
-    """
-    published = get_published_dataset(request.dataset)
-    if published.ledger_name != request.data:
-        raise UsageError(
-            f"dataset {request.dataset!r} referred to {request.data} when the request was received, but now refers to "
-            f"{published.ledger_name}. Publish the new data under another name, and publish the original data under "
-            "this name again."
-        )
-    if changed := published.change_warning():
-        raise Denied("data changed", changed)
-    if request.schema and request.schema != schema_digest(published.schema):
-        raise UsageError(
-            f"the columns or classes of dataset {request.dataset!r} have changed since the request was received. The "
-            "scientist must propose the training again."
-        )
-    return published
-
-
-def approved_settings(request: TrainingRequest) -> dict[str, Setting]:
-    """Return the complete settings of a training run as the owner approved them.
-
-    Settings that the proposal omits are included with their defaults. Otherwise, the peer with the lowest seat could
-    choose them after the owner's approval.
-    """
-    settings = effective_settings({**request.proposal.recipe, "model": f"graph-{request.asked.graph[:32]}"})
-    return {key: value for key, value in settings.items() if key not in ("epsilon", "noise") or value}
 
 
 def check_recipe_approved(recipe: NetworkRecipe, request: TrainingRequest) -> NetworkRecipe:

@@ -10,7 +10,7 @@ from typing import TypeAlias
 
 import msgspec
 import torch
-from safetensors.torch import load_file, save
+from safetensors.torch import load_file
 from torch import nn
 
 from p2pfl.data.tables.declarations.column import Range
@@ -24,6 +24,7 @@ from p2pfl.grid.policy.proposal import SCHEMA_KEY, Proposal
 from p2pfl.grid.questions.found_datasets import FoundDatasets, search
 from p2pfl.grid.training.auto_proposal import BIASED_RISKS, DEFAULT_ROUNDS, choose_for_proposal, clip_to_recommend
 from p2pfl.grid.training.common_schema import are_equivalent, compatible_schema
+from p2pfl.grid.training.initial_weights import encode_weights
 from p2pfl.grid.training.losses_and_optimizers import LOSSES, default_optimizer_and_settings, parse_optimizer_options
 from p2pfl.grid.training.owner_questions import answer_owner
 from p2pfl.grid.training.participation import describe_averaging, describe_participation, incomplete_report
@@ -126,7 +127,8 @@ class ProposedRun:
     def wait(self, timeout_s: float | None = None) -> "ProposedRun":
         """Block until the training run has ended, and return this handle.
 
-        Waiting is optional, because the training continues even if this program exits.
+        Waiting is optional, because the training continues even if this program exits. A warning is issued as soon as
+        an owner reports that the model will state no epsilon.
 
         Args:
             timeout_s: The maximum time to wait, in seconds. None waits indefinitely.
@@ -136,7 +138,14 @@ class ProposedRun:
             UsageError: If the run failed, was denied or is incomplete. The message gives each owner's reason.
         """
         deadline = None if timeout_s is None else time.monotonic() + timeout_s
-        while (run := self.refresh()).state not in FINAL_STATES:
+        has_warned = False
+        while True:
+            run = self.refresh()
+            if run.epsilon_warning and not has_warned:
+                warnings.warn(run.epsilon_warning, stacklevel=2)
+                has_warned = True
+            if run.state in FINAL_STATES:
+                break
             if deadline is not None and time.monotonic() > deadline:
                 raise TimeoutError(
                     f"timed out waiting for run {self.id[:8]} (state: {run.state}){_participation_suffix(run)}"
@@ -196,6 +205,8 @@ class ProposedRun:
             )
             averaging = describe_averaging(self._record, reply)
             lines.append(f"  {reply.name}, {reply.dataset}: {status_text}{f'; {averaging}' if averaging else ''}")
+        if warning := self._record.epsilon_warning:
+            lines.append(f"warning: {warning}")
         return "\n".join(lines)
 
 
@@ -237,6 +248,7 @@ def propose(
     if int(run_settings["min_peers"]) > len(chosen):
         raise UsageError(_too_few_owners_message(int(run_settings["min_peers"]), data, chosen))
     default_name = model if isinstance(model, str) else type(model).__name__
+    model_name = model if isinstance(model, str) else ""
     if isinstance(model, str):
         model = build_model(model, schema.shape, schema.outputs, int(settings.get("seed") or 0))
     node = session.node
@@ -250,6 +262,7 @@ def propose(
         schema,
         owners=tuple(entry.owner for entry in chosen),
         moments=moments,
+        model_name=model_name,
         name=name or default_name,
         purpose=purpose,
         data=data,
@@ -278,8 +291,12 @@ def build_proposal(
     optimizer: str = "sgd",
     settings: Mapping[str, Setting],
     moments: Mapping[str, Moments] | None = None,
+    model_name: str = "",
 ) -> tuple[Proposal, bytes]:
     """Export a model and loss for a dataset schema, and return the proposal with its serialized weights.
+
+    Args:
+        model_name: The name that the model has just been built from, if any.
 
     Raises:
         ModelError: If the model does not fit the data, or the model or loss uses an unsupported operation.
@@ -305,7 +322,7 @@ def build_proposal(
         loss = "cross-entropy" if schema.labels else "mean-squared-error"
     if isinstance(loss, str) and loss not in LOSSES:
         raise RecipeError(f"unknown loss {loss!r}. Choose one of {', '.join(LOSSES)}, or pass a function.")
-    encoded_weights = save({key: tensor.contiguous() for key, tensor in weights.items()})
+    encoded_weights = encode_weights(weights, model_name)
     proposal = Proposal(
         name=name,
         purpose=purpose,

@@ -23,6 +23,7 @@ from p2pfl.grid.policy.proposal import Proposal
 from p2pfl.grid.training.common_schema import explain_refusal
 from p2pfl.grid.training.contributions import Contributions
 from p2pfl.grid.training.training_records import ENDED_BEFORE_DECISION, ENDED_BEFORE_JOINING, display_reason
+from p2pfl.printable import format_names
 from p2pfl.storage.files import atomic_files
 from p2pfl.storage.files.home import PRIVATE_FILE_MODE, explain_write_errors, home
 from p2pfl.storage.files.json_file import JsonFile, read_json_files
@@ -142,6 +143,19 @@ class RunRecord(msgspec.Struct, frozen=True, kw_only=True):
     def questions(self) -> dict[str, str]:
         """The open questions that owners have asked about the proposal, by the owner's name in `names`."""
         return {self.names[reply.owner]: reply.standing.question for reply in self.answers if reply.standing.question}
+
+    @property
+    def epsilon_warning(self) -> str:
+        """A warning that names the owners for whom the model states no epsilon despite the noise, or ""."""
+        answers = (answer for answer in self.answers if not answer.has_dropped_out)
+        names = [self.names[answer.owner] for answer in answers if answer.standing.lacks_epsilon]
+        if not names:
+            return ""
+        return (
+            f"the model has no epsilon for the rows of {format_names(names, conjunction='and')}. These rows were used "
+            "in training without a guarantee, which the initial weights may contain. To get an epsilon, propose a "
+            "built-in model, such as auto."
+        )
 
     @property
     def metrics(self) -> dict[str, float]:

@@ -9,6 +9,7 @@ from p2pfl.grid.messages.training import MAX_TEXT_LENGTH, ProposalStatus
 from p2pfl.grid.policy.disclosure import round_up_epsilon
 from p2pfl.grid.policy.queue import TrainingRequest
 from p2pfl.grid.policy.release_counts import NO_RELEASES, count_releases
+from p2pfl.grid.policy.review import will_lack_epsilon
 from p2pfl.grid.training.training_records import (
     ENDED_BEFORE_DECISION,
     ENDED_BEFORE_JOINING,
@@ -28,6 +29,7 @@ def build_proposal_status(request: TrainingRequest, training: TrainingRecord | N
     rounds, approval = request.asked.rounds, request.approval
     shared = request.policy.model == "members" and approval is not None and not approval.revoked
     model_epsilon = _model_epsilon(request) if shared and training is not None else None
+    lacks_epsilon = _lacks_epsilon(request, training)
     if training is None or training.state == "running":
         released = count_releases(open_release_log().entries, request.id) if training is None else NO_RELEASES
         state = request.state(now, released)
@@ -42,6 +44,7 @@ def build_proposal_status(request: TrainingRequest, training: TrainingRecord | N
             shared=shared,
             averaged=averaged,
             model_epsilon=model_epsilon,
+            lacks_epsilon=lacks_epsilon,
         )
         if state == "expired" and approval is None:
             why = ENDED_BEFORE_DECISION if request.over else "the owner's policy has expired"
@@ -69,7 +72,16 @@ def build_proposal_status(request: TrainingRequest, training: TrainingRecord | N
         shared=shared,
         averaged=training.averaged,
         model_epsilon=model_epsilon,
+        lacks_epsilon=lacks_epsilon,
     )
+
+
+def _lacks_epsilon(request: TrainingRequest, training: TrainingRecord | None) -> bool:
+    if not request.asked.noise:
+        return False
+    if training is not None and training.state == "done":
+        return not _model_epsilon(request)
+    return will_lack_epsilon(request)
 
 
 def _model_epsilon(request: TrainingRequest) -> float | None:

@@ -97,6 +97,11 @@ def build_model(
     return build(device)
 
 
+def starts_untrained(spec: str) -> bool:
+    """Return whether a model name denotes a built-in model whose initial weights follow from the seed alone."""
+    return spec.partition(":")[0] in _BUILDERS
+
+
 def check_training_memory(module: nn.Module) -> None:
     """Raise `ModelError` if the weights and gradients of a module, which may be the user's, do not fit in memory."""
     parameters = [each for each in module.parameters() if not nn.parameter.is_lazy(each)]

@@ -2,18 +2,22 @@
 
 from collections.abc import Callable, Sequence
 from dataclasses import replace
-from pathlib import Path
 
 from p2pfl.budget.account import Account
-from p2pfl.budget.gate import ReleaseGate, ReleasePolicy, provenance_refusal_reason
+from p2pfl.budget.gate import ReleaseGate, ReleasePolicy
 from p2pfl.budget.ledger import Ledger, counted, limits
-from p2pfl.budget.model_files import load_model_source, resolve_model_source
+from p2pfl.budget.model_files import (
+    initial_model_refusal,
+    is_trained_without_noise,
+    load_model_source,
+    resolve_model_source,
+)
 from p2pfl.budget.source import ReleaseSource
 from p2pfl.errors import UsageError
 from p2pfl.learning.learner import Learner
 from p2pfl.live.access.credentials import NetworkAccess
 from p2pfl.live.state.config import PeerConfig
-from p2pfl.privacy.provenance import UNKNOWN_ORIGIN, Provenance, ProvenanceTracker
+from p2pfl.privacy.provenance import UNKNOWN_ORIGIN, ProvenanceTracker
 from p2pfl.protocol.messages import MemberRecord
 from p2pfl.protocol.prepared import Prepared
 from p2pfl.storage.models.model_metadata import UNACCOUNTED, round_up_epsilon
@@ -42,20 +46,15 @@ def open_release_gate(
     plan, examples = getattr(learner, "plan", None), getattr(learner, "own_examples", None)
     has_noise = plan is not None and bool(plan.noise)
     if has_noise or counted():  # only a privacy budget needs the hashes, and hashing imports the table readers
-        from p2pfl.budget.row_hashes import store_row_hashes, store_unaccounted_row_hashes
+        from p2pfl.budget.row_hashes import store_row_hashes
 
-        if has_noise:
-            store_unaccounted_row_hashes(dataset_name)
         store_row_hashes(dataset_name, () if examples is None else (examples,), spends=has_noise)
     ledger = Ledger()
     for text in filter(None, (ledger.shared_budget_note(dataset_name), ledger.separate_budget_hint(dataset_name))):
         warn(text)
-    if peer.training.init is not None and peer.checkpoint is None:
-        _check_initial_model(peer.training.init, ledger)
-        if peer.earlier is not None:
-            named_runs = Provenance(peer.earlier.metadata.origin.runs)
-            if reason := provenance_refusal_reason(ReleaseSource(dataset_name, provenance=named_runs), ledger):
-                raise UsageError(f"cannot use --init {peer.earlier.file}: {reason}")
+    init = peer.earlier if peer.checkpoint is None else None
+    if init is not None and (refusal := initial_model_refusal(init.file, init.metadata, dataset_name, ledger)):
+        raise UsageError(refusal)
     pretrained = peer.pretrained
     account = (
         Account(ledger, dataset_name, access.peer, release.run_name, plan, own=pretrained)
@@ -106,9 +105,7 @@ def adopt_earlier_model(peer: PeerConfig, gate: ReleaseGate, warn: Callable[[str
     gate.provenance.adopt(UNKNOWN_ORIGIN if earlier is None else earlier.metadata.origin)
     if earlier is None or gate.model_privacy == UNACCOUNTED or _accounts_for_earlier_model(peer, gate, Ledger()):
         return
-    # A file without a record is matched only by the name of its data, which does not prove that it lacks noise.
-    recorded = load_model_source(earlier.file)
-    gate.mark_unaccounted(has_noise=recorded is None or bool(recorded.run))
+    gate.mark_unaccounted(has_noise=not is_trained_without_noise(earlier.file, earlier.metadata))
     warn(
         f"the privacy ledger cannot confirm an epsilon for {earlier.file}, which may have been trained on the same data"
     )
@@ -128,13 +125,3 @@ def _accounts_for_earlier_model(peer: PeerConfig, gate: ReleaseGate, ledger: Led
     privacy, issued = metadata.protection or UNACCOUNTED, gate.model_privacy.epsilon
     # A smaller value means that the model was trained under another ledger. Files that were sent have one digit.
     return privacy.kind == "ledger" and (privacy.epsilon <= issued or privacy.epsilon == round_up_epsilon(issued))
-
-
-def _check_initial_model(model: Path, ledger: Ledger) -> None:
-    """Raise `UsageError` if the initial model was trained without noise on data that now has a privacy limit."""
-    source = load_model_source(model)
-    if source is not None and not source.run and ledger.limit(source.data) is not None:
-        raise UsageError(
-            f"{model} was trained on {source.data} without differential privacy, but that data has a privacy budget. "
-            "Start without --init, or from a model that was trained with --epsilon."
-        )

@@ -12,8 +12,9 @@ from dataclasses import dataclass
 from typing import Any, Generic, NamedTuple, TypeVar
 
 from p2pfl.budget import queried_groups
-from p2pfl.budget.gate import ReleaseGate, totals_refusal_reason
+from p2pfl.budget.gate import ReleaseGate
 from p2pfl.budget.ledger import name_of
+from p2pfl.budget.refusals import totals_refusal_reason
 from p2pfl.budget.row_hashes import store_row_hashes
 from p2pfl.budget.source import ReleaseSource
 from p2pfl.errors import BudgetError, NetworkError, RecipeError, UsageError

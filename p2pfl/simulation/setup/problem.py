@@ -31,6 +31,7 @@ from p2pfl.learning.step.training_batches import batches_per_epoch
 from p2pfl.learning.training.custom_metrics import CustomMetric
 from p2pfl.learning.training.task_metrics import task_metrics
 from p2pfl.learning.training.torch_learner import TorchLearner
+from p2pfl.privacy.provenance import Provenance
 from p2pfl.recipe.recipe import Recipe
 from p2pfl.storage.models.model_files import save_model
 from p2pfl.storage.models.model_metadata import SIMULATED
@@ -69,6 +70,7 @@ class Problem:
         scheduler: A function that creates a learning rate scheduler from the custom optimizer, or None.
         legacy: Whether the data was loaded as an earlier release did, because that release started the run.
         record_ids: The IDs of the run's `TrainingRecord`.
+        provenance: The provenance of the saved models, if the data comes from the user's files.
         validation_parts: The indices into `data.train` of each peer's validation samples, if there are any.
         revision: The hub revision of the pretrained weights, if it is known.
         own_tests: The test samples of the clients that have their own, by client name.
@@ -112,6 +114,7 @@ class Problem:
     pooled_steps: int = 0
     memories: FunctionMemories = field(default_factory=dict, repr=False, compare=False)
     shared_state: str = ""
+    provenance: Provenance | None = None
     _tried_devices: dict[str, DeviceChoice] = field(default_factory=dict, repr=False, compare=False)
 
     def try_device(self) -> DeviceChoice:
@@ -146,6 +149,7 @@ class Problem:
             split=split,
             decision_weights=self.decision_weights,
             revision=self.revision or msgspec.UNSET,
+            provenance=self.provenance or msgspec.UNSET,
         )
         if self.recipe.privacy is not None:
             metadata = msgspec.structs.replace(metadata, privacy=SIMULATED)

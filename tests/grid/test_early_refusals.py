@@ -1,0 +1,158 @@
+"""Tests that an owner refuses on receipt, or at the latest on approval, what its machine would refuse in the run."""
+
+from functools import partial
+from itertools import count
+
+import pytest
+from torch import nn
+
+from p2pfl.budget.account import Account
+from p2pfl.budget.gate import ReleaseGate
+from p2pfl.budget.ledger import Ledger, Limit, set_limit
+from p2pfl.budget.source import ReleaseSource
+from p2pfl.errors import ProtocolError, UsageError
+from p2pfl.grid.catalog.dataset_publication import make_dataset_source, publish_dataset, update_dataset
+from p2pfl.grid.child.jobs import CheckProposalJob
+from p2pfl.grid.owner_decisions import approve_request
+from p2pfl.grid.policy.queue import RequestQueue
+from p2pfl.grid.training.proposal_checks import check_proposal
+from p2pfl.grid.training.proposing import build_proposal
+from p2pfl.grid.training.status import build_proposal_status
+from p2pfl.learning.models.named import build_model
+from p2pfl.privacy.differential import PrivacyPlan, PrivacySettings
+from tests.support.commands import run_command
+from tests.support.messages import mentions, naming
+from tests.support.proposals import NOW, SCIENTIST
+
+pytestmark = pytest.mark.slow
+
+
+class Owner:
+    """An owner with a published table."""
+
+    def __init__(self, table):
+        self.table = table
+        table.write_text("\n".join(["age,ill", *(f"{20 + row / 5},{row % 2}" for row in range(300))]), "utf-8")
+        source = make_dataset_source(str(table), target="ill", columns={"age": (0, 120)})
+        self.dataset = publish_dataset("ages", source, policy="train-dp")
+        self.data = self.dataset.ledger_name
+        self.runs = count()
+
+    def receive(self, model=None, name="logistic", loss=None, **settings):
+        schema = self.dataset.schema
+        proposal, weights = build_proposal(
+            model or build_model(name, schema.shape, schema.outputs),
+            loss,
+            schema,
+            owners=("ann", "ben"),
+            model_name=name,
+            settings={"rounds": 2, "steps": 1, "batch_size": 300, "noise": 2.0, **settings},  # epsilon 3.2
+        )
+        job = CheckProposalJob(
+            proposal=proposal, proposer=SCIENTIST, proposer_name="", owner="ann", dataset="ages", weights=weights
+        )
+        return check_proposal(job, RequestQueue(), NOW)
+
+    def train(self, noise, recipient="ben", data=None):
+        """Release one round of a run that the owner has started."""
+        run, data = f"run {next(self.runs)}", data or self.data
+        plan = PrivacyPlan(PrivacySettings(0.0, 1e-5, 1.0, noise, "sample"), noise, 1.0, steps=1, rounds=1, units=300)
+        account = Account(Ledger(), data, "ann", run, plan) if noise else None
+        ReleaseGate(ReleaseSource(data, run), account=account).record(0, 1, [recipient])
+
+
+@pytest.fixture
+def cli(monkeypatch, capsys):
+    return partial(run_command, monkeypatch, capsys)
+
+
+@pytest.fixture
+def owner(tmp_path):
+    return Owner(tmp_path / "ages.csv")
+
+
+def test_budget_forbids_training_without_noise_under_any_policy(owner):
+    update_dataset("ages", policy="train-clip")
+    assert owner.receive(noise=0.0).decision.verdict == "queued"
+    set_limit(owner.data, Limit(5.0))
+    assert owner.receive(noise=0.0).decision.verdict == "denied"
+
+
+@pytest.mark.parametrize(
+    ("limit", "verdict"),
+    [
+        (Limit(3.5), "approved"),
+        (Limit(3.5, delta=1e-9), "denied"),
+        (Limit(recipients={"ben": 4.0, SCIENTIST: 4.0}), "approved"),
+        (Limit(recipients={"ben": 4.0}), "denied"),
+        (Limit(recipients={"ben": 1.0, SCIENTIST: 4.0}), "denied"),
+    ],
+)
+def test_limits_of_the_ledger_apply_on_receipt(owner, limit, verdict):
+    set_limit(owner.data, limit)
+    assert owner.receive().decision.verdict == verdict
+
+
+def test_spent_budget_toward_another_owner_denies_proposal(owner):
+    owner.train(noise=0.65)  # epsilon 7.8
+    assert mentions(owner.receive().reason, "1 of the 1 other owners")
+
+
+def test_approved_requests_reserve_their_budget(owner):
+    set_limit(owner.data, Limit(4.0))
+    first = owner.receive()
+    assert [first.decision.verdict, owner.receive().decision.verdict] == ["approved", "denied"]
+    RequestQueue().revoke(first.id)
+    assert owner.receive().decision.verdict == "approved"
+
+
+def test_approval_is_refused_after_budget_was_spent_or_data_changed(owner):
+    update_dataset("ages", policy="train-ask")
+    set_limit(owner.data, Limit(4.0))
+    first, second = owner.receive(), owner.receive()
+    approve_request(first.id, NOW)
+    with pytest.raises(UsageError, match=naming(second.id[:8], "no longer fits")):
+        approve_request(second.id, NOW)
+    RequestQueue().revoke(first.id)
+    owner.table.write_text(owner.table.read_text("utf-8") + "\n44,1", "utf-8")
+    with pytest.raises(UsageError, match=naming("ages.csv", "p2pfl dataset update")):
+        approve_request(second.id, NOW)
+    assert RequestQueue().get(second.id).approval is None
+
+
+@pytest.mark.parametrize(
+    "arguments",
+    [{"loss": "mean-squared-error"}, {"share": "no_such_layer"}, {"class_weight": "balanced"}],
+    ids=["loss", "share", "class_weight"],
+)
+def test_settings_that_the_learner_rejects_are_rejected_on_receipt(owner, arguments):
+    with pytest.raises(ProtocolError):
+        owner.receive(**arguments)
+    assert RequestQueue().all() == []
+
+
+@pytest.mark.parametrize("pilot_on_copy", [False, True])
+def test_after_pilot_only_verified_weights_are_approved_automatically(owner, tmp_path, pilot_on_copy):
+    trained = build_model("logistic", (1,), 2)
+    nn.init.ones_(next(trained.parameters()))
+    assert owner.receive(trained).decision.verdict == "approved"
+    copy = tmp_path / "copy.csv"
+    copy.write_bytes(owner.table.read_bytes())
+    owner.train(noise=0.0, data=str(copy) if pilot_on_copy else None)
+
+    fresh, claimed = owner.receive(), owner.receive(trained)
+    assert (fresh.decision.verdict, build_proposal_status(fresh, None, NOW).lacks_epsilon) == ("approved", False)
+    status = build_proposal_status(claimed, None, NOW)
+    assert (status.state, status.lacks_epsilon) == ("waiting", True)
+    assert "no epsilon" in status.why
+
+
+def test_owner_reads_before_deciding_that_model_will_lack_epsilon(owner, cli):
+    owner.train(noise=0.0)
+    request = owner.receive(nn.Linear(1, 2), name="")
+    assert "state no epsilon" in " ".join(cli("requests", "show", request.id)[1].split())
+
+
+@pytest.mark.parametrize("name", ["mlp:hidden=60000-60000", "mlp:hidden=2", "logistic:unknown=1"])
+def test_name_of_another_model_verifies_nothing(owner, name):
+    assert not owner.receive(build_model("logistic", (1,), 2), name=name).asked.has_fresh_weights
