@@ -314,12 +314,13 @@ def test_dataset_with_a_budget_is_refused(tmp_path, monkeypatch):
 @pytest.mark.parametrize(("settings", "word"), [({"epsilon": 4.0}, "differential privacy"), ({"rounds": 3}, "gossip")])
 def test_network_with_other_kind_of_training_is_refused(settings, word):
     loops, site = Loops(), Site(1)
-    options = loops.options("site-0", wait_s=0.3, **settings)
-    refused = threading.Event()  # the other peer must stay until the loop has seen its settings
-    waiting = start(p2pfl.Peer(options.pop("name"), lambda recipe: refused.wait(TIMEOUT_S), **options).run_sync)
+    options = loops.options("site-0", **settings)
+    data = torch.utils.data.TensorDataset(torch.zeros(100, 4), torch.arange(100) % 2)
+    other = p2pfl.Peer(options.pop("name"), Site(0).model, data, min_peers=3, **options)  # it keeps waiting
+    waiting = start(other.run_sync)
     with pytest.raises(RecipeError, match=word):
         start(loops.train, site, 1).result(TIMEOUT_S)
-    refused.set()
+    other.stop()
     waiting.exception(TIMEOUT_S)
 
 
