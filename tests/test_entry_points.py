@@ -105,9 +105,8 @@ def test_entry_points_give_the_same_recipe_encoding_and_guarantee(is_private, tm
     assert started_model.preparation == simulated_model.preparation == proposed_model.preparation
     assert started_model.labels == simulated_model.labels == proposed_model.labels == ("no", "yes")
     if is_private:
-        assert started_model.protection == ModelPrivacy("ledger", 2.0, 1e-5, covers_origin=True)
-        # The owners cannot know where the scientist's initial weights come from.
-        assert proposed_model.protection == ModelPrivacy("ledger", 2.0, 1e-5, covers_origin=False)
+        guarantee = ModelPrivacy("ledger", 2.0, 1e-5, covers_origin=True)
+        assert started_model.protection == proposed_model.protection == guarantee
         assert simulated_model.protection == SIMULATED  # anyone can compute its noise from the seed
     else:
         assert started_model.protection is simulated_model.protection is proposed_model.protection is None

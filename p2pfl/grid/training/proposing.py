@@ -142,7 +142,7 @@ class ProposedRun:
         while True:
             run = self.refresh()
             if run.epsilon_warning and not has_warned:
-                warnings.warn(run.epsilon_warning, stacklevel=2)
+                warnings.warn(run.epsilon_warning, ProposalWarning, stacklevel=2)
                 has_warned = True
             if run.state in FINAL_STATES:
                 break
