@@ -17,7 +17,7 @@ from msgspec.structs import replace
 from p2pfl.budget.account import Account
 from p2pfl.budget.ledger import Ledger, delta_for
 from p2pfl.budget.log import ReleaseKind, ReleaseLogEntry, open_release_log
-from p2pfl.budget.lost_entries import outdated_ledger_error, save_entry_counts
+from p2pfl.budget.lost_entries import may_have_lost_limit, outdated_ledger_error, save_entry_counts
 from p2pfl.budget.model_cost import ModelCost, UnaccountedRun, model_cost, record_unaccounted_run
 from p2pfl.budget.refusals import model_refusal_reason, totals_refusal_reason
 from p2pfl.budget.runs import LogReservations
@@ -156,6 +156,9 @@ class ReleaseGate:
         if self._account is None:
             return UNACCOUNTED
         try:
+            with self._lock:
+                if reason := self._outdated_ledger_reason():
+                    raise UsageError(reason)
             cost = self._update_cost()  # another peer on this machine may have trained on the same rows
         except UsageError as error:  # the model must still be saved
             self._warn(f"this run's models state no epsilon: {error}")
@@ -201,9 +204,9 @@ class ReleaseGate:
                 self._log.refresh()
                 if reason := self._policy.refusal(None, self._log.entries, self._account):
                     return reason
-            if self.has_noise and (error := outdated_ledger_error(self._ledger, self._log)):
-                return error
-            return self._missing_noise_reason() or (self._budget.refusal() if self._budget is not None else "")
+            if reason := self._outdated_ledger_reason() or self._missing_noise_reason():
+                return reason
+            return self._budget.refusal() if self._budget is not None else ""
 
     def record(self, round: int, steps: int, recipients: Sequence[PeerId], summed: int = 0) -> HashChainSuffix | None:
         """Authorize and log sending a round's model, and return the latest hashes of the privacy ledger, if any.
@@ -290,7 +293,7 @@ class ReleaseGate:
         if self.source.provenance is not None and last_release is not None:
             entry = replace(entry, pretrained=entry.pretrained or self._cost_of(self.source.provenance).lacks_noise)
 
-        self._log.refresh()
+        self._log.refresh()  # the check reads the log, so it cannot run under the log's lock
         if reason := model_refusal_reason(self.source, self._ledger, self._log.entries):
             raise BudgetError(reason)
         noise = 0.0 if last_release is None or entry.guessed else last_release.noise
@@ -347,6 +350,8 @@ class ReleaseGate:
             return reason
 
         with self._lock:
+            if entry.what in ("update", "snapshot") and (reason := self._outdated_ledger_reason()):
+                raise BudgetError(reason)
             if policy is not None:
                 entry = policy.annotate(entry)
             if entry.is_run_model:
@@ -388,6 +393,12 @@ class ReleaseGate:
         epsilon = self._account.spent_by_run if self._account is not None else 0.0
         self._log.append(self._add_peer_names(replace(entry, also=indirect_recipients, public=True, epsilon=epsilon)))
         self._logged_members |= members
+
+    def _outdated_ledger_reason(self) -> str:
+        """Return an error message if the run depends on an outdated ledger. Must not run under the log's lock."""
+        if self.has_noise or may_have_lost_limit(self._ledger, self.source.data):
+            return outdated_ledger_error(self._ledger, self._log)
+        return ""
 
     def _missing_noise_reason(self) -> str:
         """Return an error message if the run adds no noise but its dataset has a privacy budget, or an empty string.

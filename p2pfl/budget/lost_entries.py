@@ -44,12 +44,17 @@ def count_lost_entries(ledger: Ledger) -> Counter[tuple[str, str]]:
     return stored - _count_entries(ledger.releases)
 
 
+def may_have_lost_limit(ledger: Ledger, data: str) -> bool:
+    """Return whether the ledger has lost entries of a dataset. A limit on that dataset may have been lost with them."""
+    return any(name in ledger.budget_names(data) for _, name in count_lost_entries(ledger))
+
+
 def lost_rounds(log: Iterable[ReleaseLogEntry], releases: Sequence[Release]) -> list[ReleaseLogEntry]:
     """Return the log entries of the private rounds that the ledger lacks. Read the log before the ledger."""
     charged = Counter((release.run, release.round) for release in releases if release.steps)
     lost = []
     for entry in log:
-        if entry.what != "update" or not entry.run:
+        if entry.what != "update" or not entry.run or not entry.steps:  # a round that only averages costs nothing
             continue
         key = entry.run, entry.round
         if entry.request:  # each entry of a request is one round, which may be a repeated one

@@ -8,7 +8,7 @@ from pathlib import Path
 
 from p2pfl.budget.ledger import Ledger, counted, counted_as
 from p2pfl.budget.log import ReleaseLogEntry, open_release_log
-from p2pfl.budget.lost_entries import count_lost_entries, outdated_ledger_error
+from p2pfl.budget.lost_entries import count_lost_entries, may_have_lost_limit, outdated_ledger_error
 from p2pfl.budget.model_cost import model_cost, unaccounted_runs
 from p2pfl.budget.source import ReleaseSource
 
@@ -59,6 +59,8 @@ def _uses_privacy_budget(source: ReleaseSource, ledger: Ledger, log: Sequence[Re
     """Return whether a stored model's dataset has a budget, or the model may come from a run with noise."""
     if source.run or ledger.limit(source.data) is not None:  # a named run may be one that the ledger has lost
         return True
+    if may_have_lost_limit(ledger, source.data):
+        return True
     if source.provenance is None:
         return False
     if log is None:
@@ -75,7 +77,7 @@ def totals_refusal_reason(data: str) -> str:
     if name := data if data in counted() else enclosing_dataset:
         return f"{name} has a privacy budget. {advice}"
     ledger = Ledger()
-    if data in {name for _, name in count_lost_entries(ledger)}:
+    if may_have_lost_limit(ledger, data):
         return f"{data} has a privacy budget. {advice}"
     if sharing_note := ledger.shared_budget_note(data):
         return " ".join(

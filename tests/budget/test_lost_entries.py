@@ -72,6 +72,19 @@ def test_lost_entries_fail_verification_and_block_releases(cli, restore, release
     assert mentions(open_gate("third").refusal(), "outdated", "p2pfl privacy rebuild")
     with pytest.raises(BudgetError, match=naming("outdated")):
         publish()
+    with pytest.raises(BudgetError, match=naming("outdated")):
+        open_gate("first").show(5, "carol")
+    assert not open_gate("first").model_privacy.epsilon
+    assert "outdated" in ReleaseGate(ReleaseSource("scans", "without noise")).refusal()  # its limit may be lost too
+    assert ReleaseGate(ReleaseSource("other data", "without noise")).refusal() == ""
+
+
+def test_round_without_training_is_not_a_lost_entry():
+    gate = open_gate("first")
+    for round, steps in enumerate([1, 0, 1, 0]):
+        gate.record(round, steps, ["bob"])
+    gate.close()
+    assert open_gate("second").refusal() == ""
 
 
 def test_log_of_earlier_release_reveals_lost_run(restore):

@@ -95,13 +95,14 @@ def test_limits_of_the_ledger_apply_on_receipt(owner, limit, verdict):
 
 def test_spent_budget_toward_another_owner_denies_proposal(owner):
     owner.train(noise=0.65)  # epsilon 7.8
-    assert mentions(owner.receive().reason, "1 of the 1 other owners")
+    assert mentions(owner.receive().reason, "another owner")
 
 
 def test_approved_requests_reserve_their_budget(owner):
     set_limit(owner.data, Limit(4.0))
     first = owner.receive()
-    assert [first.decision.verdict, owner.receive().decision.verdict] == ["approved", "denied"]
+    assert first.decision.verdict == "approved"
+    assert mentions(owner.receive().reason, "unfinished requests")
     RequestQueue().revoke(first.id)
     assert owner.receive().decision.verdict == "approved"
 
@@ -153,6 +154,12 @@ def test_owner_reads_before_deciding_that_model_will_lack_epsilon(owner, cli):
     assert "state no epsilon" in " ".join(cli("requests", "show", request.id)[1].split())
 
 
-@pytest.mark.parametrize("name", ["mlp:hidden=60000-60000", "mlp:hidden=2", "logistic:unknown=1"])
+@pytest.mark.parametrize(
+    "name", ["mlp:hidden=60000-60000", "tabm:hidden=1,layers=1000000", "mlp:hidden=2", "logistic:unknown=1"]
+)
 def test_name_of_another_model_verifies_nothing(owner, name):
     assert not owner.receive(build_model("logistic", (1,), 2), name=name).asked.has_fresh_weights
+
+
+def test_own_loss_is_not_verified(owner):
+    assert not owner.receive(loss=lambda outputs, targets: (outputs - 0.25).square().mean()).asked.has_fresh_weights

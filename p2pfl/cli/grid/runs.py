@@ -338,7 +338,7 @@ def run_to_json(run: "RunRecord") -> dict[str, Any]:
                 "metrics": answer.standing.metrics,
                 "averaged_with": run.averaged_with(answer),
                 "question": answer.standing.question,
-                "lacks_epsilon": answer.standing.lacks_epsilon,
+                "lacks_epsilon": answer.lacks_epsilon,
                 "unheard": answer.unheard,
                 "asked": answer.asked,
             }

@@ -53,7 +53,7 @@ class BudgetUsage(msgspec.Struct, frozen=True, kw_only=True):
 
 def pending_requests(log: Sequence[ReleaseLogEntry], now: datetime) -> list[TrainingRequest]:
     """Return the approved requests that may still release models."""
-    requests = (request for request in RequestQueue().all() if not request.over)
+    requests = (request for request in RequestQueue().all() if not (request.over or request.trouble))
     return [request for request in requests if request.state(now, count_releases(log, request.id)) == "approved"]
 
 
@@ -91,6 +91,7 @@ def load_release_history(
         delta=delta_for(limit, [terms.delta, *(release.delta for release in releases)]),
         owner_spends={peer: spends_toward(peer) for peer in terms.others},
         recipient_limits=limit.recipients,
+        has_reservations=bool(pending),
         has_limit=own_limit is not None,
         has_unaccounted_training=bool(model_cost(UNKNOWN_ORIGIN, request.data, ledger, log).unaccounted),
     )

@@ -13,7 +13,7 @@ import msgspec
 
 from p2pfl.budget.ledger import DELTA, EPSILON
 from p2pfl.grid.policy.policy import DatasetPolicy, RequestKind
-from p2pfl.grid.policy.reason_codes import ReasonCode
+from p2pfl.grid.policy.reason_codes import ReasonCode, decode_reason
 from p2pfl.printable import pluralize
 from p2pfl.privacy.accounting import Spend, compute_epsilon
 from p2pfl.types import PeerId
@@ -22,7 +22,7 @@ Verdict: TypeAlias = Literal["approved", "queued", "denied"]
 
 NO_EPSILON_REASON = (
     "the model would state no epsilon, because the owner has trained on these rows without a guarantee and cannot "
-    "verify that the initial weights are untrained: propose a built-in model, such as auto"
+    "verify that the initial weights are untrained: propose a built-in model and loss, with a current release"
 )
 _MIN_PLAUSIBLE_DATE = date(2026, 1, 1)  # an earlier date means a wrong clock, as on a board without a battery
 
@@ -82,6 +82,7 @@ class ReleaseHistory:
         delta: The delta at which the ledger computes epsilon.
         owner_spends: The privacy loss with respect to each other owner in the run.
         recipient_limits: The ledger's maximum epsilon for each approved recipient, or None if it accepts all.
+        has_reservations: Whether the spends and releases include approved requests that have not finished.
         has_limit: Whether the owner has set a privacy limit, which forbids training without noise.
         has_unaccounted_training: Whether this machine has trained on the rows in a run that no epsilon covers.
     """
@@ -93,6 +94,7 @@ class ReleaseHistory:
     delta: float = DELTA
     owner_spends: Mapping[PeerId, Sequence[Spend]] = field(default_factory=dict)
     recipient_limits: Mapping[PeerId, float] | None = None
+    has_reservations: bool = False
     has_limit: bool = False
     has_unaccounted_training: bool = False
 
@@ -130,6 +132,8 @@ def decide_request(policy: DatasetPolicy, terms: RequestTerms, history: ReleaseH
         *_size_violations(policy, terms),
         *(_training_violations(policy, terms, history) if terms.kind == "train" else ()),
     ]
+    if violations and history.has_reservations and _exceeds_budget(violations):
+        violations.append("unfinished requests count in full, until their runs end or the owner revokes them")
     if violations:
         return Decision("denied", tuple(violations))
     review_reasons = list(_manual_review_reasons(policy, terms))
@@ -142,6 +146,11 @@ def decide_request(policy: DatasetPolicy, terms: RequestTerms, history: ReleaseH
             f"the owner's policy expires on {policy.expires}, but the owner's clock shows {today} and must be corrected"
         )
     return Decision("queued" if review_reasons else "approved", tuple(review_reasons))
+
+
+def _exceeds_budget(violations: Sequence[str]) -> bool:
+    codes = {ReasonCode.EPSILON_TOO_HIGH, ReasonCode.BUDGET_EXHAUSTED, ReasonCode.TOO_MANY_RELEASES}
+    return any(codes & decode_reason(violation) for violation in violations)
 
 
 def _size_violations(policy: DatasetPolicy, terms: RequestTerms) -> Iterator[str]:
@@ -187,8 +196,8 @@ def _training_violations(policy: DatasetPolicy, terms: RequestTerms, history: Re
         elif terms.clip > policy.clip:
             yield f"the clipping norm is {terms.clip:g}, but the owner allows at most {policy.clip:g}: set clip lower"
         return
-    yield from _epsilon_violations(policy, terms, history)
-    yield from _recipient_violations(policy, terms, history)
+    # The second kind of reason tells the proposer something about other members, so it comes only as a last resort.
+    yield from [*_epsilon_violations(policy, terms, history)] or _recipient_violations(policy, terms, history)
 
 
 def _epsilon_violations(policy: DatasetPolicy, terms: RequestTerms, history: ReleaseHistory) -> Iterator[str]:
@@ -226,10 +235,10 @@ def _recipient_violations(policy: DatasetPolicy, terms: RequestTerms, history: R
     if policy.model != "owners" and exceeds_ledger_limit(terms.proposer, history.proposer_spends):
         yield f"the owner has not approved this much privacy loss to the proposer, and {ReasonCode.BUDGET_EXHAUSTED}"
     owners = history.owner_spends.items()
-    if excluded := [peer for peer, spends in owners if exceeds_ledger_limit(peer, spends) or exceeds_policy(spends)]:
+    if any(exceeds_ledger_limit(peer, spends) or exceeds_policy(spends) for peer, spends in owners):
         yield (
-            f"the privacy loss to {len(excluded)} of the {len(owners)} other owners would exceed the owner's limit "
-            f"per recipient: select other owners, or {ReasonCode.EPSILON_TOO_HIGH}"
+            "the privacy loss to another owner would exceed the limit per recipient: select other owners, or "
+            f"{ReasonCode.EPSILON_TOO_HIGH}"
         )
 
 

@@ -6,7 +6,7 @@ from msgspec.structs import replace
 
 from p2pfl.budget.ledger import Ledger
 from p2pfl.budget.log import open_release_log
-from p2pfl.budget.lost_entries import outdated_ledger_error
+from p2pfl.budget.lost_entries import may_have_lost_limit, outdated_ledger_error
 from p2pfl.errors import UsageError
 from p2pfl.grid.policy.budgets import load_release_history, pending_requests
 from p2pfl.grid.policy.decision import Decision, decide_request, lacks_epsilon
@@ -77,7 +77,8 @@ def decide_now(request: TrainingRequest, policy: DatasetPolicy, now: datetime) -
         UsageError: If the privacy ledger is outdated, or if the ledger or the release log was tampered with.
     """
     log, ledger = open_release_log(), Ledger()
-    if request.asked.noise and (error := outdated_ledger_error(ledger, log)):
+    needs_ledger = request.asked.noise or may_have_lost_limit(ledger, request.data)
+    if needs_ledger and (error := outdated_ledger_error(ledger, log)):
         raise UsageError(error)
     history = load_release_history(request, log.entries, ledger, pending_requests(log.entries, now))
     return decide_request(policy, request.asked, history, now.date())

@@ -15,8 +15,10 @@ from p2pfl.grid.catalog.schemas import Schema
 from p2pfl.learning.models.named import build_model, starts_untrained
 from p2pfl.safe_graph.export import export
 from p2pfl.safe_graph.graph import SafeGraph
+from p2pfl.specs import parse
 
 _MODEL_KEY = "built-in model"
+_MAX_NAME_LENGTH = 128
 _LENGTH_BYTES = 8  # a safetensors file starts with the length of its header
 
 
@@ -35,9 +37,12 @@ def are_untrained(file: bytes, graph: SafeGraph, schema: Schema, seed: int) -> b
     length = int.from_bytes(file[:_LENGTH_BYTES], "little")
     header = msgspec.json.decode(file[_LENGTH_BYTES : _LENGTH_BYTES + length], type=_Header)
     name = (header.metadata or {}).get(_MODEL_KEY, "")
-    if not starts_untrained(name):
+    if len(name) > _MAX_NAME_LENGTH or not starts_untrained(name):
         return False
     try:
+        layers = parse(name).options.get("layers", "0")
+        if not layers.isdecimal() or int(layers) > len(graph.parameters):  # even a meta device builds every layer
+            return False
         with torch.device("meta"):  # the name is untrusted, and may denote a much larger model than the checked graph
             size = sum(each.nbytes for each in build_model(name, schema.shape, schema.outputs).parameters())
         if size > len(file):

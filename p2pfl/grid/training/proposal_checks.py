@@ -60,7 +60,10 @@ def check_proposal(job: CheckProposalJob, queue: RequestQueue, now: datetime) ->
     graph, schema = SafeGraph.of_json(proposal.graph), effective_schema(proposal, published.schema)
     weights = parse_weights(job.weights, graph)
     _check_learner(proposal, weights, schema, published.samples)
-    is_fresh = are_untrained(job.weights, graph, schema, build_network_recipe(proposal.recipe).seed)
+    seed = build_network_recipe(proposal.recipe).seed
+    is_fresh = proposal.loss in LOSSES and are_untrained(
+        job.weights, graph, schema, seed
+    )  # a loss can hold weights too
     model_summary = replace(model_summary, has_fresh_weights=is_fresh)
     store_row_hashes(published.ledger_name, spends=_has_noise(proposal))  # other files may share its budget
     request = review_proposal(

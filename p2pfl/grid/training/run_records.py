@@ -71,6 +71,11 @@ class OwnerReply(msgspec.Struct, frozen=True, kw_only=True):
         )
 
     @property
+    def lacks_epsilon(self) -> bool:
+        """Whether the owner's model has no epsilon despite the noise. Earlier releases report that only at the end."""
+        return self.standing.lacks_epsilon or (self.standing.state == "done" and self.standing.model_epsilon == 0)
+
+    @property
     def is_training(self) -> bool:
         """Whether the owner is reachable and still training."""
         return self.standing.state == "running" and not self.unheard
@@ -148,13 +153,13 @@ class RunRecord(msgspec.Struct, frozen=True, kw_only=True):
     def epsilon_warning(self) -> str:
         """A warning that names the owners for whom the model states no epsilon despite the noise, or ""."""
         answers = (answer for answer in self.answers if not answer.has_dropped_out)
-        names = [self.names[answer.owner] for answer in answers if answer.standing.lacks_epsilon]
+        names = [self.names[answer.owner] for answer in answers if answer.lacks_epsilon]
         if not names:
             return ""
         return (
             f"the model has no epsilon for the rows of {format_names(names, conjunction='and')}. These rows were used "
             "in training without a guarantee, which the initial weights may contain. To get an epsilon, propose a "
-            "built-in model, such as auto."
+            "built-in model, such as auto, without a loss of your own."
         )
 
     @property

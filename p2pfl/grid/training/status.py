@@ -77,7 +77,7 @@ def build_proposal_status(request: TrainingRequest, training: TrainingRecord | N
 
 
 def _lacks_epsilon(request: TrainingRequest, training: TrainingRecord | None) -> bool:
-    if not request.asked.noise:
+    if not request.asked.noise or request.decision.verdict == "denied":
         return False
     if training is not None and training.state == "done":
         return not _model_epsilon(request)
