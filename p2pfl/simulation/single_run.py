@@ -12,14 +12,11 @@ import numpy as np
 import torch
 from torch import nn
 
-from p2pfl.averaging.attacks.selection import excess_attackers_warning, select_byzantine_peers
 from p2pfl.budget.model_cost import record_simulation
 from p2pfl.data.partition import union_of_partitions
 from p2pfl.data.sources.load import is_builtin_data
 from p2pfl.data.sources.seen_rows import record_split
 from p2pfl.errors import FastPathMismatch, TrainingError, UsageError
-from p2pfl.graphs.connectivity import disconnection_warning
-from p2pfl.graphs.named import NAMES
 from p2pfl.learning.devices import DeviceChoice, explain_device_errors
 from p2pfl.learning.models.pretrained import hub_revision
 from p2pfl.printable import pluralize
@@ -28,18 +25,17 @@ from p2pfl.recipe.recipe import learning_rate_increase_warning
 from p2pfl.recipe.saved_rounds import parse_keep_setting
 from p2pfl.recipe.settings.conditions import RunFacts
 from p2pfl.recipe.unused import describe_unused, find_unused
-from p2pfl.recipe.user_code.fresh_state import StateMark, watched_iterators
+from p2pfl.recipe.user_code.fresh_state import StateMark
 from p2pfl.simulation.baselines import drop_incomplete_baselines
 from p2pfl.simulation.early_stopping import run_supervised
 from p2pfl.simulation.engines import describe_engine_reason, is_built_in_engine, select_engine
 from p2pfl.simulation.event.engine import EventEngine
-from p2pfl.simulation.results.drift_correction import drift_correction_warnings
 from p2pfl.simulation.results.final_evaluation import score_final_models
 from p2pfl.simulation.results.fine_tuning import TunedModels, fine_tune_models, personalize_models
 from p2pfl.simulation.results.model_snapshots import ModelSnapshotWriter
 from p2pfl.simulation.results.outcome import build_outcome
 from p2pfl.simulation.results.record import SimulationProgress, SimulationRecorder
-from p2pfl.simulation.results.running_statistics import running_statistics_warning
+from p2pfl.simulation.results.run_warnings import state_warnings, warn_after_training, warn_before_training
 from p2pfl.simulation.results.simulated_run import SimulatedRun, each_is_written, write_models
 from p2pfl.simulation.results.summary import build_summary, fine_tuned_metrics
 from p2pfl.simulation.results.warning_output import WarningOutput, is_in_sweep
@@ -51,8 +47,7 @@ from p2pfl.simulation.setup.round_topologies import is_adaptive
 from p2pfl.simulation.state import checkpoints
 from p2pfl.simulation.state.function_memory import unpack_memories, unsaved_state, without_memories
 from p2pfl.simulation.state.resuming import churn_resume_error, emitted_event_count, read_replay_position
-from p2pfl.simulation.training.state_trial import HiddenState, find_hidden_state
-from p2pfl.specs import parse_name
+from p2pfl.simulation.training.state_trial import find_hidden_state
 from p2pfl.storage.models.model_files import constant_buffers, read_checkpoint_metadata
 from p2pfl.storage.models.training_records import TrainingRecord
 from p2pfl.storage.run_layout import EVENTS_FILE
@@ -143,18 +138,14 @@ def _run_once(problem: Problem, options: SimulationOptions, records: list[Simula
     hidden = find_hidden_state(problem)
     problem = replace(problem, memories=unpack_memories(begin.memory), shared_state=hidden.shared)
     if not options.baseline:
-        record_warnings += _state_warnings(problem, hidden, unsaved_state(begin.memory))
+        record_warnings += state_warnings(problem, hidden, unsaved_state(begin.memory))
     begin = replace(begin, memory=without_memories(begin.memory))
     record = _create_recorder(problem, options, layout)
     record.unsaved_state = hidden.in_model
     for warning in record_warnings:
         record.warn(warning)
     if begin.round and options.folder is not None:
-        previous_recipe = build_recorded_recipe(
-            read_checkpoint_metadata(checkpoints.checkpoint_path(options.folder)).settings
-        )
-        if lr_warning := learning_rate_increase_warning(previous_recipe, problem.recipe, begin.round):
-            record.warn(lr_warning)
+        _warn_if_learning_rate_rises(options.folder, record, begin.round)
     log_all_events = options.folder is not None and problem.peers * problem.recipe.rounds <= _MAX_LOGGED_PEER_ROUNDS
     engine, name, engine_reason = _choose_engine(problem, options, record if log_all_events else None)
     if name == "event" or (name == "matrix" and problem.choose_device().type == "cpu"):
@@ -163,13 +154,7 @@ def _run_once(problem: Problem, options: SimulationOptions, records: list[Simula
         isinstance(engine, EventEngine) and read_replay_position(begin.memory, problem.recipe.rounds) is not None
     )
     if is_replay:
-        # The replay counts the failures again, except for divergence, which depends on the model values.
-        divergence_counts = {
-            reason: count
-            for reason, count in previous_summary.get("failures", {}).items()
-            if reason in ("exploded", "exploded sum")
-        }
-        previous_summary = {**previous_summary, "failures": divergence_counts}
+        previous_summary = _without_replayed_failures(previous_summary)
         if options.log is not None:
             options.log(f"replaying the simulated events up to the end of round {begin.round}, without training")
     _create_folder(options.folder)
@@ -190,28 +175,16 @@ def _run_once(problem: Problem, options: SimulationOptions, records: list[Simula
     recipe = problem.recipe
     if name == "matrix" and recipe.device != "cpu" and not options.baseline:
         _report_device(problem, options, record)
-    if recipe.attack:
-        attackers = select_byzantine_peers(problem.peers, recipe.attackers, recipe.seed)
-        if attack_warning := excess_attackers_warning(recipe.method.rule, attackers, problem.schedule):
-            record.warn(attack_warning)
     unused = {} if options.baseline else find_unused(recipe, options.given, replace(options.facts, engine=name))
     for warning in () if is_in_sweep() else describe_unused(unused):
         record.warn(warning)
-    if recipe.proximal_warning:
-        record.warn(recipe.proximal_warning)
-    if problem.schedule.period:
-        _warn_if_disconnected(problem, record, problem.schedule.period)
+    warn_before_training(problem, record)
     reason = ""
     try:
         with explain_device_errors():  # so that the summary records the error
             ending = run_supervised(engine, with_pooled_steps(problem), record, begin, layout)
             score_final_models(record, ending, layout)
-        if not problem.schedule.period and parse_name(recipe.topology) not in NAMES:
-            _warn_if_disconnected(problem, record, ending.round)  # drawing graphs earlier could change a user's state
-        if warning := running_statistics_warning(recipe, layout, ending.vectors):
-            record.warn(warning)
-        for warning in drift_correction_warnings(problem, ending.failures):
-            record.warn(warning)
+        warn_after_training(problem, record, ending, layout)
         reason = "rounds" if ending.round >= problem.recipe.rounds or record.has_converged else "stopped"
     except TrainingError as error:
         if record.stopped:  # the signal may have caused the error, and resuming repeats any other
@@ -242,10 +215,6 @@ def _run_once(problem: Problem, options: SimulationOptions, records: list[Simula
     if unused:
         summary["unused_settings"] = {setting: condition.reason for setting, condition in unused.items()}
     tuned, personalized = _adapt_to_local_data(record, ending, layout, summary)
-    if tuned is not None and problem.validation is not None and record.last is not None:
-        summary["tuned_validation"] = record.own.validate(tuned.trained, record.honest_peers(record.last))
-    if problem.own_tests and record.last is not None:
-        summary["own_test"] = _own_test_scores(record, record.honest_peers(record.last), ending, tuned, personalized)
     final: dict[str, Any] = dict(summary)
     if options.folder is not None and begin.round and not record.rounds:
         previous_summary = RunFolder(options.folder).summary_or_empty()
@@ -261,32 +230,17 @@ def _run_once(problem: Problem, options: SimulationOptions, records: list[Simula
     return run
 
 
-def _state_warnings(problem: Problem, hidden: HiddenState, unsaved: str) -> list[str]:
-    """Return a warning for each way in which the state of the user's code makes the results differ from a plain run."""
-    warnings = []
-    if hidden.in_model:
-        warnings.append(
-            f"training changes {hidden.in_model}, which is not in the model's state_dict, so evaluation and the saved "
-            "models can have its initial value. Store it in a persistent buffer, with register_buffer."
-        )
-    is_on_ray = problem.recipe.engine == "ray"
-    if hidden.shared and (problem.recipe.workers > 1 or is_on_ray):
-        effect = "the results depend on the number of workers" if is_on_ray else "one worker trains them"
-        warnings.append(
-            f"training changes {hidden.shared}, which all peers share, so {effect}. Keep such state in the model's "
-            "buffers or the algorithm's memory, and draw from the global generators."
-        )
-    if iterators := watched_iterators():
-        warnings.append(
-            f"{iterators[0]} is an iterator, whose state carries over from one run to the next. Use the parameters "
-            "round or memory, or create the iterator inside the function."
-        )
-    if unsaved:
-        warnings.append(
-            f"{unsaved}, so this run can differ from an uninterrupted one. Keep state in the parameter memory, or in "
-            "the model's buffers."
-        )
-    return warnings
+def _warn_if_learning_rate_rises(folder: Path, record: SimulationRecorder, first_round: int) -> None:
+    previous_recipe = build_recorded_recipe(read_checkpoint_metadata(checkpoints.checkpoint_path(folder)).settings)
+    if warning := learning_rate_increase_warning(previous_recipe, record.problem.recipe, first_round):
+        record.warn(warning)
+
+
+def _without_replayed_failures(summary: dict[str, Any]) -> dict[str, Any]:
+    """Remove the failures that a replay counts again. Divergence stays, because it depends on the model values."""
+    failures = summary.get("failures", {})
+    kept = {reason: count for reason, count in failures.items() if reason in ("exploded", "exploded sum")}
+    return {**summary, "failures": kept}
 
 
 def load_run_missing_baselines(
@@ -339,13 +293,6 @@ def _choose_engine(
     return engine, name, reason
 
 
-def _warn_if_disconnected(problem: Problem, record: SimulationRecorder, rounds: int) -> None:
-    """Warn if the first `rounds` graphs do not connect all peers. The engine checks an adaptive topology."""
-    uses_schedule = problem.recipe.averages_models and not is_adaptive(problem.recipe)
-    if uses_schedule and (warning := disconnection_warning(problem.schedule, rounds)):
-        record.warn(warning)
-
-
 def _report_device(problem: Problem, options: SimulationOptions, record: SimulationRecorder) -> None:
     """Report the device of the matrix engine, and the reason if `auto` cannot use the GPU."""
     if warning := problem.try_device().warning:
@@ -367,6 +314,10 @@ def _adapt_to_local_data(
     if problem.recipe.personalize:
         personalized = personalize_models(problem, ending.vectors, layout, ending.round)
         summary["personalization"] = describe_personalization([problem.names[i] for i in personalized], problem.peers)
+    if tuned is not None and problem.validation is not None and record.last is not None:
+        summary["tuned_validation"] = record.own.validate(tuned.trained, record.honest_peers(record.last))
+    if problem.own_tests and record.last is not None:
+        summary["own_test"] = _own_test_scores(record, record.honest_peers(record.last), ending, tuned, personalized)
     return tuned, personalized
 
 
@@ -392,7 +343,7 @@ def _own_test_scores(
 
 
 def _with_training_record(problem: Problem, options: SimulationOptions) -> tuple[Problem, list[str]]:
-    """Record the training rows of a run that saves models, and return the problem with that record and any warning."""
+    """Record the rows and datasets of a run that saves models. Return the problem with that record, and warnings."""
     warnings: list[str] = []
     record, data = TrainingRecord(warnings.append), problem.data
     if options.folder is not None and problem.files:

@@ -190,6 +190,12 @@ def test_other_code_reads_what_an_earlier_run_has_recorded():
     assert simulate(topology=lambda round: graphs[round]).edges.equals(recorded.edges)
 
 
+def test_two_lambdas_are_different_code():
+    seen = []
+    simulate(topology=lambda peers: seen.append(nx.star_graph(peers - 1)) or seen[0], rounds=1)
+    assert len(simulate(topology=lambda: seen[0], rounds=1).edges) == len(simulate(topology="star", rounds=1).edges)
+
+
 def test_functions_receive_their_inputs_by_name():
     seen = collections.defaultdict(list)
 

@@ -316,6 +316,8 @@ def find_variables(root: object, on_iterator: Callable[[str], None]) -> Iterator
 def _code_name(value: Any) -> str:
     if isinstance(value, functools.partial):
         return _code_name(value.func)
+    if isinstance(value, FunctionType) and value.__name__ == "<lambda>":  # all lambdas of a scope have the same name
+        return f"{value.__code__.co_firstlineno}.{value.__qualname__}"
     return value.__qualname__ if isinstance(value, FunctionType | MethodType | type) else type(value).__qualname__
 
 
