@@ -107,6 +107,7 @@ def test_entry_points_give_the_same_recipe_encoding_and_guarantee(is_private, tm
     if is_private:
         guarantee = ModelPrivacy("ledger", 2.0, 1e-5, covers_origin=True)
         assert started_model.protection == proposed_model.protection == guarantee
+        assert scientist.logged("epsilon 2", "any owner")
         assert simulated_model.protection == SIMULATED  # anyone can compute its noise from the seed
     else:
         assert started_model.protection is simulated_model.protection is proposed_model.protection is None

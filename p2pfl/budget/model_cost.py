@@ -23,6 +23,8 @@ from p2pfl.storage.files.home import create_and_lock_folder, home
 from p2pfl.storage.files.json_file import JsonFile
 from p2pfl.storage.models.model_metadata import UNACCOUNTED, ModelPrivacy, round_up_epsilon
 
+UNACCOUNTED_NOTE = "The rows were also trained on without a guarantee, and no epsilon covers the models of those runs."
+
 
 class UnaccountedRun(msgspec.Struct, frozen=True, order=True):
     """A run whose weights have learned a dataset without noise, or with noise that the ledger cannot confirm.
@@ -76,6 +78,11 @@ def model_cost(provenance: Provenance, data: str, ledger: Ledger, log: Sequence[
         [release for release in ledger.releases if is_included(release.run, release.data)],
         [run for run in unaccounted if is_included(run.run, run.data)],
     )
+
+
+def has_unaccounted_training(data: str, ledger: Ledger, log: Sequence[ReleaseLogEntry]) -> bool:
+    """Return whether a live run on this machine has trained on the rows of `data` without a guarantee."""
+    return bool(model_cost(UNKNOWN_ORIGIN, data, ledger, log).unaccounted)
 
 
 def unaccounted_runs(ledger: Ledger, log: Sequence[ReleaseLogEntry]) -> list[UnaccountedRun]:

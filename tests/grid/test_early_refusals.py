@@ -152,6 +152,9 @@ def test_owner_reads_before_deciding_that_model_will_lack_epsilon(owner, cli):
     owner.train(noise=0.0)
     request = owner.receive(nn.Linear(1, 2), name="")
     assert "state no epsilon" in " ".join(cli("requests", "show", request.id)[1].split())
+    assert "Earlier training" in cli("requests", "show", owner.receive().id)[1]
+    owner.train(noise=4.0)
+    assert "without a guarantee" in " ".join(cli("privacy", "ledger")[1].split())
 
 
 @pytest.mark.parametrize(

@@ -271,8 +271,16 @@ def print_run(console: Console, run: "RunRecord", json: bool, model: Path | None
     if not run.model_path.exists():
         return
     if not run.epsilon_warning and (privacy := _model_privacy(run)) is not None:
-        print_line(console, f"privacy: {privacy}")
+        print_line(console, f"privacy: {_describe_privacy(run, privacy)}")
     print_line(console, f"model: {model or run.model_path}")
+
+
+def _describe_privacy(run: "RunRecord", privacy: "ModelPrivacy") -> str:
+    """Describe the guarantee of the whole study if it is known. A model file states only that of one owner."""
+    epsilons = [answer.standing.epsilon for answer in run.answers if answer.standing.round]
+    if not (privacy.covers_origin and all(epsilons)):  # with other weights, each owner's earlier runs may count
+        return str(privacy)
+    return f"epsilon {max([privacy.epsilon, *epsilons]):g}, delta {privacy.delta:g}, for one row of any owner"
 
 
 def _model_privacy(run: "RunRecord") -> "ModelPrivacy | None":

@@ -39,7 +39,9 @@ def register_commands(app: typer.Typer) -> None:
 def ledger(json: options.Json = False) -> None:
     """Show the privacy budget that each dataset has spent over all differentially private runs."""
     from p2pfl.budget.ledger import Ledger, limits
+    from p2pfl.budget.log import open_release_log
     from p2pfl.budget.lost_entries import outdated_ledger_error
+    from p2pfl.budget.model_cost import UNACCOUNTED_NOTE, has_unaccounted_training
     from p2pfl.budget.shared_budgets import strip_reader_options
     from p2pfl.desk.shared.budgets import budget_usage, format_remaining_budget
     from p2pfl.storage.keys.known_peers import known_peer_names
@@ -93,6 +95,8 @@ def ledger(json: options.Json = False) -> None:
             )
     for budget in budgets:
         _print_shared_budgets(privacy_ledger, budget["data"])
+        if not problem and has_unaccounted_training(budget["data"], privacy_ledger, open_release_log().entries):
+            printing.print_line(console, printable(f"{budget['data']}: {UNACCOUNTED_NOTE}"))
     printing.print_line(console, f"ledger file (verified as unmodified): {privacy_ledger.path}")
 
 

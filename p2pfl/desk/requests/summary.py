@@ -12,6 +12,7 @@ import msgspec
 
 from p2pfl.budget.ledger import Ledger
 from p2pfl.budget.log import ReleaseLogEntry, open_release_log
+from p2pfl.budget.model_cost import UNACCOUNTED_NOTE, has_unaccounted_training
 from p2pfl.desk.requests.risk import BudgetBar, RiskAssessment, SampleNoun, assess_risk, describe_budget, format_number
 from p2pfl.desk.shared.budgets import make_epsilon_lookup
 from p2pfl.desk.shared.refusals import explain_denial_to_owner
@@ -243,6 +244,12 @@ def _overview_rows(request: TrainingRequest, stage: RequestStage, records: Owner
     yield "Purpose", stated_purpose(request)
     if stage in OPEN_STAGES and will_lack_epsilon(request):
         yield "No guarantee", NO_EPSILON_WARNING
+    elif (
+        stage in OPEN_STAGES
+        and request.asked.noise
+        and has_unaccounted_training(request.data, records.ledger, records.log)
+    ):
+        yield "Earlier training", f"{UNACCOUNTED_NOTE} This request's model does not contain that training."
     yield from _data_usage_rows(request, records.published.get(request.dataset))
     other_owners, released = _other_owner_names(request, records.names), _describe_releases(request, records)
     if stage in OPEN_STAGES:  # for closed requests, the release summary names the actual participants

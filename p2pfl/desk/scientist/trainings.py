@@ -3,7 +3,6 @@
 from typing import Any
 
 from p2pfl.desk.shared.refusals import explain_denial
-from p2pfl.grid.policy.reason_codes import ReasonCode
 from p2pfl.grid.training.participation import (
     INCOMPLETE_ADVICE,
     describe_accuracy_source,
@@ -96,10 +95,7 @@ def describe_owner_status(answer: OwnerReply, has_ended: bool = False) -> str:
     """Describe one owner's status in a training run, as a phrase that follows the owner's name."""
     status = answer.standing
     reason_suffix = f": {explain_denial(display_reason(status.why))}" if status.why else ""
-    # Owners of all releases send this reason only as text, in which the code is a fixed phrase.
-    pending_reason = status.why.replace(
-        ReasonCode.UNLISTED_PROPOSER, "its policy requires manual approval for this proposer"
-    )
+    pending_reason = display_reason(status.why)
     text = {
         "waiting": f"has not decided yet{f' ({without_period(pending_reason)})' if pending_reason else ''}",
         "denied": f"denied the proposal{reason_suffix}",

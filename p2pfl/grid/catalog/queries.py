@@ -64,9 +64,11 @@ def explain_no_match(query: CatalogQuery, entries: Iterable["DatasetCard | Model
         per_tag = ", ".join(f"{counts[tag]} with #{tag}" for tag in sorted(query.tags))
         return f"no {kind} has all of these tags (matches per tag: {per_tag})"
     names = ", ".join(sorted({entry.name for entry in cards})[:_MAX_SUGGESTIONS])
-    return (
-        f"no {kind} has {' and '.join(map(repr, query.words))} in its name or description (available {kind}s: {names})"
-    )
+    words = " and ".join(map(repr, query.words))
+    advice = f"no {kind} has {words} in its name or description (available {kind}s: {names})"
+    if kind == "dataset" and len(cards) > 1 and max(counts.values(), default=0) < 2:
+        advice += ". To be selected together, the datasets need a common tag: p2pfl dataset update NAME --tags TAG"
+    return advice
 
 
 def _describe_unknown_tag(tag: str, known_tags: Collection[str]) -> str:

@@ -8,12 +8,11 @@ import msgspec
 
 from p2pfl.budget.ledger import Ledger, Limit, delta_for
 from p2pfl.budget.log import ReleaseLogEntry
-from p2pfl.budget.model_cost import model_cost
+from p2pfl.budget.model_cost import has_unaccounted_training
 from p2pfl.grid.policy.decision import ReleaseHistory
 from p2pfl.grid.policy.queue import RequestQueue, TrainingRequest
 from p2pfl.grid.policy.release_counts import count_releases, count_updates
 from p2pfl.privacy.accounting import Spend, compute_epsilon
-from p2pfl.privacy.provenance import UNKNOWN_ORIGIN
 from p2pfl.privacy.release_chain import release_spends, releases_visible_to
 from p2pfl.types import PeerId
 
@@ -93,7 +92,7 @@ def load_release_history(
         recipient_limits=limit.recipients,
         has_reservations=bool(pending),
         has_limit=own_limit is not None,
-        has_unaccounted_training=bool(model_cost(UNKNOWN_ORIGIN, request.data, ledger, log).unaccounted),
+        has_unaccounted_training=has_unaccounted_training(request.data, ledger, log),
     )
 
 

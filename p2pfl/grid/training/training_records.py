@@ -13,6 +13,7 @@ import msgspec
 
 from p2pfl.errors import ModelError
 from p2pfl.grid.messages.training import AveragingHistory
+from p2pfl.grid.policy.reason_codes import ReasonCode
 from p2pfl.privacy.provenance import UNKNOWN_ORIGIN
 from p2pfl.storage.files.home import home
 from p2pfl.storage.files.json_file import JsonFile, read_json_files
@@ -83,7 +84,11 @@ class TrainingRecord(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def display_reason(reason: str) -> str:
-    """Return the wording that users see for the reason why a run ended. Other reasons are returned unchanged."""
+    """Return the wording that users see for the reason why a run waits or ended. Others are returned unchanged."""
+    # Owners of all releases send this reason as a fixed phrase. A remark about unlisted owners adds nothing to it.
+    if reason.startswith(ReasonCode.UNLISTED_PROPOSER):
+        others = (each for each in reason.split("; ")[1:] if not each.endswith("are not listed in the policy"))
+        return "; ".join(["its policy requires manual approval for this proposer", *others])
     return _DISPLAY_REASONS.get(reason, reason)
 
 
