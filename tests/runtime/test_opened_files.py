@@ -1,10 +1,13 @@
 """Tests that the audit hook, which cannot be removed, is installed only where its record is used."""
 
+import subprocess
+import sys
+
 import pytest
 
 from p2pfl.recipe.user_code.loading import files_read_on_import, import_user_function, unload_modified_files
 from p2pfl.runtime.opened_files import skip_import_records
-from tests.support import programs
+from tests.support.slack import SLACK
 
 MODEL = """
 from pathlib import Path
@@ -26,7 +29,9 @@ def build(input_shape, outputs):
 def test_command_installs_the_hook_only_if_it_uses_the_record(command, hooks, tmp_path):
     (tmp_path / "model.py").write_text(MODEL, encoding="utf-8")
     options = ["--model", "model.py:build", "--data", "digits", "--peers", "2", "--rounds", "1", "--out", "run"]
-    result = programs.python("-m", "p2pfl", *command.split(), *options, within_s=60, cwd=tmp_path)
+    # A forked program would inherit the hook if an earlier test of this worker has installed it.
+    arguments = [sys.executable, "-m", "p2pfl", *command.split(), *options]
+    result = subprocess.run(arguments, capture_output=True, text=True, cwd=tmp_path, timeout=60 * SLACK)
     assert result.returncode == 0, result.stderr
     assert [path.name for path in tmp_path.glob("*.hooks")] == [f"{hooks}.hooks"]
 
