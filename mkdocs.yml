@@ -111,7 +111,6 @@ nav:
       - concepts/large_networks.md
       - concepts/privacy.md
       - concepts/threat_model.md
-      - concepts/architecture.md
       - concepts/similar_projects.md
   - Reference:
       - Commands:
@@ -181,7 +180,6 @@ nav:
           - reference/networking.md
           - reference/key_management.md
           - reference/prometheus.md
-          - reference/wire_protocol.md
       - Privacy and the grid:
           - reference/privacy_limits.md
           - reference/grid.md
@@ -200,4 +198,12 @@ nav:
           - reference/compatibility.md
   - Glossary: glossary.md
   - Benchmarks: benchmarks.md
-  - Contributing: CONTRIBUTING.md
+  - For implementers:
+      - CONTRIBUTING.md
+      - implementers/architecture.md
+      - implementers/extensions.md
+      - implementers/wire_protocol.md
+      - implementers/protocol.md
+      - implementers/large_networks.md
+      - implementers/file_formats.md
+      - implementers/simulator.md

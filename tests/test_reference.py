@@ -22,6 +22,7 @@ from p2pfl.protocol.messages import Message
 from tests.support.reference import DOCS, PAGES, obsolete_pages
 
 ROOT = DOCS.parent
+WIRE_PROTOCOL = "implementers/wire_protocol.md"
 UPDATE_HINT = "To update the reference, run: python -m tests.support.reference"
 
 
@@ -95,13 +96,14 @@ def test_every_setting_is_documented() -> None:
 
 @pytest.mark.parametrize(
     ("page", "union"),
-    [("events.md", RunEvent), ("wire_protocol.md", Message), ("wire_protocol.md", Frame)],
+    [("reference/events.md", RunEvent), (WIRE_PROTOCOL, Message), (WIRE_PROTOCOL, Frame)],
     ids=["events", "control messages", "grid frames"],
 )
 def test_every_event_and_wire_message_is_documented(page: str, union: Any) -> None:
     names = {struct.__name__ for struct in get_args(union)}
     assert names
-    assert names - set(re.findall(r"^### (\w+)$", read_reference(page), re.M)) == set(), UPDATE_HINT
+    text = (DOCS / page).read_text(encoding="utf-8")
+    assert names - set(re.findall(r"^### (\w+)$", text, re.M)) == set(), UPDATE_HINT
 
 
 def test_navigation_lists_every_page() -> None:

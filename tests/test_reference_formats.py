@@ -17,10 +17,11 @@ from p2pfl.telemetry.run_folder import summary, tables
 from tests.support import sources
 
 REFERENCE = Path(__file__).resolve().parents[1] / "docs" / "reference"
+IMPLEMENTERS = REFERENCE.with_name("implementers")
 TINY_SIMULATION = {"data": "quadratic", "peers": 3, "rounds": 1}
 
 
-def undocumented(names: Iterable[str], page: str, heading: str = "") -> set[str]:
+def undocumented(names: Iterable[str], page: str | Path, heading: str = "") -> set[str]:
     """Return the names that do not appear as inline code on a page, or in the section with this heading."""
     text = (REFERENCE / page).read_text(encoding="utf-8")
     if heading:
@@ -104,8 +105,9 @@ def test_files_of_a_real_local_network_are_documented(tmp_path: Path, monkeypatc
         network.add(name, torch.nn.Linear(2, 2), (torch.eye(2), torch.arange(2)), out=folder)
     network.run(rounds=1)
     assert {path.name for path in folder.iterdir()} == {"models", "checkpoints"}  # the page promises no other files
-    for subfolder, heading in (("models", "## Model files"), ("checkpoints", "## Checkpoints")):
-        assert undocumented(metadata_keys(folder / subfolder / "alice.safetensors"), "run_files.md", heading) == set()
+    model, checkpoint = (metadata_keys(folder / name / "alice.safetensors") for name in ("models", "checkpoints"))
+    assert undocumented(model, "run_files.md", "## Model files") == set()
+    assert undocumented(checkpoint, IMPLEMENTERS / "file_formats.md", "## Checkpoints") == set()
 
 
 @pytest.mark.slow
@@ -126,6 +128,6 @@ def test_every_grid_request_has_a_section() -> None:
         for node in ast.parse(source).body
         if isinstance(node, ast.ClassDef) and any(ast.unparse(base).startswith("Request[") for base in node.bases)
     }
-    text = (REFERENCE / "wire_protocol.md").read_text(encoding="utf-8")
+    text = (IMPLEMENTERS / "wire_protocol.md").read_text(encoding="utf-8")
     assert "Propose" in requests
     assert requests - set(re.findall(r"^### (\w+)$", text, re.MULTILINE)) == set()

@@ -1,1 +1,1 @@
-"""Contains the optional features of a peer, one in each folder. The architecture page shows how to write one."""
+"""Contains the optional features of a peer, one in each folder. See docs/implementers/extensions.md."""

@@ -59,9 +59,9 @@ def test_plain_package_gives_the_same_bits_as_the_full_one(live: Live, tmp_path:
     assert [verdict is None for verdict in verdicts] == [False, True]  # confirms that the copy was used
 
 
-def test_example_of_the_architecture_page_ends_the_run_of_all_members(live: Live, tmp_path: Path) -> None:
+def test_example_of_the_extensions_page_ends_the_run_of_all_members(live: Live, tmp_path: Path) -> None:
     package = copy_package(tmp_path / "extended")
-    page = (ROOT / "docs/concepts/architecture.md").read_text(encoding="utf-8")
+    page = (ROOT / "docs/implementers/extensions.md").read_text(encoding="utf-8")
     for path, source in re.findall(r'```python title="(.+?)"\n(.*?)```', page, re.DOTALL):
         (package / path).parent.mkdir(exist_ok=True)
         (package / path).write_text(source, encoding="utf-8")

@@ -19,7 +19,7 @@ PAGES: Mapping[str, Callable[[], str]] = {
     **python_api.PAGES,
     "reference/events.md": events.render,
     "reference/reason_codes.md": reason_codes.render,
-    "reference/wire_protocol.md": wire_protocol.render,
+    "implementers/wire_protocol.md": wire_protocol.render,
 }
 _GENERATED_FOLDERS = ("reference/commands", "reference/python_api")
 

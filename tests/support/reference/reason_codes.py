@@ -15,7 +15,7 @@ Reason codes appear in these places:
 - The keys of `failures` in [summary.json](run_files.md#summaryjson)
 - The `reason` label of the [Prometheus metrics](prometheus.md)
 - The output of `--verbose`
-- The rejections that peers send to each other (see [Wire protocol](wire_protocol.md))
+- The rejections that peers send to each other (see [Wire protocol](../implementers/wire_protocol.md))
 
 The events `Warned`, `PeerGone` and `Finished` also have a `reason` field, whose values are listed with each event. The
 findings of `p2pfl doctor` have separate codes, which are listed in [Networking](networking.md)."""

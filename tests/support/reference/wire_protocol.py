@@ -1,4 +1,4 @@
-"""Generates docs/reference/wire_protocol.md from the template beside this module and the message classes."""
+"""Generates docs/implementers/wire_protocol.md from the template beside this module and the message classes."""
 
 from collections.abc import Collection, Iterable
 from pathlib import Path
@@ -49,6 +49,8 @@ def render() -> str:
         grid_requests=_sections({request: _describe_reply(request) for request in requests}, on_page),
         grid_records=_sections(dict.fromkeys(_by_name(grid_records), ""), on_page),
     )
+    # The descriptions of fields are written for pages in docs/reference.
+    text = text.replace("](reason_codes.md)", "](../reference/reason_codes.md)")
     return page("Wire protocol", text.rstrip())
 
 
