@@ -36,6 +36,7 @@ from p2pfl.live.driver.learner_setup import Build
 from p2pfl.live.peer_setup import set_up_peer
 from p2pfl.live.result import Result
 from p2pfl.live.run import LivePeerRun, acquire_access
+from p2pfl.live.state.releases import check_initial_model
 from p2pfl.network.http.in_process_shortcut import InProcessRegistry
 from p2pfl.network.paths.finder import paths_of
 from p2pfl.network.transport import Transport
@@ -351,6 +352,8 @@ class Peer:
         self, settings: dict[str, Setting], required: dict[str, Setting], on_result: Callable[[Result], None] | None
     ) -> Result:
         """Run the peer, restarting it with a new identity if another running peer has the same identity."""
+        if self._config.release.uses_gate:  # the gate may open only after other peers have waited for this one
+            check_initial_model(self._config, self._config.release.dataset or "")
         while True:
             access = acquire_access(self._config, self._warn)
             self.id = access.peer

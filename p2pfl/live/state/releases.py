@@ -52,9 +52,7 @@ def open_release_gate(
     ledger = Ledger()
     for text in filter(None, (ledger.shared_budget_note(dataset_name), ledger.separate_budget_hint(dataset_name))):
         warn(text)
-    init = peer.earlier if peer.checkpoint is None else None
-    if init is not None and (refusal := initial_model_refusal(init.file, init.metadata, dataset_name, ledger)):
-        raise UsageError(refusal)
+    check_initial_model(peer, dataset_name)
     pretrained = peer.pretrained
     account = (
         Account(ledger, dataset_name, access.peer, release.run_name, plan, own=pretrained)
@@ -97,6 +95,13 @@ def open_release_gate(
     if repeat_warning := account.again(prepared.round):
         warn(repeat_warning)
     return replace(prepared, ledger=account.hash_chain_suffix), gate
+
+
+def check_initial_model(peer: PeerConfig, dataset_name: str) -> None:
+    """Raise `UsageError` if the `--init` model has learned a dataset with a privacy budget without noise."""
+    init = peer.earlier if peer.checkpoint is None else None
+    if init is not None and (refusal := initial_model_refusal(init.file, init.metadata, dataset_name, Ledger())):
+        raise UsageError(refusal)
 
 
 def adopt_earlier_model(peer: PeerConfig, gate: ReleaseGate, warn: Callable[[str], None]) -> None:
