@@ -16,6 +16,7 @@ from p2pfl.data.scales import scale_from_range, units_may_differ
 from p2pfl.data.schema.spelling import SIMILAR, pair_names
 from p2pfl.data.tables.declarations.column import Column
 from p2pfl.data.tables.declarations.specification import MISSING
+from p2pfl.printable import shell_join
 from p2pfl.specs.matching import match_key, unify_spellings
 
 UNKNOWN_VALUE = "NEW"  # in a suggested recoding, stands for a value that the user has to choose
@@ -154,3 +155,14 @@ def _is_finite_number(label: str) -> bool:
 
 def _label_sort_key(label: str) -> tuple[bool, float, str]:
     return (False, float(label), label) if _is_finite_number(label) else (True, 0.0, label)
+
+
+def recode_options(column: str, pairs: Mapping[str, str]) -> str:
+    """Return the options that replace values of a column, to end a sentence."""
+    options = format_options("--recode", {f"{column}:{old}": new for old, new in pairs.items()})
+    return f"{options}, where {UNKNOWN_VALUE} is the matching value" if UNKNOWN_VALUE in pairs.values() else options
+
+
+def format_options(flag: str, pairs: Mapping[str, str]) -> str:
+    """Return a flag with the value OLD=NEW for each pair."""
+    return " ".join(shell_join((flag, f"{old}={new}")) for old, new in pairs.items())

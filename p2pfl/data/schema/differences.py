@@ -3,7 +3,12 @@
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import NamedTuple
 
-from p2pfl.data.schema.agreement import UNKNOWN_VALUE, classes_are_compatible, suggest_recoding
+from p2pfl.data.schema.agreement import (
+    classes_are_compatible,
+    format_options,
+    recode_options,
+    suggest_recoding,
+)
 from p2pfl.data.schema.code_check import contrast_codes, reported_codes
 from p2pfl.data.schema.schema import CodeSummary, InputColumnSchema, PeerSchema
 from p2pfl.data.schema.spelling import pair_names, similarity
@@ -58,7 +63,9 @@ def find_differences(own: PeerSchema, other: PeerSchema, name: str) -> Iterator[
         )
         yield Difference(f"uses the vocabulary {words[0]}", f"uses the vocabulary {words[1]}", fix)
     if own.target != other.target:
-        fix = f"If they are the same column, start {name} with {_options('--rename', {own.target: other.target})}."
+        fix = (
+            f"If they are the same column, start {name} with {format_options('--rename', {own.target: other.target})}."
+        )
         if any(column.name == other.target for column in own.columns):
             fix = f"Start {name} with --target {shell_quote(other.target)}."
         yield Difference(f"predicts the column {own.target!r}", f"predicts {other.target!r}", fix)
@@ -109,12 +116,6 @@ def recode_advice(column: str, pairs: Mapping[str, str], name: str) -> str:
     return f"If they mean the same, start {name} with {recode_options(column, pairs)}."
 
 
-def recode_options(column: str, pairs: Mapping[str, str]) -> str:
-    """Return the options that replace values of a column, to end a sentence."""
-    options = _options("--recode", {f"{column}:{old}": new for old, new in pairs.items()})
-    return f"{options}, where {UNKNOWN_VALUE} is the matching value" if UNKNOWN_VALUE in pairs.values() else options
-
-
 def _column_differences(own: PeerSchema, other: PeerSchema, name: str) -> Iterator[Difference]:
     columns = {column.name: column for column in own.columns}
     other_columns = {column.name: column for column in other.columns}
@@ -131,7 +132,7 @@ def _column_differences(own: PeerSchema, other: PeerSchema, name: str) -> Iterat
                 pairs[old[0]] = new[0]
         ignored = [shell_join(("--ignore", column)) for column in extra]
         unpaired = [option for column, option in zip(extra, ignored, strict=True) if column not in pairs]
-        options = " ".join([_options("--rename", pairs), *unpaired]) if pairs else "--rename OLD=NEW"
+        options = " ".join([format_options("--rename", pairs), *unpaired]) if pairs else "--rename OLD=NEW"
         noun = "columns" if len(extra) > 1 else "column"
         yield Difference(
             f"has the {noun} {', '.join(map(repr, extra))}",
@@ -173,7 +174,7 @@ def _value_differences(own: InputColumnSchema, other: InputColumnSchema, name: s
         for column in (own, other)
     ]
     if is_error := own.contents != other.contents:
-        recode = _options("--recode", {f"{own.name}:OLD": "NEW"})
+        recode = format_options("--recode", {f"{own.name}:OLD": "NEW"})
         fix = f"Start {name} with {recode} for each value, or exclude the column with {ignore}."
     elif own.categories and other.categories and own.categories != other.categories:
         fix = recode_advice(own.name, suggest_recoding(own.to_column(), other.to_column()), name)
@@ -189,7 +190,3 @@ def _value_differences(own: InputColumnSchema, other: InputColumnSchema, name: s
 def _without(names: Iterable[str], excluded: Iterable[str]) -> list[str]:
     known = set(excluded)
     return [name for name in names if name not in known]
-
-
-def _options(flag: str, pairs: Mapping[str, str]) -> str:
-    return " ".join(shell_join((flag, f"{old}={new}")) for old, new in pairs.items())

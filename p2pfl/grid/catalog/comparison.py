@@ -10,10 +10,10 @@ from p2pfl.data.schema.agreement import (
     ColumnConflict,
     merge_column,
     ranges_suggest_different_units,
+    recode_options,
     suggest_recoding,
     unify_columns,
 )
-from p2pfl.data.schema.differences import recode_options
 from p2pfl.data.tables.declarations.column import Column
 from p2pfl.grid.catalog.schemas import MAX_CLASSES, MAX_VALUES, ColumnSchema, Schema, sort_labels
 from p2pfl.printable import MAX_LISTED, format_names, pluralize, printable
