@@ -2,13 +2,11 @@
 
 from datetime import datetime
 
-from msgspec.structs import replace
-
 from p2pfl.budget.refusals import totals_refusal_reason
 from p2pfl.errors import Denied, UsageError
 from p2pfl.grid.catalog.published_datasets import get_published_dataset
 from p2pfl.grid.policy.queue import RequestQueue, TrainingRequest
-from p2pfl.grid.policy.review import decide_now
+from p2pfl.grid.policy.review import check_limits
 from p2pfl.grid.policy.study_queue import StudyRequest, approve_study, deny_study, find_study_request
 from p2pfl.grid.training.approved_dataset import get_approved_dataset
 
@@ -40,13 +38,7 @@ def _check_can_run(request: TrainingRequest, now: datetime) -> None:
         get_approved_dataset(request)
     except Denied as error:
         raise UsageError(error.detail) from error
-    limits = replace(request.policy, expires=None, others="ask")  # the queue checks the expiry
-    decision = decide_now(request, limits, now)
-    if decision.verdict == "denied":
-        raise UsageError(
-            f"request {request.id[:8]} no longer fits the limits of {request.dataset}: {'; '.join(decision.reasons)}. "
-            "Deny it, so that the proposer can send a new one."
-        )
+    check_limits(request, now)
 
 
 def deny_request(id: str, reason: str) -> TrainingRequest | StudyRequest:

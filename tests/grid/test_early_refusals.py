@@ -1,25 +1,32 @@
 """Tests that an owner refuses on receipt, or at the latest on approval, what its machine would refuse in the run."""
 
+from datetime import UTC, datetime
 from functools import partial
 from itertools import count
+from types import SimpleNamespace
 
 import pytest
+from msgspec.structs import replace
 from torch import nn
 
 from p2pfl.budget.account import Account
 from p2pfl.budget.gate import ReleaseGate
 from p2pfl.budget.ledger import Ledger, Limit, set_limit
 from p2pfl.budget.source import ReleaseSource
+from p2pfl.cli.grid.runs import _describe_privacy
 from p2pfl.errors import ProtocolError, UsageError
 from p2pfl.grid.catalog.dataset_publication import make_dataset_source, publish_dataset, update_dataset
 from p2pfl.grid.child.jobs import CheckProposalJob
+from p2pfl.grid.messages.training import ProposalStatus
 from p2pfl.grid.owner_decisions import approve_request
 from p2pfl.grid.policy.queue import RequestQueue
+from p2pfl.grid.policy.review import check_limits
 from p2pfl.grid.training.proposal_checks import check_proposal
 from p2pfl.grid.training.proposing import build_proposal
 from p2pfl.grid.training.status import build_proposal_status
 from p2pfl.learning.models.named import build_model
 from p2pfl.privacy.differential import PrivacyPlan, PrivacySettings
+from p2pfl.storage.models.model_metadata import ModelPrivacy
 from tests.support.commands import run_command
 from tests.support.messages import mentions, naming
 from tests.support.proposals import NOW, SCIENTIST
@@ -38,7 +45,7 @@ class Owner:
         self.data = self.dataset.ledger_name
         self.runs = count()
 
-    def receive(self, model=None, name="logistic", loss=None, **settings):
+    def receive(self, model=None, name="logistic", loss=None, now=NOW, **settings):
         schema = self.dataset.schema
         proposal, weights = build_proposal(
             model or build_model(name, schema.shape, schema.outputs),
@@ -51,7 +58,7 @@ class Owner:
         job = CheckProposalJob(
             proposal=proposal, proposer=SCIENTIST, proposer_name="", owner="ann", dataset="ages", weights=weights
         )
-        return check_proposal(job, RequestQueue(), NOW)
+        return check_proposal(job, RequestQueue(), now)
 
     def train(self, noise, recipient="ben", data=None):
         """Release one round of a run that the owner has started."""
@@ -107,6 +114,27 @@ def test_approved_requests_reserve_their_budget(owner):
     assert owner.receive().decision.verdict == "approved"
 
 
+def test_failed_request_is_not_retried_after_its_budget_went_to_another(owner):
+    set_limit(owner.data, Limit(4.0))
+    first = owner.receive()
+    RequestQueue().record_failure(first.id, "the disk was full")
+    check_limits(RequestQueue().get(first.id), NOW)
+    assert owner.receive().decision.verdict == "approved"
+    with pytest.raises(UsageError, match="no longer fits"):
+        check_limits(RequestQueue().get(first.id), NOW)
+
+
+def test_study_has_the_weakest_guarantee_of_its_owners():
+    def describe(*statuses):
+        run = SimpleNamespace(answers=[SimpleNamespace(standing=status) for status in statuses])
+        return _describe_privacy(run, ModelPrivacy("ledger", 2.0, 1e-5, covers_origin=True))
+
+    done = ProposalStatus(state="done", round=3, epsilon=2.0, delta=1e-5)
+    assert mentions(describe(done, replace(done, epsilon=3.0), replace(done, delta=1e-3)), 3, 0.001, "any owner")
+    for unknown in (replace(done, delta=0.0), ProposalStatus(state="running")):
+        assert "any owner" not in describe(done, unknown)
+
+
 def test_approval_is_refused_after_budget_was_spent_or_data_changed(owner):
     update_dataset("ages", policy="train-ask")
     set_limit(owner.data, Limit(4.0))
@@ -152,7 +180,7 @@ def test_owner_reads_before_deciding_that_model_will_lack_epsilon(owner, cli):
     owner.train(noise=0.0)
     request = owner.receive(nn.Linear(1, 2), name="")
     assert "state no epsilon" in " ".join(cli("requests", "show", request.id)[1].split())
-    assert "Earlier training" in cli("requests", "show", owner.receive().id)[1]
+    assert "Earlier training" in cli("requests", "show", owner.receive(now=datetime.now(UTC)).id)[1]
     owner.train(noise=4.0)
     assert "without a guarantee" in " ".join(cli("privacy", "ledger")[1].split())
 

@@ -277,10 +277,15 @@ def print_run(console: Console, run: "RunRecord", json: bool, model: Path | None
 
 def _describe_privacy(run: "RunRecord", privacy: "ModelPrivacy") -> str:
     """Describe the guarantee of the whole study if it is known. A model file states only that of one owner."""
-    epsilons = [answer.standing.epsilon for answer in run.answers if answer.standing.round]
-    if not (privacy.covers_origin and all(epsilons)):  # with other weights, each owner's earlier runs may count
+    statuses = [answer.standing for answer in run.answers]
+    is_settled = not any(status.state in ("approved", "running") for status in statuses)  # these may yet have trained
+    trained = [status for status in statuses if status.round]
+    is_known = is_settled and all(status.epsilon and status.delta for status in trained)
+    if not (privacy.covers_origin and is_known):  # with other weights, each owner's earlier runs may count
         return str(privacy)
-    return f"epsilon {max([privacy.epsilon, *epsilons]):g}, delta {privacy.delta:g}, for one row of any owner"
+    epsilon = max([privacy.epsilon, *(status.epsilon for status in trained)])
+    delta = max([privacy.delta, *(status.delta for status in trained)])
+    return f"epsilon {epsilon:g}, delta {delta:g}, for one row of any owner"
 
 
 def _model_privacy(run: "RunRecord") -> "ModelPrivacy | None":

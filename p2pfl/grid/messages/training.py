@@ -63,6 +63,7 @@ class ProposalStatus(msgspec.Struct, frozen=True, kw_only=True):
         model_epsilon: The epsilon of this owner's model file, which includes earlier runs, or 0 for no guarantee. None
             without noise, if the model may not be published, and for releases that do not report it.
         lacks_epsilon: Whether this owner's model states, or will state, no epsilon although the run adds noise.
+        delta: The delta that belongs to `epsilon`. It is 0 without noise, and for releases that do not report it.
     """
 
     state: State
@@ -78,6 +79,7 @@ class ProposalStatus(msgspec.Struct, frozen=True, kw_only=True):
     averaged: Annotated[dict[_ShortString, AveragingHistory], Meta(max_length=1024)] | None = None
     model_epsilon: Annotated[float, Meta(ge=0)] | None = None
     lacks_epsilon: bool = False
+    delta: Annotated[float, Meta(ge=0, le=1)] = 0.0
 
 
 class Propose(Request[ProposalStatus], frozen=True):

@@ -84,6 +84,17 @@ def decide_now(request: TrainingRequest, policy: DatasetPolicy, now: datetime) -
     return decide_request(policy, request.asked, history, now.date())
 
 
+def check_limits(request: TrainingRequest, now: datetime) -> None:
+    """Raise `UsageError` if the dataset's budgets no longer allow a request that has had none of them reserved."""
+    limits = replace(request.policy, expires=None, others="ask")  # the queue checks the expiry
+    decision = decide_now(request, limits, now)
+    if decision.verdict == "denied":
+        raise UsageError(
+            f"request {request.id[:8]} no longer fits the limits of {request.dataset}: {'; '.join(decision.reasons)}. "
+            "Deny it, so that the proposer can send a new one."
+        )
+
+
 def will_lack_epsilon(request: TrainingRequest) -> bool:
     """Return whether the model of a request with noise would state no epsilon if it were saved now."""
     return lacks_epsilon(request.asked, load_release_history(request, open_release_log().entries, Ledger()))

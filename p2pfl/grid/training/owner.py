@@ -17,6 +17,7 @@ from p2pfl.grid.messages.training import Ask, Clarify, Hand, ProposalStatus, Pro
 from p2pfl.grid.node.node import GridNode
 from p2pfl.grid.policy.ledger_recovery import recover_releases
 from p2pfl.grid.policy.queue import RequestQueue, TrainingRequest
+from p2pfl.grid.policy.review import check_limits
 from p2pfl.grid.questions.owner import register_query_handlers
 from p2pfl.grid.training.status import build_proposal_status
 from p2pfl.grid.training.training_records import (
@@ -247,6 +248,8 @@ class _TrainingService:
         )
         await self._repair_ledger()
         try:
+            if request.trouble:  # other requests may have been approved in its place
+                await asyncio.to_thread(check_limits, request, datetime.now(UTC))
             async with start_job(job) as child, self._rendezvous.register_child(id, child):
                 async for message in child.messages():
                     if isinstance(message, JobFailed):

@@ -69,6 +69,7 @@ def build_proposal_status(request: TrainingRequest, training: TrainingRecord | N
         metrics=training.told,
         model_bytes=model.stat().st_size if model is not None else 0,
         epsilon=round_up_epsilon(request.epsilon),
+        delta=request.policy.delta if request.epsilon else 0.0,
         shared=shared,
         averaged=training.averaged,
         model_epsilon=model_epsilon,
