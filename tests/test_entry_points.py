@@ -56,7 +56,7 @@ def simulate(folder, reading, settings):
 
 
 def propose(folder, reading, settings, policy, monkeypatch):
-    """Return the recipe, the model's metadata, and the scientist's process."""
+    """Return the recipe, the model's metadata, and the processes of `propose` and `runs show`."""
     with ExitStack() as stack:
         scientist = stack.enter_context(Live(folder / "scientist"))
         network = ("--network", scientist.network, "--interface", LOOPBACK)
@@ -74,13 +74,13 @@ def propose(folder, reading, settings, policy, monkeypatch):
         run_id = next((scientist.home / "proposals").iterdir()).name
         finish(*[live.command(name, "requests", "approve", run_id) for name, live in owners.items()])
         model = ("--model", str(folder / "proposed.safetensors"))
-        finish(scientist.command("sofia", "runs", "show", run_id, "--wait", *model, "--interface", LOOPBACK))
+        finish(shown := scientist.command("sofia", "runs", "show", run_id, "--wait", *model, "--interface", LOOPBACK))
     monkeypatch.setenv("P2PFL_HOME", str(scientist.home))
     run = find_run(run_id)
     recipe = build_network_recipe(
         {**run.proposal.recipe, "model": run.proposal.name, "optimizer": run.proposal.optimizer}
     )
-    return recipe, peek_model_metadata(folder / "proposed.safetensors"), process
+    return recipe, peek_model_metadata(folder / "proposed.safetensors"), process, shown
 
 
 @pytest.mark.exhaustive
@@ -98,7 +98,7 @@ def test_entry_points_give_the_same_recipe_encoding_and_guarantee(is_private, tm
 
     started, started_model = start(tmp_path, reading, settings)
     simulated, simulated_model = simulate(tmp_path, reading, settings)
-    proposed, proposed_model, scientist = propose(tmp_path, reading, settings, policy, monkeypatch)
+    proposed, proposed_model, scientist, shown = propose(tmp_path, reading, settings, policy, monkeypatch)
 
     assert recipe_differences(simulated, started) == set()
     assert recipe_differences(proposed, started) <= intended_differences(is_private=is_private)
@@ -107,7 +107,7 @@ def test_entry_points_give_the_same_recipe_encoding_and_guarantee(is_private, tm
     if is_private:
         guarantee = ModelPrivacy("ledger", 2.0, 1e-5, covers_origin=True)
         assert started_model.protection == proposed_model.protection == guarantee
-        assert scientist.logged("epsilon 2", "any owner")
+        assert shown.logged("epsilon 2", "any owner")
         assert simulated_model.protection == SIMULATED  # anyone can compute its noise from the seed
     else:
         assert started_model.protection is simulated_model.protection is proposed_model.protection is None

@@ -18,7 +18,7 @@ import p2pfl
 from p2pfl.budget.gate import ReleaseGate
 from p2pfl.budget.ledger import Ledger, Limit, name_of, set_limit
 from p2pfl.budget.model_files import with_current_budget
-from p2pfl.errors import BudgetError, RecipeError
+from p2pfl.errors import BudgetError, RecipeError, UsageError
 from p2pfl.events import Listening, RoundFinished
 from p2pfl.grid.catalog.published_models import model_cards, read_published_models
 from p2pfl.learning.training.torch_learner import TorchLearner
@@ -184,6 +184,9 @@ def test_training_that_the_ledger_cannot_confirm_has_no_epsilon(run, home, cause
         train("run", init=None if cause == "lost ledger" else train("plain", noise=0))
         if cause == "lost ledger":
             shutil.rmtree(home / "ledger")
+            with pytest.raises(UsageError, match="outdated"):
+                train("run", 2, resume=True)
+            shutil.rmtree(home / "log")  # nothing is left to show the loss
         file = train("run", 2, resume=True)
     for text in (card(run, file), publish(run, file)):
         assert "no guarantee" in text

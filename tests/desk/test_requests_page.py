@@ -28,7 +28,7 @@ from p2pfl.storage.open_pages import list_open_pages
 from p2pfl.trust.identity import Identity
 from tests.support.browser import TIMEOUT_S, open_tab
 from tests.support.live import LOOPBACK, Live
-from tests.support.proposals import SCIENTIST, WEIGHTS, proposal, request
+from tests.support.proposals import SCIENTIST, WEIGHTS, proposal, publish_scans, request
 
 if TYPE_CHECKING:
     from playwright.sync_api import Browser
@@ -45,11 +45,19 @@ def live(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Live]:
         yield live
 
 
-def queue_request(scientist: str, dataset: str, nonce: int) -> TrainingRequest:
+def queue_request(scientist: str, dataset: str, nonce: int, data: str) -> TrainingRequest:
     hostile_proposal = msgspec.structs.replace(proposal(nonce), purpose=HTML_INJECTION)
     now = datetime.now(UTC)
     return RequestQueue().put(
-        request(MANUAL_APPROVAL_POLICY, hostile_proposal, scientist, dataset=dataset, now=now, proposer_name="sue"),
+        request(
+            MANUAL_APPROVAL_POLICY,
+            hostile_proposal,
+            scientist,
+            dataset=dataset,
+            data=data,
+            now=now,
+            proposer_name="sue",
+        ),
         WEIGHTS,
     )
 
@@ -68,7 +76,8 @@ def test_owner_question_approval_and_denial_reach_scientist(browser: "Browser", 
     sue = GridNode("sue", key=live.key.token, identity=Identity(b"s" * 32), observer=True, interface=LOOPBACK)
     with Network(sue) as network, open_tab(browser, viewport=PHONE) as page:
         assert network.do(lambda: sue.wait_until(lambda: bool(sue.peers), TIMEOUT_S))
-        scans, lungs = (queue_request(sue.id, name, nonce) for nonce, name in enumerate(("scans", "lungs")))
+        data = publish_scans(live.folder)
+        scans, lungs = (queue_request(sue.id, name, nonce, data) for nonce, name in enumerate(("scans", "lungs")))
         runs = {queued.id: make_run_record(queued, sue.peers[0].peer) for queued in (scans, lungs)}
 
         page.goto(list_open_pages()[0].address)
@@ -125,10 +134,11 @@ def test_requests_tab_warns_when_no_owner_node_runs(browser: "Browser") -> None:
         expect(page.get_by_role("link", name="sue asks to train a model on scans")).to_be_visible()
 
 
-def test_owner_reads_and_approves_a_study_plan(browser: "Browser") -> None:
+def test_owner_reads_and_approves_a_study_plan(browser: "Browser", tmp_path: Path) -> None:
     from playwright.sync_api import expect
 
     create_network("clinics")
+    publish_scans(tmp_path)
     plan, now = StudyPlan((FitRequest(method="linear", formula="age ~ ill"),), HTML_INJECTION), datetime.now(UTC)
     names = {"scientist": SCIENTIST, "scientist_name": "sue", "dataset": "scans"}
     with pytest.raises(Denied):

@@ -82,6 +82,7 @@ def test_rolled_back_ledger_is_rejected_at_next_contact(live: Live, homes: dict[
     path = homes["a"] / "ledger" / "releases.jsonl"
     lines = path.read_bytes().splitlines(keepends=True)
     path.write_bytes(lines[0])  # simulates a backup from before the second round
+    shutil.rmtree(homes["a"] / "log")  # otherwise, a notices the loss by itself and never meets b
 
     a, b = start(live, homes, rounds=3)
     live.wait_for_event([a], "Failed")

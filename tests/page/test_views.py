@@ -84,9 +84,9 @@ SUMMARY_CASES = [
     (make_view(2, state="stopped"), ["This run was stopped after two rounds."]),
     (
         make_view(4, state="finished", kind="simulation", headline=BASELINE_HEADLINE),
-        ["Training together has finished.", "Trained together, the models recognize 75 % of the digits."],
+        ["Training together has finished.", "After round 4, the models recognize 75 % of the digits."],
     ),
-    (make_view(4, state="finished"), ["Trained together, the models recognize 75 % of the digits."]),
+    (make_view(4, state="finished"), ["After round 4, the models recognize 75 % of the digits."]),
     (
         make_view(4, state="finished", results=make_results(LOCAL_ONLY_ACCURACIES)),
         [
@@ -173,12 +173,14 @@ def test_playback_shows_selected_round_and_returns_to_latest(browser: "Browser")
 
 @pytest.mark.exhaustive
 def test_playback_shows_final_result_at_last_round(browser: "Browser") -> None:
-    with open_run_page(browser, make_view(3, state="finished")) as page:
+    with open_run_page(browser, make_view(3, state="finished", results=make_results(LOCAL_ONLY_ACCURACIES))) as page:
         rounds = page.get_by_role("slider", name="Round")
         rounds.press("Home")
         page.locator(SUMMARY).get_by_text("After round 1, the models recognize 45 %").wait_for()
         rounds.press("End")
-        page.locator(SUMMARY).get_by_text("Trained together, the models recognize 65 %").wait_for()
+        page.locator(SUMMARY).get_by_text(
+            "Trained together, the models recognize 75 %"
+        ).wait_for()  # not round 3's 65 %
 
 
 def test_playback_advances_while_new_rounds_arrive_faster(browser: "Browser") -> None:

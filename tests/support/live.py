@@ -15,6 +15,7 @@ import sys
 import threading
 import time
 import uuid
+import warnings
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from multiprocessing.connection import Connection
@@ -334,7 +335,9 @@ def _child_main(
 
 def _run_cli(arguments: Sequence[str]) -> None:
     from p2pfl.cli import app
+    from p2pfl.errors import ProposalWarning
 
+    warnings.simplefilter("default", ProposalWarning)  # it is part of the command's output
     sys.argv = ["p2pfl", *arguments]
     app.main()
 
