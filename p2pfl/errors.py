@@ -98,6 +98,10 @@ class ModelError(UsageError):
     """Raised when a model cannot be built, averaged or loaded."""
 
 
+class UnsharedStatistics(ModelError):
+    """Raised when a model has running statistics, as BatchNorm does, but its buffers are not to be averaged or kept."""
+
+
 class RecipeError(UsageError):
     """Raised when training settings conflict with each other or with the settings of the network.
 

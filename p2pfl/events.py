@@ -400,6 +400,7 @@ class Told(_Event, frozen=True):
     Attributes:
         text: The message, such as a sentence about the progress of a training run or the admission of a new member.
         auto_choices: The settings that `auto` has chosen, as a phrase, if the message reports them. Empty otherwise.
+        is_waiting: Whether the message explains why the peer has made no progress for a while.
         slow_member: The name of the member that the run waits for, if the message reports one. Empty otherwise.
         pause: Why the run is paused, if the message reports that a pause has begun. An empty string if it reports that
             the pause has ended, and None for other messages.
@@ -407,6 +408,7 @@ class Told(_Event, frozen=True):
 
     text: str
     auto_choices: str = ""
+    is_waiting: bool = False
     slow_member: str = ""
     pause: str | None = None
 

@@ -7,26 +7,18 @@ dashboards and runs saved on disk outlive releases. A test checks that the packa
 
 from collections.abc import Mapping
 
-from p2pfl.wording import worded
-
 CONNECTION: Mapping[str, str] = {
     "no TLS": (
         "The remote peer used plain HTTP, but this peer accepts only encrypted connections. Start the remote peer "
-        + worded("without --insecure.", in_loop="without insecure=True.")
+        "without --insecure."
     ),
     "old TLS": "The remote machine does not support TLS 1.3. Update Python or OpenSSL on that machine.",
     "no certificate": "The client presented no certificate for this network. It may be a port scanner, a browser or "
     "a peer without the network key.",
     "foreign certificate": "The remote peer is a member of another network, or its network key is outdated. Give that "
     "peer the current token of this network.",
-    "other network": (
-        "The remote peer belongs to another network. "
-        + worded("Check --network on both machines.", in_loop="Check `network` on both machines.")
-    ),
-    "other run": (
-        "The remote peer belongs to another run of the network, or was started "
-        + worded("with another --run.", in_loop="with another `run_name`.")
-    ),
+    "other network": ("The remote peer belongs to another network. Check --network on both machines."),
+    "other run": ("The remote peer belongs to another run of the network, or was started with another --run."),
     "former key": "The remote peer used a network key that has been replaced. To admit it, print the new token here "
     "with 'p2pfl network token NAME' and enter it on that machine with 'p2pfl network join --replace -'.",
     "unknown name": "The host name could not be resolved. Check its spelling, or use the IP address.",
@@ -77,16 +69,14 @@ HELLO: Mapping[str, str] = {
     "the older version.",
     "duplicate seat": (
         "Two peers claim the same position (seat) in the member list. Give each peer a different "
-        + worded("--part or a different name.", in_loop="`seat` or `name`.")
+        "--part or a different name."
     ),
     "duplicate identity": "Two processes are using the same peer identity. Stop one of them, or give it a separate "
     "P2PFL_HOME.",
     "self": "This peer connected to its own address.",
     "second connection": "Two peers connected to each other at the same time, so the redundant connection was closed.",
     "schema mismatch": (
-        "The remote peer's model has different tensors. "
-        + worded("Use the same --model", in_loop="Use the same model")
-        + " and the same kind of data on all peers."
+        "The remote peer's model has different tensors. Use the same --model and the same kind of data on all peers."
     ),
 }
 
@@ -149,15 +139,13 @@ SHARE: Mapping[str, str] = {
     "version or is malicious.",
     "malformed share": "The payload is not valid output of this network's compressor. The sender runs an "
     "incompatible version or is malicious.",
-    "not finite": (
-        "The model contains NaN or infinite values because its training diverged. "
-        + worded("Try a lower --lr.", in_loop="Try a lower learning rate.")
-    ),
+    "not finite": ("The model contains NaN or infinite values because its training diverged. Lower --lr."),
     "absurd norm": "The model's norm is more than 1,000 times that of the receiving peer's model. The sender's "
     "training diverged, or the sender is malicious.",
     "exploded": (
         "The model's weights are far larger than those of the other models in that round because its training "
-        "diverged. " + worded("Try a lower --lr.", in_loop="Try a lower learning rate.")
+        "diverged. "
+        "Lower --lr."
     ),
     "exploded sum": "The secure sum of the masked models is far too large because the training of one sender diverged.",
     "former share": "The model includes a contribution that the receiving peer sent before it went offline. The next "

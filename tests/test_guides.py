@@ -75,10 +75,13 @@ READY_AFTER = {
 DURATIONS_S = {"README.md": 120, "docs/guides/grid.md": 100, "docs/guides/fits.md": 60, "docs/guides/sweeps.md": 45}
 # These guides take long, and mostly repeat what the tests of their commands cover.
 EXHAUSTIVE_GUIDES = (
+    "algorithms",
     "analyze",
     "audit",
     "auto",
+    "byzantine",
     "clients",
+    "compare_topologies",
     "custom_algorithm",
     "custom_model",
     "data_files",
@@ -91,9 +94,12 @@ EXHAUSTIVE_GUIDES = (
     "keys",
     "lan",
     "project",
+    "remote_tensors",
     "secure_aggregation",
+    "slow_links",
     "sweeps",
     "text",
+    "tracking",
     "use_model",
     "web_page",
 )
@@ -311,6 +317,16 @@ def test_readme_starts_with_demo_and_test_commands() -> None:
     assert tests.text == "python3 -m venv .venv && .venv/bin/pip install '.[test]' && .venv/bin/pytest"
     posix = f"{demo.text}\n{tests.text}"
     assert windows.text == posix.replace("python3", "python").replace("/bin/", "\\Scripts\\").replace("'", '"')
+
+
+def test_tutorial_does_not_reuse_a_folder_of_the_readme() -> None:
+    readme, tutorial = (
+        {folder for block in read_blocks(page) for folder in re.findall(r"--out (\S+)", block.text)}
+        for page in ("README.md", "docs/tutorial.md")
+    )
+    assert readme
+    assert tutorial
+    assert readme.isdisjoint(tutorial)
 
 
 @pytest.mark.namespaces

@@ -25,9 +25,9 @@ LAYERS = {
     "reasons": 0,
     "seeds": 0,
     "specs": 0,
+    "setting_references": 0,
     "torch_fallbacks": 0,
     "types": 0,
-    "wording": 0,
     # mathematics
     "averaging": 1,
     "graphs": 1,

@@ -16,7 +16,6 @@ from p2pfl.graphs.sample_weighting import check_supports_sample_weighting
 from p2pfl.graphs.schedule import Schedule
 from p2pfl.graphs.weighting import drift_warning
 from p2pfl.vectors.layout import ModelLayout
-from p2pfl.wording import worded
 
 _ROUNDS_TO_CHECK = 4  # rounds checked if the topology is resampled every round
 _STABILITY_ROUNDS = 1000  # rounds of the stability test, enough to detect a growth of 0.3% per round
@@ -50,20 +49,17 @@ def _no_requirement(name: str, schedule: Schedule) -> str:
 def _check_symmetric(name: str, schedule: Schedule) -> str:
     """Return an error message unless the mixing weights are symmetric and the same in every round."""
     if not schedule.static:
-        return f"{name} needs a static topology, but {schedule.name} changes every round. " + worded(
-            "Use --topology ring, torus or exponential-symmetric, or use --algorithm gradient-tracking.",
-            in_loop='Use topology="ring", "torus" or "exponential-symmetric".',
+        return (
+            f"{name} needs a static topology, but {schedule.name} changes every round. "
+            "Use --topology ring, torus or exponential-symmetric, or use --algorithm gradient-tracking."
         )
     from p2pfl.graphs.spectra import is_symmetric
 
     if not is_symmetric(mixing_csr(schedule.at(0))):
         return (
             f"{name} needs symmetric mixing weights, but the weights of topology {schedule.name} are not symmetric. "
-            + worded(
-                "Use an undirected topology with --mixing metropolis, or use --algorithm gradient-tracking or "
-                "push-sum.",
-                in_loop='Use an undirected topology with mixing="metropolis", or use algorithm="push-sum".',
-            )
+            "Use an undirected topology with --mixing metropolis, or use --algorithm push-sum or "
+            "gradient-tracking."
         )
     return ""
 
@@ -79,7 +75,7 @@ def _check_d2(name: str, schedule: Schedule) -> str:
         return (
             f"{name} diverges on topology {schedule.name}: the mixing matrix has the eigenvalue {lowest:.3f}, but all "
             "eigenvalues must be above -1/3. "
-            + worded("Use --algorithm exact-diffusion or --mixing lazy.", in_loop='Use mixing="lazy".')
+            "Use --mixing lazy or --algorithm exact-diffusion."
         )
     return ""
 
@@ -110,10 +106,8 @@ def _check_stable(method: Method, schedule: Schedule) -> str:
     return (
         f"{algorithm.name} diverges on topology {schedule.name} with {schedule.nodes} peers: the outer step amplifies "
         "the differences between their models. Lower its options lr and momentum, as in "
-        + worded(
-            "--algorithm outer-momentum:lr=0.7,momentum=0.5", in_loop='algorithm="outer-momentum:lr=0.7,momentum=0.5"'
-        )
-        + f", or {alternative}."
+        "--algorithm outer-momentum:lr=0.7,momentum=0.5"
+        f", or {alternative}."
     )
 
 
@@ -129,7 +123,7 @@ def _check_chebyshev(name: str, schedule: Schedule) -> str:
     if not problem and not schedule.at(0).connected:
         return (
             f"{name} needs a connected topology, but {schedule.name} is disconnected. Add links to the topology, or "
-            + worded("use --algorithm gossip.", in_loop='use algorithm="gossip".')
+            "use --algorithm gossip."
         )
     return problem
 
@@ -140,10 +134,7 @@ def _check_preserves_average(name: str, schedule: Schedule) -> str:
     return warning and (
         f"{name} needs mixing weights that preserve the average of the models, but the weights of topology "
         f"{schedule.name} do not. "
-        + worded(
-            "Use an undirected topology with --mixing metropolis, or use --algorithm push-sum.",
-            in_loop='Use an undirected topology with mixing="metropolis", or use algorithm="push-sum".',
-        )
+        "Use an undirected topology with --mixing metropolis, or use --algorithm push-sum."
     )
 
 
@@ -171,9 +162,7 @@ def _check_tree(name: str, schedule: Schedule) -> str:
     topology = schedule.at(0)
     if schedule.static and not topology.directed and topology.connected and len(topology.pairs) == topology.nodes - 1:
         return ""
-    return f"{name} needs a static tree topology, but {schedule.name} is not one. " + worded(
-        "Use --topology chain, star or tree.", in_loop='Use topology="chain", "star" or "tree".'
-    )
+    return f"{name} needs a static tree topology, but {schedule.name} is not one. Use --topology chain, star or tree."
 
 
 _TOPOLOGY_CHECKS: Mapping[str, Callable[[str, Schedule], str]] = {
@@ -206,9 +195,6 @@ def _check_robust_rule(method: Method, schedule: Schedule) -> str:
             return (
                 f"robust rule {method.rule.name} needs positive mixing weights, but topology {schedule.name} has zero "
                 "or negative weights. "
-                + worded(
-                    "Use --mixing metropolis, or disable the rule with --robust mean.",
-                    in_loop='Use mixing="metropolis", or disable the rule with robust="mean".',
-                )
+                "Use --mixing metropolis, or disable the rule with --robust mean."
             )
     return ""

@@ -13,7 +13,6 @@ from p2pfl.averaging.robust.rule import Rule
 from p2pfl.errors import RecipeError
 from p2pfl.specs import plugins
 from p2pfl.vectors.layout import ModelLayout
-from p2pfl.wording import worded
 
 # A Python object passed instead of the name of an algorithm, compressor or rule. See `recipe.user_code.objects`.
 CustomComponent: TypeAlias = Callable[..., Any] | Algorithm | Compressor | Rule
@@ -112,47 +111,36 @@ def component_incompatibility(
     if robust_rule is not None and needs_exact_sums:
         return (
             f"robust rule {robust_rule.name} does not work with algorithm {name}, which needs exact weighted sums. Use "
-            + worded(
-                "--algorithm gossip or quasi-global-momentum, or disable the rule with --robust mean.",
-                in_loop='algorithm="gossip", or disable the rule with robust="mean".',
-            )
+            "--algorithm gossip or quasi-global-momentum, or disable the rule with --robust mean."
         )
     if robust_rule is not None and selected_algorithm.exchange == "pairs":
         return (
             f"robust rule {robust_rule.name} compares several neighbors, but algorithm {name} averages with one "
             "neighbor at a time. "
-            + worded(
-                "Use --algorithm gossip, or disable the rule with --robust mean.",
-                in_loop='Use algorithm="gossip", or disable the rule with robust="mean".',
-            )
+            "Use --algorithm gossip, or disable the rule with --robust mean."
         )
     if selected_compressor is None:
         if selected_algorithm.own_as_sent:
-            return f"algorithm {name} needs a compressor. " + worded(
-                "Add one, such as --compressor top-k:fraction=0.1, or use --algorithm gossip.",
-                in_loop='Add one, such as compressor="top-k:fraction=0.1", or use algorithm="gossip".',
+            return (
+                f"algorithm {name} needs a compressor. "
+                "Add one, such as --compressor top-k:fraction=0.1, or use --algorithm gossip."
             )
         return ""
     if selected_algorithm.exchange != "average":
         return (
             f"algorithm {name} does not support compression, because the values that a compressor drops would be lost. "
-            + worded(
-                "Use --compressor none or --algorithm choco.", in_loop='Use compressor="none" or algorithm="choco".'
-            )
+            "Use --compressor none or --algorithm choco."
         )
     if selected_compressor.of_differences and not selected_algorithm.own_as_sent:
         return (
             f"compressor {selected_compressor.name} works only with an algorithm that sends model differences. Use "
-            + worded("--algorithm choco.", in_loop='algorithm="choco".')
+            "--algorithm choco."
         )
     if selected_compressor.sparse and needs_exact_sums and not selected_algorithm.own_as_sent:
         return (
             f"compressor {selected_compressor.name} sends only some of the values, but algorithm {name} needs all of "
             "them. "
-            + worded(
-                "Use --compressor quantize, or use --algorithm gossip, quasi-global-momentum or choco.",
-                in_loop='Use compressor="quantize", or use algorithm="gossip" or "choco".',
-            )
+            "Use --compressor quantize, or use --algorithm gossip, quasi-global-momentum or choco."
         )
     return ""
 
@@ -163,9 +151,9 @@ def sample_weighting_incompatibility(selected_algorithm: Algorithm, robust_rule:
     if robust_rule is not None:
         return (
             f"robust rule {robust_rule.name} does not work "
-            + worded("with --weighting examples", in_loop='with weighting="examples"')
-            + ", because a Byzantine peer could gain influence by claiming more samples. "
-            + worded("Use --weighting peers.", in_loop='Use weighting="peers".')
+            "with --weighting examples"
+            ", because a Byzantine peer could gain influence by claiming more samples. "
+            "Use --weighting peers."
         )
     if selected_algorithm.exchange == "push":
         return ""
@@ -175,8 +163,8 @@ def sample_weighting_incompatibility(selected_algorithm: Algorithm, robust_rule:
         or selected_algorithm.own_as_sent
         or selected_algorithm.spectral
     ):
-        return f"algorithm {name} cannot weight peers by their number of samples. " + worded(
-            "Use --weighting peers, or use --algorithm gossip, quasi-global-momentum or push-sum.",
-            in_loop='Use weighting="peers".',
+        return (
+            f"algorithm {name} cannot weight peers by their number of samples. "
+            "Use --weighting peers, or use --algorithm gossip, quasi-global-momentum or push-sum."
         )
     return ""

@@ -29,7 +29,6 @@ from p2pfl.privacy.release_chain import HashChainSuffix, Release, missing_charge
 from p2pfl.protocol.messages import MemberRecord
 from p2pfl.storage.models.model_metadata import UNACCOUNTED, ModelPrivacy
 from p2pfl.types import PeerId
-from p2pfl.wording import worded
 
 
 class ReleaseAccount(Protocol):
@@ -410,8 +409,8 @@ class ReleaseGate:
         self._ledger.refresh()
         if self._ledger.limit(self.source.data) is None:
             return ""
-        return f"{self.source.data} has a privacy budget, but this run trains without differential privacy. " + worded(
-            "Set --epsilon.", in_loop="Use p2pfl.Peer with `epsilon`."
+        return (
+            f"{self.source.data} has a privacy budget, but this run trains without differential privacy. Set --epsilon."
         )
 
     def _charge_recipients(self, entry: ReleaseLogEntry, last_release: Release | None) -> None:

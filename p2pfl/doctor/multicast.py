@@ -27,7 +27,7 @@ from zeroconf import (  # type: ignore[attr-defined]  # public, but missing from
 )
 
 from p2pfl.doctor.nics import Nic
-from p2pfl.live.probes.findings import Finding, note, problem
+from p2pfl.live.probes.findings import MACOS_PERMISSION_FIX, Finding, note, problem
 from p2pfl.network.addresses.port_probe import firewall_instructions
 from p2pfl.network.discovery.mdns import PEER_SERVICE_TYPE
 
@@ -243,12 +243,9 @@ def check_multicast(nics: Sequence[Nic], results: dict[str, MulticastResult], nu
 
 def _with_macos_hint(fix: str) -> str:
     """Return a suggested fix, preceded on macOS by instructions for granting the Local Network permission."""
-    return f"{_MACOS_FIX}, and also {fix}" if sys.platform == "darwin" else fix
+    return f"{MACOS_PERMISSION_FIX}, and also {fix}" if sys.platform == "darwin" else fix
 
 
-_MACOS_FIX = (
-    "in System Settings > Privacy & Security > Local Network, allow the app in which you run p2pfl, if it is listed"
-)
 _FIREWALL_FIX = f"allow incoming UDP port 5353: {firewall_instructions(5353, 'udp')}"
 _BLOCKED_MULTICAST_FIX = (
     "pass the address of any one peer with --peer HOST:PORT, or disable client isolation and multicast filtering on "

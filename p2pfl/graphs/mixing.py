@@ -17,7 +17,6 @@ import numpy.typing as npt
 
 from p2pfl.errors import TopologyError
 from p2pfl.graphs.topology import Floats, Topology
-from p2pfl.wording import worded
 
 if TYPE_CHECKING:
     from scipy.sparse import csr_array
@@ -173,7 +172,7 @@ def _check_preserves_average(topology: Topology) -> None:
             f"topology {topology.name!r} is directed and its nodes have different degrees, so equal weights would not "
             "be doubly stochastic and the average of the models would drift. Give all nodes the same in-degree and "
             "out-degree, specify weights, make the topology undirected, "
-            + worded("or use --algorithm push-sum.", in_loop='or use algorithm="push-sum".')
+            "or use --algorithm push-sum."
         )
 
 

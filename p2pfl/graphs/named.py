@@ -21,7 +21,6 @@ from p2pfl.old_names import renamed_getattr
 from p2pfl.printable import shell_quote
 from p2pfl.specs import convert_options, create_from_spec, parse, parse_name, plugins, spec_has_name
 from p2pfl.specs.calling import seeded
-from p2pfl.wording import worded
 
 _TopologyOrSchedule = TypeVar("_TopologyOrSchedule", Topology, Schedule)
 
@@ -133,7 +132,7 @@ def check_needs_no_clients(spec: str) -> None:
             f"topology {spec} needs the {' and '.join(inputs).replace('_', ' ')} of all clients, which live peers "
             f"never send. Save the graph with p2pfl topology save {shell_quote(spec)} graph.toml --clients FILES, and "
             "use that file as the topology. "
-            + worded("To simulate or compare it, add --data or --clients.", in_loop="Pass its path as `topology`.")
+            "To simulate or compare it, add --data or --clients."
         )
 
 

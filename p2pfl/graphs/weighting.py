@@ -16,7 +16,6 @@ from p2pfl.graphs.mixing import mixing_csr
 from p2pfl.graphs.schedule import Schedule, cache_schedules
 from p2pfl.graphs.topology import Floats, Topology
 from p2pfl.specs import convert_options, parse
-from p2pfl.wording import worded
 
 _MAX_DENSE_NODES = 2048  # node limit for computing all eigenvalues, which takes a few seconds
 _MAX_ROUNDING_ERROR = 1e-6  # maximum rounding error of `finite-time` mixing, relative to the model values
@@ -79,8 +78,8 @@ def max_degree(schedule: Schedule) -> Schedule:
             raise TopologyError(
                 "mixing method 'max-degree' would not preserve the average of the models on topology "
                 f"{topology.name!r}, where some nodes send more models than they receive. "
-                + worded("Use --mixing uniform", in_loop='Use mixing="uniform"')
-                + " to accept the drift, or choose an undirected topology."
+                "Use --mixing uniform"
+                " to accept the drift, or choose an undirected topology."
             )
         return _with_constant_weight(topology, 1 / (1 + int(topology.degrees.max())))
 
@@ -129,8 +128,8 @@ def best_constant(schedule: Schedule) -> Schedule:
         raise TopologyError(
             f"mixing method 'best-constant' needs a connected graph in every round, but topology {schedule.name!r} is "
             "resampled every round and may be disconnected. "
-            + worded("Use --mixing auto", in_loop='Use mixing="auto"')
-            + ", or choose a static or periodic topology."
+            "Use --mixing auto"
+            ", or choose a static or periodic topology."
         )
 
     def reweight(topology: Topology) -> Topology:
@@ -152,7 +151,7 @@ def finite_time(schedule: Schedule) -> Schedule:
     if not schedule.static:
         raise TopologyError(
             f"mixing method 'finite-time' needs a static topology, but {schedule.name!r} changes between rounds. "
-            + worded("Use --mixing auto.", in_loop='Use mixing="auto".')
+            "Use --mixing auto."
         )
     topology = schedule.at(0)
     if topology.nodes == 1:
@@ -166,7 +165,7 @@ def finite_time(schedule: Schedule) -> Schedule:
         raise TopologyError(
             f"mixing method 'finite-time' would not be exact on topology {topology.name!r}, because its {len(order)} "
             f"rounds amplify rounding errors to a relative error of about {rounding_error:.0e}. "
-            + worded("Use --mixing best-constant.", in_loop='Use mixing="best-constant".')
+            "Use --mixing best-constant."
         )
     return Schedule(
         schedule.name,
@@ -301,7 +300,7 @@ def _check_undirected(topology: Topology, method: str) -> Topology:
     if topology.directed:
         raise TopologyError(
             f"mixing method {method!r} needs an undirected topology, but {topology.name!r} is directed. Use "
-            + worded("--mixing auto or --mixing uniform.", in_loop='mixing="auto" or mixing="uniform".')
+            "--mixing auto or --mixing uniform."
         )
     return topology
 
@@ -313,12 +312,13 @@ def _laplacian_eigenvalues(topology: Topology, method: str) -> Floats:
         raise TopologyError(
             f"mixing method {method!r} computes all eigenvalues of the graph Laplacian, which is too slow for "
             f"{topology.nodes} nodes. Use at most {_MAX_DENSE_NODES} nodes, "
-            + worded("or use --mixing metropolis.", in_loop='or use mixing="metropolis".')
+            "or use --mixing metropolis."
         )
     if not topology.connected:
         raise TopologyError(
             f"mixing method {method!r} needs a connected graph in every round, but a round of topology "
-            f"{topology.name!r} is disconnected. " + worded("Use --mixing auto.", in_loop='Use mixing="auto".')
+            f"{topology.name!r} is disconnected. "
+            "Use --mixing auto."
         )
     laplacian = np.diag(topology.degrees.astype(np.float64))
     laplacian[topology.links[:, 0], topology.links[:, 1]] = -1

@@ -24,9 +24,7 @@ _DEVICE_MISMATCH = re.compile(
     r"|not been allocated on MPS|is on \w+,? but expected (it to be )?on"
     rf"|device type for generator but found|{_NUMPY_ON_GPU}|{_NO_GPU.pattern}"
 )
-_FIXED_DEVICE_ADVICE = (
-    "If your code uses a fixed device, pass it as --device (device= in Python), or use the device of the inputs."
-)
+_FIXED_DEVICE_ADVICE = "If your code uses a fixed device, pass it as --device NAME, or use the device of the inputs."
 _NO_GPU_ADVICE = "Remove calls such as .cuda() from your code, or use the device of the inputs."
 
 # The (get_state, set_state, manual_seed) functions of a default random number generator.

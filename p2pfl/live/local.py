@@ -30,6 +30,7 @@ from p2pfl.network.memory import MemoryNetwork
 from p2pfl.recipe.from_settings import build_network_recipe
 from p2pfl.recipe.topology_files import TopologyLike, load_schedule
 from p2pfl.runtime.run_sync import run_sync
+from p2pfl.setting_references import PEER
 from p2pfl.specs.arguments import FLAG, FUNCTION
 from p2pfl.telemetry.peer_warnings import WarningLog
 from p2pfl.telemetry.progress import create_progress_display as shown_progress
@@ -60,6 +61,7 @@ class LocalNetwork:
         peers: The peers that were added, by name.
     """
 
+    @PEER.entry_point
     def __init__(
         self,
         *,
@@ -93,6 +95,7 @@ class LocalNetwork:
         self._modules: list[object] = []
         self.peers: dict[str, Peer] = {}
 
+    @PEER.entry_point
     def add(
         self,
         name: str,
@@ -141,6 +144,7 @@ class LocalNetwork:
         self.peers[name] = peer
         return peer
 
+    @PEER.entry_point
     def run(self, rounds: int | None = None) -> Results:
         """Run all peers to completion and return their results by name. This is the blocking form of `run_async`.
 
@@ -149,6 +153,7 @@ class LocalNetwork:
         """
         return run_sync(lambda: self.run_async(rounds))
 
+    @PEER.entry_point
     async def run_async(self, rounds: int | None = None) -> Results:
         """Run all peers to completion and return their results by name.
 

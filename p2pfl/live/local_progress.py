@@ -15,9 +15,9 @@ from p2pfl.events import (
     RunEvent,
     Started,
 )
+from p2pfl.setting_references import PEER
 from p2pfl.telemetry.peer_warnings import WarningSelector
 from p2pfl.telemetry.progress import ProgressDisplay, create_progress_display
-from p2pfl.wording import for_peer
 
 _MAX_INDIVIDUAL_CURVES = 8  # maximum number of peers that are plotted individually
 
@@ -88,7 +88,7 @@ class PeerProgressSink:
             return
         display, curves = self._display
         if self._warnings is not None and (text := self._warnings.select(self._name, event)):
-            display.add_note(for_peer(text))
+            display.add_note(PEER.render(text))
         match event:
             case Listening():
                 display.show_waiting(f"{self._name} is waiting for other peers in network {self._network!r}")

@@ -46,6 +46,7 @@ from p2pfl.recipe.topology_files import TopologyLike
 from p2pfl.runtime.random_state import keep_python_rng
 from p2pfl.runtime.run_sync import run_sync
 from p2pfl.runtime.tasks import run_with_graceful_stop
+from p2pfl.setting_references import PEER
 from p2pfl.storage.keys.identities import LockedIdentity
 from p2pfl.storage.models.model_files import ModelMetadata
 from p2pfl.telemetry.trackers.tracker import Tracker
@@ -77,6 +78,7 @@ class Peer:
         attacks: The attack that the peer performs, or an empty string for an honest peer.
     """
 
+    @PEER.entry_point
     def __init__(
         self,
         name: str,
@@ -299,6 +301,7 @@ class Peer:
         for extension in load_extensions("live", setup.config.options).values():
             self._config = extension.configure(self._config)
 
+    @PEER.entry_point
     def run_sync(self, rounds: int | None = None) -> Result:
         """Join the network, train, and return the result. This is the blocking form of `run`.
 
@@ -308,6 +311,7 @@ class Peer:
         with keep_python_rng():
             return run_sync(lambda: self.run(rounds))
 
+    @PEER.entry_point
     async def run(self, rounds: int | None = None, on_result: Callable[[Result], None] | None = None) -> Result:
         """Join the network, train until all rounds are finished or `stop` is called, and return the result.
 
@@ -427,6 +431,7 @@ class Peer:
         builder = self._config.training.model
         return builder.read() if isinstance(builder, LearnerBuilder) else None
 
+    @PEER.entry_point
     def request_settings(self, **settings: Setting | CustomComponent) -> None:
         """Request additional recipe settings, such as `rounds=10`, before running the peer."""
         self._requested_settings = RequestedSettings(self._requested_settings).with_overrides(**settings).settings

@@ -27,7 +27,6 @@ from p2pfl.recipe.auto import describe_choices, format_choices, is_auto
 from p2pfl.recipe.from_settings import build_network_recipe, custom_code_flags
 from p2pfl.specs import is_function_reference
 from p2pfl.storage import column_scales
-from p2pfl.wording import worded
 
 
 class RunBuilder:
@@ -86,9 +85,9 @@ class RunBuilder:
             if recipe.secure and recipe.seed:
                 run.warn(
                     "with secure aggregation, two runs with "
-                    + worded("the same --seed", in_loop="the same `seed`")
-                    + " reveal the model of a peer that takes part in only one of them. "
-                    + worded("Remove --seed.", in_loop="Remove `seed`.")
+                    "the same --seed"
+                    " reveal the model of a peer that takes part in only one of them. "
+                    "Remove --seed."
                 )
             policy = peer.release.gate
             run.provenance.is_fresh = isinstance(policy, ReleasePolicy) and policy.has_fresh_weights

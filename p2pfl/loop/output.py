@@ -12,14 +12,14 @@ from p2pfl.events import Listening, PeerGone, RunEvent, Started, StateChanged, T
 from p2pfl.live.peer import Peer
 from p2pfl.live.result import Result
 from p2pfl.live.summary import build_summary
-from p2pfl.loop.keywords import errors_for_loop, event_for_loop
+from p2pfl.loop.keywords import event_for_loop
 from p2pfl.printable import format_names, printable
 from p2pfl.recipe.from_settings import build_network_recipe
+from p2pfl.setting_references import LOOP
 from p2pfl.storage.run_lock import lock_run_folder
 from p2pfl.telemetry.peer_warnings import WarningSelector
 from p2pfl.telemetry.run_folder.folder import RunFolder
 from p2pfl.telemetry.run_folder.writer import RunFolderSink
-from p2pfl.wording import for_loop
 
 if TYPE_CHECKING:
     from p2pfl.page.peer_site import PeerSite
@@ -56,7 +56,7 @@ class LoopOutput:
         if page is not None:
             from p2pfl.loop.page import serve_loop_page
 
-            with errors_for_loop():
+            with LOOP.rendering_errors():
                 self._page = stack.enter_context(serve_loop_page(self._name, network, str(page), self.warn))
             stack.callback(setattr, self, "_page", None)
 
@@ -90,13 +90,13 @@ class LoopOutput:
         """Print a status message."""
         if not self._is_quiet:
             with suppress(OSError):  # a closed pipe must not end the run
-                print(printable(f"p2pfl {self._name}: {for_loop(text)}"), file=sys.stderr, flush=True)
+                print(printable(f"p2pfl {self._name}: {LOOP.render(text)}"), file=sys.stderr, flush=True)
 
     def warn(self, text: str) -> None:
         """Log a warning. By default, Python prints it to stderr."""
         self._last_warning = text
         if not self._is_silent:
-            logging.getLogger("p2pfl").warning("%s", printable(f"p2pfl {self._name}: warning: {for_loop(text)}"))
+            logging.getLogger("p2pfl").warning("%s", printable(f"p2pfl {self._name}: warning: {LOOP.render(text)}"))
 
     def show_result(self, peer: Peer, result: Result, stopped_by: str, *, encrypted: bool) -> None:
         """Write summary.json, and mark the run as ended on the page."""

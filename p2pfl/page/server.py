@@ -39,7 +39,6 @@ from p2pfl.page.runs.run_view import RunView
 from p2pfl.page.viewer import home_for_viewer, sweep_for_viewer, update_for_viewer
 from p2pfl.runtime.run_sync import LoopThread
 from p2pfl.runtime.worker_thread import run_in_daemon_thread
-from p2pfl.wording import worded
 
 HEARTBEAT_INTERVAL_S = 1.0
 _WEB_DIRS = {"": Path(__file__).with_name("web"), "desk/": Path(__file__).parents[1] / "desk/web"}  # by URL prefix
@@ -238,18 +237,14 @@ class _Server:
         except ValueError as error:  # raised by the IDNA codec, for example for "a..b"
             await self._runner.cleanup()
             raise NetworkError(
-                worded("--page:", in_loop="`page`:")
-                + f" {host!r} is not a valid host name. Use a name or address of this machine."
+                f"--page: {host!r} is not a valid host name. Use a name or address of this machine."
             ) from error
         except OSError as error:
             await self._runner.cleanup()
             if is_port_taken(error):
                 raise NetworkError(
                     f"port {port} is already in use. "
-                    + worded(
-                        "Choose another port with --page PORT, or use --page 0 for any free port.",
-                        in_loop="Choose another `page`, or use page=0 for any free port.",
-                    )
+                    "Choose another port with --page PORT, or use --page 0 for any free port."
                 ) from error
             raise NetworkError(
                 f"cannot serve the page at {join_address(host, port)}: {error.strerror or error}"

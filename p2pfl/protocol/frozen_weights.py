@@ -12,7 +12,6 @@ from dataclasses import dataclass
 
 from p2pfl.printable import printable
 from p2pfl.protocol.messages import ModelReady, RunDescriptor
-from p2pfl.wording import worded
 
 QUANTIZED = "quantized"  # replaces the names in `FrozenWeights.buffers`, because they depend on the quantization method
 
@@ -63,15 +62,11 @@ class FrozenWeights:
         if not differs:
             return ""
         local, remote = (f" ({printable(text)})" if text else "" for text in (self.revision, running.revision))
-        fix = (
-            worded("Give every peer the same --init file", in_loop="Load the same weights on every peer")
-            if running.init_from
-            else "Load the same revision on every peer"
-        )
+        fix = ("Start every peer with the same --init") if running.init_from else "Load the same revision on every peer"
         return (
             f"this peer's pretrained weights{local} differ from the network's{remote}, and the buffers of frozen "
             f"layers, such as BatchNorm statistics, are not sent. {fix}, or "
-            + worded("start all peers with --buffers mix.", in_loop='start all peers with buffers="mix".')
+            "start all peers with --buffers mix."
         )
 
 

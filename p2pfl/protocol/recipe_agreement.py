@@ -4,7 +4,6 @@ from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 
 from p2pfl.types import AUTO, Setting
-from p2pfl.wording import worded
 
 # Mutually exclusive settings. A request for one setting also decides its counterpart.
 _EXCLUSIVE_SETTINGS: Mapping[str, str] = {"epochs": "steps", "steps": "epochs", "epsilon": "noise", "noise": "epsilon"}
@@ -42,13 +41,13 @@ class SettingConflict:
 
     def __str__(self) -> str:
         if self._lacks_privacy:
-            return f"{self.requested_by} trains without {self.local_setting}, which you requested. " + worded(
-                f"Start all peers with --{self.local_setting}, or add --run NAME to train separately.",
-                in_loop=f'Start all peers with `{self.local_setting}`, or add run_name="NAME" to train separately.',
+            return (
+                f"{self.requested_by} trains without {self.local_setting}, which you requested. "
+                f"Start all peers with --{self.local_setting}, or add --run NAME to train separately."
             )
-        return f"{self._describe_difference()}; " + worded(
-            f"leave out --{self.local_setting.replace('_', '-')}, or add --run NAME to train separately",
-            in_loop=f'leave out `{self.local_setting}`, or add run_name="NAME" to train separately',
+        return (
+            f"{self._describe_difference()}; "
+            f"leave out --{self.local_setting.replace('_', '-')}, or add --run NAME to train separately"
         )
 
 

@@ -32,7 +32,6 @@ from p2pfl.recipe.topology_writing import portable_topology
 from p2pfl.recipe.user_code.loading import PLUGIN_SETTINGS, register_custom_functions
 from p2pfl.specs import did_you_mean_suffix, is_function_reference, join_names, plugins
 from p2pfl.types import AUTO, Setting
-from p2pfl.wording import worded
 
 # Defaults for DP-SGD. With noise, small models trained with large batches and a high learning rate outperform large
 # models. The values were tuned on held-out training data (see docs/guides/differential_privacy.md).
@@ -350,9 +349,7 @@ def custom_code_flags(settings: Mapping[str, Any], *, only_unspecified: bool = F
         text = str(settings.get(key, ""))
         if plugins.unregistered_functions([text]) if only_unspecified else plugins.split_function_spec(text):
             keys.append(key)
-    return " ".join(
-        worded(f"--{key.replace('_', '-')} ", in_loop=f"{key}=") + shell_quote(settings[key]) for key in keys
-    )
+    return " ".join(f"--{key.replace('_', '-')} {shell_quote(settings[key])}" for key in keys)
 
 
 def received_settings_error(settings: Mapping[str, Any], *, has_unavailable_code: bool = False) -> str:

@@ -36,6 +36,8 @@ AVERAGING_SETTINGS = tuple(name for name, entry in SETTINGS.items() if entry.abo
 _MAIN_SETTINGS = ("topology", "peers", "data", "model", "rounds", "epochs", "lr", "batch_size", "seed")
 BASELINE_ALGORITHMS = ("alone", "fedavg", "pooled")  # baselines (live peers can also use fedavg)
 
+AVERAGED_STATISTICS_NOTE = "the model's running statistics (BatchNorm) are averaged. --buffers local keeps them apart."
+
 
 class LocalTraining(TypedDict):
     """The keyword arguments of `TorchLearner` that are determined by a recipe."""
@@ -321,6 +323,11 @@ class Recipe(NetworkRecipe, RunSettings, frozen=True, kw_only=True, forbid_unkno
         """The subset of the settings that the peers of a live network must agree on."""
         fields = msgspec.structs.asdict(self)
         return NetworkRecipe(**{name: fields[name] for name in NetworkRecipe.__struct_fields__})
+
+
+def may_average_statistics(recipe: NetworkRecipe) -> bool:
+    """Return whether a model with running statistics gets `buffers = "mix"` by default. Noise cannot protect them."""
+    return recipe.privacy is None
 
 
 def to_toml(recipe: NetworkRecipe) -> str:

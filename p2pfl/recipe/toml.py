@@ -26,6 +26,7 @@ from p2pfl.recipe.settings import PRIVACY, SETTINGS, settings_in_group
 from p2pfl.recipe.size_limits import check_grid_size
 from p2pfl.recipe.text_files import InvalidTomlError, TextDecodeError, key_location, parse_toml, read_text, toml_hint
 from p2pfl.recipe.user_code.loading import register_custom_functions
+from p2pfl.setting_references import TOML
 from p2pfl.specs import did_you_mean_suffix
 from p2pfl.storage.run_layout import RECIPE_FILE
 from p2pfl.types import AUTO, Setting
@@ -295,11 +296,12 @@ def _build_recipe(path: Path, text: str, settings: Mapping[str, Any]) -> Recipe:
 
 @contextmanager
 def _locate_errors(path: Path, text: str) -> Iterator[None]:
-    """Prefix the message of any `RecipeError` raised in the block with the setting's file and line."""
+    """Prefix the message of any `RecipeError` raised in the block with its file and line, and let it name keys."""
     try:
         yield
     except RecipeError as error:
-        raise RecipeError(f"{key_location(path, text, error.setting)}{error}", setting=error.setting) from error
+        location = key_location(path, text, error.setting)
+        raise RecipeError(f"{location}{TOML.render(str(error))}", setting=error.setting) from error
 
 
 def _format_value(value: Any) -> str:

@@ -16,7 +16,8 @@ Named nodes are numbered in sorted order, which matches the order of the members
 that a spec names, so a spec must come from the local user and never from another peer.
 """
 
-from collections.abc import Mapping
+import warnings
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from os import PathLike
 from pathlib import Path
@@ -27,15 +28,16 @@ import msgspec
 import numpy as np
 import numpy.typing as npt
 
-from p2pfl.errors import TopologyError, UsageError
+from p2pfl.errors import SuspectData, TopologyError, UsageError
 from p2pfl.graphs import named, schedules
 from p2pfl.graphs.schedule import Schedule
 from p2pfl.graphs.topology import Topology
-from p2pfl.printable import without_period
+from p2pfl.printable import format_names, without_period
 from p2pfl.recipe.size_limits import check_topology_size, max_table_bytes
 from p2pfl.recipe.text_files import InvalidTomlError, TextDecodeError, has_bom, parse_toml, read_text, toml_hint
 from p2pfl.recipe.user_code.loading import register_custom_functions
 from p2pfl.runtime.input_paths import input_path
+from p2pfl.setting_references import PYTHON
 from p2pfl.specs import parse
 from p2pfl.types import seat_order
 
@@ -92,6 +94,7 @@ def as_topology(given: TopologyLike) -> str | Topology | Schedule:
     return Topology.from_matrix(given)
 
 
+@PYTHON.entry_point
 def load_topology(spec: TopologyLike, nodes: int | None = None) -> Topology:
     """Load a topology from a built-in name, a file, the name of a bundled file, or an object.
 
@@ -242,6 +245,7 @@ def _read_topology(path: Path, nodes: int | None, connected: bool) -> Topology:
             **dict.fromkeys(_ARRAY_SUFFIXES, read_array),
         }
         topology = readers.get(suffix, read_table)(path)
+        _warn_about_similar_names(path, topology.labels or ())
         if connected and not topology.connected:
             sizes = [str(len(component)) for component in topology.components]
             sizes_text = ", ".join(sizes if len(sizes) <= 20 else [*sizes[:20], "…"])
@@ -264,6 +268,20 @@ def _read_topology(path: Path, nodes: int | None, connected: bool) -> Topology:
         raise TopologyError(
             f"topology file {path.as_posix()!r} is nested too deeply. Use a flat list of edges."
         ) from None
+
+
+def _warn_about_similar_names(path: Path, labels: Sequence[object]) -> None:
+    """Warn about nodes whose names differ only in letter case, since a typing error adds a peer."""
+    spellings: dict[str, list[str]] = {}
+    for name in map(str, labels):
+        spellings.setdefault(name.casefold(), []).append(name)
+    if similar := [" and ".join(map(repr, names)) for names in spellings.values() if len(names) > 1]:
+        warnings.warn(
+            f"topology file {path.as_posix()!r}: {format_names(similar)} differ only in case, and count as different "
+            "peers. If they mean the same peer, use one spelling.",
+            SuspectData,
+            stacklevel=2,
+        )
 
 
 def _parse_toml_file(path: Path) -> _TopologyFile:

@@ -29,7 +29,7 @@ from p2pfl.printable import format_names
 from p2pfl.recipe.auto import AUTOMATIC_SETTINGS, describe_choices, explicit_settings, is_auto
 from p2pfl.recipe.from_settings import build_run_recipe, check_attackers, recipe_to_settings
 from p2pfl.recipe.read_options import read_options
-from p2pfl.recipe.recipe import Recipe
+from p2pfl.recipe.recipe import AVERAGED_STATISTICS_NOTE, Recipe
 from p2pfl.recipe.toml import read_recipe
 from p2pfl.recipe.topology_files import TopologyLike, as_topology, with_peer_count
 from p2pfl.recipe.unused import given_settings
@@ -38,6 +38,7 @@ from p2pfl.recipe.user_code.loading import register_custom_functions, unload_mod
 from p2pfl.recipe.user_code.objects import register_object
 from p2pfl.runtime.signals import handle_interrupts
 from p2pfl.runtime.thread_limits import limit_threads
+from p2pfl.setting_references import PYTHON
 from p2pfl.simulation.baselines import BASELINE_NAMES, attach_baselines, build_baseline_problem
 from p2pfl.simulation.identity.run import identify
 from p2pfl.simulation.results.record import DisplayCallback, SimulationProgress, SimulationRecorder
@@ -65,6 +66,7 @@ _BASELINE_LABELS = {"alone": "each peer alone", "pooled": "all data in one place
 
 
 @isolated()
+@PYTHON.entry_point
 def simulate(
     recipe: Recipe | Mapping[str, Setting | CustomComponent] | str | Path | None = None,
     *,
@@ -170,6 +172,8 @@ def simulate(
     with seeded_run(full_recipe.seed, full_recipe.seed_for("data")):
         with limit_threads():
             problem = resolve_with_objects(full_recipe, objects, folder if resume else None)
+        if settings.get("buffers") == "refuse":  # a recipe cannot tell this request from its default
+            full_recipe.model_layout(problem.build())
         metric_functions = (
             *load_custom_metrics(full_recipe.metrics),
             *load_custom_metrics(None if isinstance(metrics, str) else metrics),
@@ -203,7 +207,7 @@ def simulate(
             if folder is not None and not resume and (folder / EVENTS_FILE).exists():
                 raise UsageError(
                     f"{folder} already contains a run. Choose another output folder with --out, or add --resume to "
-                    "continue that run (in Python, pass out=FOLDER or resume=True)."
+                    "continue that run."
                 )
             options = replace(options, warnings=warnings, tracker=None if track is None else resolve_tracker(track))
             with interrupt_handler, _progress_callback(progress, problem.peers) as on_round:
@@ -318,6 +322,8 @@ def _report_setup(requested: Recipe, problem: Problem, say: Callable[[str], None
     """Report the settings that `auto` chose, and how the data was read and split."""
     if is_auto(requested.model):
         say(describe_choices(recipe_to_settings(problem.recipe)))
+    if problem.recipe.buffers != requested.buffers:
+        say(f"note: {AVERAGED_STATISTICS_NOTE}")
     if problem.recipe.clients and problem.peers > 1:
         sizes = [f"{name} ({count:,})" for name, count in zip(problem.names, problem.counts.tolist(), strict=True)]
         summary = f"{problem.peers} clients (training samples): {format_names(sizes)}"

@@ -15,7 +15,6 @@ from typing import Any, ParamSpec, TypeVar
 from p2pfl.errors import RecipeError
 from p2pfl.printable import shell_quote
 from p2pfl.specs.signatures import read_signature
-from p2pfl.wording import worded
 
 NNM_PREFIX = "nnm+"  # prefix that adds nearest-neighbor mixing to a robust rule
 _FUNCTION_SPEC = re.compile(r"([^\n]*[^\n/\\]\.py:[A-Za-z_]\w*|[A-Za-z_][\w.]*:[A-Za-z_]\w*)(?::([A-Za-z_]\w*=.*))?")
@@ -130,11 +129,9 @@ def get_function(component_kind: str, name: str) -> Callable[..., Any]:
     if name not in _functions:
         path_hint = " (with the path to your copy of the file)" if ".py:" in name else ""
         setting = _FLAGS.get(component_kind, component_kind)
-        option = worded(f"--{setting} ", in_loop=f"{setting.replace('-', '_')}=")
         raise RecipeError(
             f"{component_kind} {name!r} is code written by others and is not loaded automatically. Add "
-            f"{option}{shell_quote(name)}{path_hint} if you have the code and "
-            "trust it."
+            f"--{setting} {shell_quote(name)}{path_hint} if you have the code and trust it."
         )
     return _functions[name]
 

@@ -6,9 +6,9 @@ from collections.abc import Callable
 
 from p2pfl.events import Listening, PeerGone, PeerJoined, RoundFinished, RunEvent, ShareReceived, ShareRejected, Told
 from p2pfl.printable import printable_lines
+from p2pfl.setting_references import PEER
 from p2pfl.telemetry.event_messages import event_message
 from p2pfl.types import PeerId
-from p2pfl.wording import for_peer
 
 _MAX_DEPARTED_PEERS = 1024  # maximum number of departed peers to remember
 
@@ -74,7 +74,7 @@ class WarningLog:
     def log(self, text: str) -> None:
         """Log a warning, unless it is empty. By default, Python prints it to stderr."""
         if text and self._should_log(text):
-            logging.getLogger("p2pfl").warning("%s", printable_lines(f"{self._name}: {for_peer(text)}"))
+            logging.getLogger("p2pfl").warning("%s", printable_lines(f"{self._name}: {PEER.render(text)}"))
 
 
 def describe_isolation(rounds_mixed: int) -> str:

@@ -15,12 +15,11 @@ from math import prod
 from operator import attrgetter
 from typing import Literal, TypeAlias
 
-from p2pfl.errors import ModelError
+from p2pfl.errors import ModelError, UnsharedStatistics
 from p2pfl.lazy_torch import Tensor, torch
 from p2pfl.types import Buffers
 from p2pfl.vectors import framing
 from p2pfl.vectors.quantized import is_quantized
-from p2pfl.wording import worded
 
 Vector: TypeAlias = Tensor  # one-dimensional, contiguous, on the CPU, and never modified once passed on
 FloatName: TypeAlias = Literal["float32", "float64"]
@@ -212,13 +211,10 @@ def module_layout(
         for name, module in model.named_modules():
             if getattr(module, "track_running_stats", False) and getattr(module, "running_mean", None) is not None:
                 kind = getattr(module, "original_name", type(module).__name__)  # TorchScript replaces the class
-                raise ModelError(
+                raise UnsharedStatistics(
                     f"{name or 'the model'} is a {kind}, whose running statistics change during training. "
-                    + worded(
-                        "Use --buffers mix to average them or --buffers local",
-                        in_loop='Use buffers="mix" to average them or buffers="local"',
-                    )
-                    + " to keep them separate on each peer, or replace the layer with GroupNorm."
+                    "Use --buffers mix to average them or --buffers local to keep them separate on each peer. With "
+                    "differential privacy, replace the layer with GroupNorm."
                 ).fixed_by("buffers")
     included_buffers = {} if buffers == "refuse" else persistent_float_buffers(model)
     included = {**parameters, **included_buffers}

@@ -56,7 +56,7 @@ def test_limit_blocks_models_not_recorded_in_ledger(data):
     with pytest.raises(UsageError, match=naming("rows.npz", "privacy budget")):
         publish("plain", plain)
     assert publish("noisy", noisy).source.data == str(data)
-    with pytest.raises(UsageError, match="--init"):
+    with pytest.raises(UsageError, match="`init`"):
         train(data, "from-plain", noise=4.0, init=plain)
 
 
@@ -112,7 +112,7 @@ def test_simulated_model_counts_as_trained_without_noise(data, home, source):
     set_limit(str(data), Limit())
     with pytest.raises(BudgetError, match=naming("privacy budget", "without noise")):
         upload(continued)
-    with pytest.raises(UsageError, match=naming("--init", "privacy budget")):
+    with pytest.raises(UsageError, match=naming("`init`", "privacy budget")):
         train(data, "refused", noise=4.0, init=simulated)
 
 

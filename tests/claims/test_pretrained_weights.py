@@ -39,7 +39,7 @@ def train(models, inits=(None, None), **settings):
 @pytest.mark.sampled(1)
 @pytest.mark.parametrize("settings", [{}, {"share": "*"}, {"buffers": "local"}])
 def test_peer_with_other_frozen_buffers_is_rejected(settings):
-    with pytest.raises(RecipeError, match=naming("pretrained", "--buffers mix")):
+    with pytest.raises(RecipeError, match=naming("pretrained", 'buffers="mix"')):
         train([custom_model(0), custom_model(1)], **settings)
 
 
@@ -61,7 +61,7 @@ def test_backbones_that_are_not_shared_may_differ():
 @pytest.mark.exhaustive
 def test_buffers_of_initial_weights_are_compared(tmp_path):
     save_file(custom_model(5).state_dict(), file := tmp_path / "init.safetensors")
-    with pytest.raises(RecipeError, match="--init"):
+    with pytest.raises(RecipeError, match="`init`"):
         train([custom_model(0), custom_model(0)], (None, file))
     train(models := [custom_model(0), custom_model(1)], (file, file))
     assert [model[0][1].running_mean.tolist() for model in models] == [[5, 5]] * 2

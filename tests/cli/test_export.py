@@ -108,7 +108,7 @@ def test_missing_extra_is_named_after_card_is_written(run: Run, monkeypatch: pyt
     assert (status, "[onnx]" in err, MODEL.with_suffix(".card.md").exists()) == (2, True, True)
 
 
-@pytest.mark.system
+@pytest.mark.exhaustive
 def test_classifier_encodes_raw_columns_and_applies_decision_weights(run: Run) -> None:
     session = exported(run, write_clinic_model(MODEL, decision_weights=(1.0, 2.0)))
     labels, probabilities = session.run(None, ROWS)

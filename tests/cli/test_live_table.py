@@ -19,10 +19,9 @@ def test_small_traffic_is_not_rounded_to_zero(sent, expected):
 
 
 @pytest.mark.parametrize(("width", "is_shown"), [(120, True), (45, False)])
-def test_distance_is_explained_only_if_its_column_fits(width, is_shown):
+def test_distance_is_shown_only_if_its_column_fits(width, is_shown):
     console = Console(file=io.StringIO(), width=width, height=20, force_terminal=True, color_system=None)
     event = RoundFinished(peer="n", round=0, steps=1, neighbors=1, missing=0, neighbor_distance=0.5)
     with LiveTable(console, ["north"], 3) as live_table:
         live_table.handle_event("north", event)
     assert ("neighbor distance" in console.file.getvalue()) == is_shown
-    assert ("distance:" in console.file.getvalue()) == is_shown

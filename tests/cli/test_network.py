@@ -98,10 +98,8 @@ def test_create_json_contains_name_token_file_and_tag(run: Run, home: Path) -> N
 def test_create_prints_key_path_and_commands_but_no_secret_to_pipe(run: Run, home: Path) -> None:
     status, out, err = run("network", "create", "lab")
     assert (status, err) == (0, "")
-    lines = [line.strip() for line in out.splitlines()]
-    assert str(home / "networks" / "lab" / "key") in lines
-    assert "p2pfl start --network lab" in lines
-    assert lines[-1] == "p2pfl start --join path/to/key"
+    assert mentions(out, home / "networks" / "lab" / "key", "p2pfl start --network lab", "p2pfl network invite lab")
+    assert len(out.splitlines()) == 3
     ring = load_key_ring("lab")
     assert ring is not None
     assert omits_secret(out, ring.key)

@@ -5,8 +5,9 @@ from io import StringIO
 from rich.console import Console
 
 from p2pfl.cli.peer.start_output import PeerPrinter
-from p2pfl.events import Listening, PeerGone, PeerJoined, ShareRejected, Started
+from p2pfl.events import Listening, PeerGone, PeerJoined, ShareRejected, Started, Told, Warned
 from p2pfl.learning.training.learner_builder import LearnerBuilder
+from p2pfl.network.discovery.mdns import NO_INTERFACE_WARNING
 from p2pfl.recipe.from_settings import build_network_recipe
 from tests.support.messages import line_mentions, mentions
 
@@ -41,11 +42,21 @@ def test_join_instructions_are_printed_only_with_join_command() -> None:
     (waiting_line,) = lines_by_case[""]
     assert mentions(waiting_line, "'lab'", "10.0.0.1:7470", "2 peers")
     assert "NOT ENCRYPTED" not in waiting_line
-    first, start, invite, address = lines_by_case["p2pfl start --data mine.csv"]
+    first, start = lines_by_case["p2pfl start --data mine.csv"]
     assert first == waiting_line
     assert mentions(start, "p2pfl start --data mine.csv")
-    assert mentions(invite, "p2pfl network invite lab")
-    assert mentions(address, "multicast", "--peer 10.0.0.1:7470")
+
+
+def test_hints_follow_the_first_fruitless_wait() -> None:
+    out = StringIO()
+    printer = PeerPrinter(Console(file=out, width=200), "a", LearnerBuilder(), "lab", 1, "p2pfl start", encrypted=True)
+    printer.handle_event(Listening("a", "a", ("10.0.0.1:7470",), peer="me"))
+    printer.handle_event(Warned(peer="me", text=NO_INTERFACE_WARNING))
+    hints = ("p2pfl network invite lab", "--peer 10.0.0.1:7470", "no network interface")
+    assert not any(hint in out.getvalue() for hint in hints)
+    for _ in range(2):
+        printer.handle_event(Told(peer="me", text="waiting for 1 more peer.", is_waiting=True))
+    assert [out.getvalue().count(hint) for hint in hints] == [1, 1, 1]
 
 
 def test_missing_model_is_not_reported_for_peer_that_left() -> None:

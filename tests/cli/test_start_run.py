@@ -66,9 +66,8 @@ def test_summary_reports_results_and_isolation(rounds_mixed: int, isolated: bool
     summary = {**SUMMARY, "rounds_mixed": rounds_mixed, "isolated": isolated}
     print_summary(Console(file=out, width=200), summary, "")
     lines = out.getvalue().splitlines()
-    assert mentions(lines[0], "0.0 kB sent", "0.0 kB received")
-    assert mentions(lines[1], "8 rounds", "2.0 s", "50.0 %")
-    assert not mentions(lines[1], "earlier starts")
+    assert mentions(lines[0], "8 rounds", "2.0 s", "50.0 %")
+    assert not mentions(lines[0], "earlier starts")
     assert [mentions(line, *facts) for line in lines if line.startswith("ALONE")] == ([True] if isolated else [])
 
 
@@ -83,7 +82,7 @@ def test_undelivered_models_are_reported(sent: int, status: int, period: str) ->
 def test_resumed_summary_reports_total_time_and_rounds_trained() -> None:
     out = StringIO()
     print_summary(Console(file=out, width=80), {**SUMMARY, "rounds_trained": 5, "resumed": True}, "")
-    _traffic, result, *others = out.getvalue().splitlines()
+    result, *others = out.getvalue().splitlines()
     assert mentions(result, "8 rounds", "2.0 s", "earlier starts", "50.0 %")
     assert any(mentions(line, "took part", 5) for line in others)
 
@@ -91,7 +90,7 @@ def test_resumed_summary_reports_total_time_and_rounds_trained() -> None:
 def test_interrupted_run_names_the_round_of_its_model_and_one_test_accuracy() -> None:
     out, best = StringIO(), BestRound.of({"round": 2, "validation_loss": 0.25, "test_accuracy": 0.9}, is_final=True)
     print_summary(Console(file=out, width=200), {**SUMMARY, "stopped_by": "SIGINT", "best": best.summary}, "")
-    assert mentions(out.getvalue(), "Stopped after 8 rounds", "from round 3", "validation loss 0.25")
+    assert mentions(out.getvalue(), "Stopped after 8 rounds", "from round 3")
     assert out.getvalue().count("%") == 1
 
 

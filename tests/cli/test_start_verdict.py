@@ -4,10 +4,10 @@ import io
 import json
 from types import SimpleNamespace
 
+import msgspec
 import pytest
 from rich.console import Console
 
-from p2pfl.extensions.verdict import command
 from p2pfl.extensions.verdict.command import add_baseline, print_verdict, record_verdict, wants_baseline
 from p2pfl.extensions.verdict.comparison import Comparison
 from p2pfl.learning.verdict.record import Difference, Verdict
@@ -56,16 +56,12 @@ def test_interrupted_baseline_leaves_verdict_with_command(tmp_path):
     assert mentions(console.file.getvalue(), "skipped", "90.0 %", "--alone only")
 
 
-@pytest.mark.parametrize(("alone", "gives_up"), [("auto", True), ("yes", False)])
-def test_only_automatic_baseline_gives_up_and_keeps_command(tmp_path, monkeypatch, alone, gives_up):
-    monkeypatch.setattr(command, "_DEADLINE_S", 0)
-    scores, summary = {"together": 0.9, "trivial": 0.5}, {"accuracy": None}
-    record_verdict(summary, verdict(**scores), "p2pfl start --alone only")
-    comparison = SimpleNamespace(
-        add_alone=lambda stopped, _: stopped() or scores.update(alone=0.8), verdict=lambda: verdict(**scores)
-    )
-    add_baseline(Console(file=io.StringIO()), comparison, summary, tmp_path, alone)
-    assert (summary["alone"] is None, bool(summary["verdict"]["command"])) == (gives_up, gives_up)
+def test_only_the_findings_of_a_verdict_are_printed():
+    entry = {**msgspec.to_builtins(verdict(together=0.9, trivial=0.5)), "notes": ["A definition.", "A finding."]}
+    console = Console(file=io.StringIO())
+    print_verdict(console, {**entry, "findings": ["A finding."]})
+    assert "A conclusion. A finding." in console.file.getvalue()
+    assert "definition" not in console.file.getvalue()
 
 
 def test_unexpected_errors_are_only_reported(tmp_path):

@@ -178,8 +178,9 @@ def test_code_is_hashed_alike_in_any_spelling_and_with_a_saved_encoding(load):
 
 @pytest.mark.parametrize("name", ["patient_code", "sample_code"])
 def test_identifier_is_not_hashed(load, name):
-    with pytest.raises(DataError, match=naming(f"--ignore {name}")):
-        load({name: [f"P{row}" for row in range(600)]})
+    data = load({name: [f"P{row}" for row in range(600)], "age": list(range(60)) * 10})
+    assert name not in [column["name"] for column in data.preparation["columns"]]
+    assert mentions(" ".join(data.notes), "ignored", name)
 
 
 def test_date_of_an_unclear_century_is_refused(load):
@@ -201,7 +202,7 @@ def test_few_values_are_not_disclosed_as_a_scale(load):
     assert [build_peer_schema(site, ["lab"]).scales["lab"] for site in sites] == [(0, 4000)] * 2
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_simulation_resumes_with_the_choices_that_auto_has_made(load, tmp_path, monkeypatch):
     load({})
     settings = {"data": str(tmp_path / "rows.csv"), "target": "y", "peers": 2, "model": "auto", "out": tmp_path / "run"}

@@ -206,7 +206,7 @@ def test_images_beyond_memory_are_read_on_demand(tmp_path: Path, monkeypatch: py
 def test_large_default_model_stops_before_decoding(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     data = str(write_photos(tmp_path, 480, 640))
     monkeypatch.delattr(loading, "read_pixels")
-    with pytest.raises(DataError, match=naming("640×480", "472 MB", "--image-size")):
+    with pytest.raises(DataError, match=naming("640×480", "472 MB", "image_size=64")):
         p2pfl.simulate(data=data)
     with pytest.raises(DataError, match="472 MB"):
         p2pfl.sweep({"data": data}, {"seed": [0, 1]}, out=tmp_path / ".sweep")
@@ -266,7 +266,7 @@ def test_missing_markers_in_inferred_target_are_not_classes(tmp_path: Path, sour
 def test_error_of_label_table_is_reported(tmp_path: Path, folder: str) -> None:
     rows = [f"{save(tmp_path / folder / f'{index:03}.png', index).name},{'ab'[index % 2]}" for index in range(20)]
     (tmp_path / "labels.csv").write_text("\n".join(rows))
-    with pytest.raises(DataError, match=naming("labels.csv", "--header-row 0")):
+    with pytest.raises(DataError, match=naming("labels.csv", "header_row=0")):
         load_data(tmp_path)
     assert load_data(tmp_path, header_row=0).labels == ("a", "b")
 
@@ -276,7 +276,7 @@ def test_missing_files_are_named_or_dropped(tmp_path: Path) -> None:
     for index in range(6):
         save(tmp_path / f"{index}.png", index)
     (tmp_path / "labels.csv").write_text("\n".join(["file,age", *(f"{index}.png,{index}.5" for index in range(7))]))
-    with pytest.raises(DataError, match=naming("labels.csv", "6.png", "--missing drop")):
+    with pytest.raises(DataError, match=naming("labels.csv", "6.png", 'missing="drop"')):
         load_data(tmp_path)
     data = load_data(tmp_path, missing="drop", task="regression")
     assert (data.train.targets[:, 0] - data.train.inputs[:, 0, 0, 0]).unique().tolist() == [0.5]

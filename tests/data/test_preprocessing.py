@@ -146,7 +146,7 @@ def test_row_split_assignment_is_independent_of_other_rows(people: Path, tmp_pat
 def test_missing_cells_error_lists_columns_and_counts(tmp_path: Path) -> None:
     path = write_csv(tmp_path, "a,b,y\n" + "1,,p\n" * 3 + "inf,2,q\n" * 4)
     with pytest.raises(
-        DataError, match=naming("'a' (4 cells)", "'b' (3 cells)", "row 2", "--missing drop", "--missing mean")
+        DataError, match=naming("'a' (4 cells)", "'b' (3 cells)", "row 2", 'missing="drop"', 'missing="mean"')
     ):
         load_data(path, target="y")
 
@@ -161,9 +161,7 @@ def test_missing_mean_fills_inputs_but_not_target(tmp_path: Path) -> None:
     rows = "".join(f"{'' if i % 2 else i},{'p' if i < 5 else 'q'}\n" for i in range(10))
     data = load_data(write_csv(tmp_path, "x,y\n" + rows), target="y", missing="mean")
     assert int((data.train.inputs == 0).sum() + (data.test.inputs == 0).sum()) >= 5
-    with pytest.raises(
-        DataError, match=naming("'y' has 1 empty cell", "row 4", "--missing drop", "missing=") + "(?!.*--missing mean)"
-    ):
+    with pytest.raises(DataError, match=naming("'y' has 1 empty cell", "row 4", 'missing="drop"') + "(?!.*mean)"):
         load_data(write_csv(tmp_path, "x,y\n1,p\n2,q\n3,\n4,p\n5,q\n"), target="y")
 
 
@@ -171,7 +169,7 @@ def test_missing_mean_fills_inputs_but_not_target(tmp_path: Path) -> None:
 def test_missing_category_encodes_empty_text_cells(tmp_path: Path) -> None:
     cells = ("oslo,True,1", ",,", "rome,False,3")
     path = write_csv(tmp_path, "city,member,x,y\n" + "".join(f"{cells[i % 3]},{i % 2}\n" for i in range(60)))
-    with pytest.raises(DataError, match=naming("--missing mean", "--missing category")):
+    with pytest.raises(DataError, match=naming('missing="mean"', 'missing="category"')):
         load_data(path, target="y")
     data = load_data(path, target="y", missing="category")
     city, member, x = decode_table_preprocessing(data.preparation).columns
@@ -186,7 +184,7 @@ def test_missing_category_encodes_empty_text_cells(tmp_path: Path) -> None:
     empty = write_csv(tmp_path, "city,member,x,y\n,True,1,0\n", "new.csv")
     row = encode_inputs(read_table(empty).frame, decode_table_preprocessing(data.preparation))
     assert row[0, :3].tolist() == [1, 0, 0]  # the same encoding applies at prediction time
-    with pytest.raises(DataError, match=naming("'city' (20 cells)", "'member' (20 cells)", "--missing category")):
+    with pytest.raises(DataError, match=naming("'city' (20 cells)", "'member' (20 cells)", 'missing="category"')):
         load_data(path, target="y", missing="mean")
 
 
@@ -198,7 +196,7 @@ def test_constant_column_stays_finite(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("text", "options", "facts"),
     [
-        ("a,b\n" + "1,2\n" * 5, {}, ("people.csv", "a, b", "--target COLUMN")),
+        ("a,b\n" + "1,2\n" * 5, {}, ("people.csv", "a, b", 'target="COLUMN"')),
         ("a,b\n" + "1,2\n" * 5, {"target": "c"}, ("column 'c'", "people.csv", "a, b")),
         ("a,b\n1,p\n2,q\n", {"target": "b"}, ("at least 5",)),
         ("a,b\n" + "1,2\n" * 5, {"target": "b"}, ("every row", "2 classes")),
@@ -206,23 +204,23 @@ def test_constant_column_stays_finite(tmp_path: Path) -> None:
         (
             "a,b\n" + "".join(f"n{i},{i % 2}\n" for i in range(51)),
             {"target": "b"},
-            ("column 'a'", "every row", "--ignore a"),
+            ("column 'a'", "every row", 'ignore="a"'),
         ),
         ("a,b\n" + "".join(f"n{i},{i % 2}\n" for i in range(51)) * 2, {"target": "b"}, ("column 'a'", "text", "51")),
         (
             "a,b\n" + "".join(f"{i % 28 + 1}.{i // 28 + 1}.2024,{i % 2}\n" for i in range(60)),
             {"target": "b"},
-            ("column 'a'", "dates", "'1.1.2024'", "--ignore a"),
+            ("column 'a'", "dates", "'1.1.2024'", 'ignore="a"'),
         ),
         ("a,b\n" + "1,p\n2,q\n" * 5, {"target": "b", "ignore": ["c"]}, ("column 'c'", "ignore")),
-        ("a,b\n" + "".join(f"{i},n{i}\n" for i in range(30)), {"target": "b"}, ("task='classification'",)),
+        ("a,b\n" + "".join(f"{i},n{i}\n" for i in range(30)), {"target": "b"}, ('task="classification"',)),
         ("a,b\n" + "1,p\n2,q\n" * 5, {"target": "b", "task": "regression"}, ("text", "regression")),
         ("a,b\n" + "1,p\n2,q\n" * 5, {"target": "b", "task": "ranking"}, ("refuse", "drop", "mean", "category")),
         ("a,b\n" + "1,p\n2,q\n" * 5, {"target": "b", "missing": "zero"}, ("refuse", "drop", "mean", "category")),
         (
             "a,b\n" + ",p\n,q\n" * 5,
             {"target": "b", "missing": "mean"},
-            ("column 'a'", "empty", "--ignore a"),
+            ("column 'a'", "empty", 'ignore="a"'),
         ),
         ("a,b\n" + "1,p,3\n2,q,4\n" * 5, {"target": "b"}, ("row 2", "3 cells")),
         ("", {"target": "b"}, ("people.csv", "empty")),
@@ -251,7 +249,7 @@ def test_mismatched_preprocessing_is_rejected(people: Path, tmp_path: Path) -> N
     with pytest.raises(DataError, match="required column 'age'"):
         load_data(write_csv(tmp_path, "city,member,income,buys\n" + "Oslo,True,1,yes\n" * 5), preparation=preprocessing)
     old = write_csv(tmp_path, "city,member,income,buys,age\n" + "Oslo,True,1,yes,old\n" * 5, "old.csv")
-    with pytest.raises(DataError, match=naming("column 'age'", "'old'", "--missing-code")):
+    with pytest.raises(DataError, match=naming("column 'age'", "'old'", "missing_code")):
         load_data(old, preparation=preprocessing)
     maybe = write_csv(tmp_path, "city,member,income,buys,age\n" + "Oslo,True,1,maybe,3\n" * 5, "maybe.csv")
     with pytest.raises(DataError, match=naming("'buys'", "class 'maybe'", "no, yes")):
@@ -354,23 +352,20 @@ def test_ignored_columns_equal_deleted_columns(people: Path) -> None:
 
 
 @pytest.mark.slow
-def test_summary_lists_column_types_notes_and_flags(people: Path, tmp_path: Path) -> None:
-    *columns, (_, advice) = summarize_table(load_data(people, target="buys"))
+def test_summary_lists_column_types_and_notes(people: Path, tmp_path: Path) -> None:
+    columns = list(summarize_table(load_data(people, target="buys")))
     assert columns == [
         ("target", "buys: classes no, yes"),
         ("numeric", "age, member, income"),
         ("categorical", "city (3)"),
     ]
-    assert mentions(advice, "--ignore COLUMN")
-    assert not mentions(advice, "--task")
     lines = [f"{i},{'' if i == 3 else 7.5},2024-01-{i % 3 + 10},{i % 2}" for i in range(30)]
     table = write_csv(tmp_path, "id,size,seen,y\n" + "\n".join(lines))
     labels, texts = zip(*summarize_table(load_data(table, target="y", missing="mean"))[3:], strict=True)
-    assert labels == ("note", "note", "note", "to change")
+    assert labels == ("note", "note", "note")
     assert mentions(texts[0], "empty", "mean", "size")
     assert mentions(texts[1], "'id'", "numeric input", "--ignore id")
     assert mentions(texts[2], "'seen'", "dates", "category", "--ignore seen")
-    assert mentions(texts[3], "--ignore COLUMN", "--task regression")
     wide = write_csv(tmp_path, ",".join(f"x{i}" for i in range(40)) + "\n" + (",".join("12" * 20) + "\n") * 5)
     numbers = dict(summarize_table(load_data(wide, target="x0", task="regression")))["numeric"]
     assert numbers.endswith("x11, x12 and 27 more")

@@ -89,7 +89,7 @@ def test_reloading_file_without_column_matches_converted_data(patients, tmp_path
     trained = convert_to_schema(patients, common).data
     reloaded = load_data(tmp_path / "rows.csv", preparation=trained.preparation, missing="mean")
     torch.testing.assert_close(reloaded.test.inputs, trained.test.inputs)
-    with pytest.raises(DataError, match=naming("column", "weight", "--missing mean")):
+    with pytest.raises(DataError, match=naming("column", "weight", 'missing="mean"')):
         load_data(tmp_path / "rows.csv", preparation=trained.preparation)
 
 

@@ -181,7 +181,7 @@ def test_sorted_dates_prompt_a_warning(table, days, warns):
         ({"time": "who"}, "P0"),
         ({"time": "day:from=2030-01-01"}, "2030-01-01"),
         ({"time": "day:from=09/02/2024"}, "2025-01-31"),
-        ({"time": "day", "fold": Fold(1, 2)}, "--fold"),
+        ({"time": "day", "fold": Fold(1, 2)}, "`fold`"),
         ({"group": "who", "fold": Fold(1, 2, "site", whole=True)}, "by=site"),
     ],
 )

@@ -125,7 +125,7 @@ def test_texts_are_split_randomly_with_fewer_writers_than_peers(tmp_path):
 def test_free_text_column_error_suggests_text_option(tmp_path):
     file = tmp_path / "reviews.csv"
     file.write_text("\n".join(["review,stars", *(f"I gave it {n} of hundred,{n % 2}" for n in range(60))]))
-    with pytest.raises(DataError, match=naming("free text", "'I gave it 0 of hundred'", "--data FILE.csv:text=review")):
+    with pytest.raises(DataError, match=naming("free text", "'I gave it 0 of hundred'", 'data="FILE.csv:text=review"')):
         load_data(file, target="stars")
 
 

@@ -249,9 +249,9 @@ def test_auto_falls_back_to_cpu_with_reason(caplog: pytest.LogCaptureFixture) ->
 
 @pytest.mark.usefixtures("old_gpu")
 def test_requested_gpu_that_cannot_run_is_rejected_before_run() -> None:
-    with pytest.raises(UsageError, match=naming("cuda", "no kernel image", "--device cpu")):
+    with pytest.raises(UsageError, match=naming("cuda", "no kernel image", 'device="cpu"')):
         p2pfl.LocalNetwork().add("alice", nn.Linear(4, 2), DATA, device="cuda")
-    with pytest.raises(UsageError, match=naming("cuda", "no kernel image", "--device cpu")):
+    with pytest.raises(UsageError, match=naming("cuda", "no kernel image", 'device="cpu"')):
         p2pfl.simulate(**SIMULATION, device="cuda")
 
 
@@ -282,7 +282,7 @@ def test_lack_of_gpu_memory_has_remedy(error: Exception, fails_in_trial: bool, t
         return optimizer
 
     options = {"loss": fail} if fails_in_trial else {"optimizer": failing_optimizer}
-    remedy = naming("GPU", "memory", "--batch-size", "--device cpu")
+    remedy = naming("GPU", "memory", "`batch_size`", 'device="cpu"')
     with pytest.raises(TrainingError, match=remedy):
         train_peer(nn.Linear(4, 2), **options)
     with pytest.raises(TrainingError, match=remedy):

@@ -278,12 +278,12 @@ def test_peers_with_one_address_each_discover_all() -> None:
 
 
 @pytest.mark.slow
-def test_discovery_timeout_error_suggests_peer_flag() -> None:
+def test_discovery_timeout_error_suggests_an_address() -> None:
     async def scenario() -> None:
         group = PeerGroup(min_peers=2)
         start_time = time.monotonic()
         lone_peer = await group.start("a", ToyLearner(1.0), wait_s=0.3)
-        with pytest.raises(NetworkError, match=naming("no peer", "0.3 s", "--peer HOST:PORT")):
+        with pytest.raises(NetworkError, match=naming("no peer", "0.3 s", 'peers=["HOST:PORT"]')):
             await lone_peer.result()
         assert 0.3 <= time.monotonic() - start_time < 3 * SLACK
 

@@ -97,7 +97,6 @@ def test_resumed_run_keeps_weights_and_constant_buffers(weights: Path) -> None:
 @pytest.mark.parametrize(
     ("build", "setting", "fix"),
     [
-        (lambda: nn.Sequential(nn.Linear(4, 2), nn.BatchNorm1d(2)), {"buffers": "mix"}, "--buffers mix"),
         (lambda: nn.Linear(4, 1), {"loss": "mse"}, "loss="),
     ],
 )

@@ -124,7 +124,7 @@ def test_local_network_raises_if_no_majority_is_compatible(tmp_path: Path, monke
     for name, columns in (("a", "age,bp"), ("b", "age,weight")):
         file = write_patients(tmp_path / f"{name}.csv", columns, "low mid", (20, 61), 1)
         network.add(name, "logistic", str(file), target="ill")
-    with pytest.raises(RecipeError, match=naming("start b with --rename weight=bp")):
+    with pytest.raises(RecipeError, match=naming('start b with rename="weight=bp"')):
         network.run()
     assert {event.member for event in events if isinstance(event, Warned) and event.reason == INCOMPATIBLE} == {"b"}
 
@@ -151,7 +151,7 @@ def test_local_network_reports_units_together_with_columns(tmp_path: Path, monke
     for name, columns, factor in (("a", "age,bp", 1), ("b", "age,weight", 365)):
         file = write_patients(tmp_path / f"{name}.csv", columns, "low mid", (20, 61), 1)
         network.add(name, "logistic", str(file), target="ill", factor={"age": factor})
-    with pytest.raises(RecipeError, match=naming("--rename weight=bp", "--factor age=")):
+    with pytest.raises(RecipeError, match=naming('rename="weight=bp"', 'factor="age=')):
         network.run()
 
 

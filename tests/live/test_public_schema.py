@@ -235,7 +235,7 @@ def test_gradient_tracking_with_peer_level_privacy_requires_fixed_steps(tmp_path
         network.add("a", **create_dataset(tensors, folder))
         return network.run()["a"].round
 
-    with pytest.raises(RecipeError, match="--steps"):
+    with pytest.raises(RecipeError, match="steps=20"):
         run(tmp_path / "epochs")
     assert run(tmp_path / "steps", steps=2) == 1
 

@@ -157,7 +157,7 @@ def test_resume_fails_if_both_checkpoints_are_corrupt(tmp_path: Path) -> None:
     train_three_peers(tmp_path, 2)
     for generation in ("", ".previous"):
         checkpoint_path(tmp_path, "a", generation).write_bytes(b"nothing")
-    with pytest.raises(ModelError, match=naming("no checkpoint", "Previous checkpoint", "--resume")):
+    with pytest.raises(ModelError, match=naming("no checkpoint", "Previous checkpoint", "resume=True")):
         train_three_peers(tmp_path, 4, resume=True)
 
 
@@ -209,7 +209,7 @@ def test_resume_rejects_round_count_that_is_already_complete(rounds: int, tmp_pa
         train_three_peers(tmp_path, rounds, resume=True)
     usage_errors = [error for error in caught.value.exceptions if isinstance(error, UsageError)]
     assert usage_errors
-    assert all(mentions(error, "4 rounds", "--rounds") for error in usage_errors)
+    assert all(mentions(error, "4 rounds", "`rounds`") for error in usage_errors)
 
 
 @pytest.mark.exhaustive

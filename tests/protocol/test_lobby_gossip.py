@@ -54,7 +54,7 @@ def test_run_starts_after_lowest_seat_dies_in_lobby():
 
 
 @pytest.mark.parametrize(("has_earlier_release", "group_size"), [(False, 16), (True, 32)])
-@pytest.mark.system
+@pytest.mark.exhaustive
 def test_scales_of_all_rows_come_from_sums_in_bounded_groups(has_earlier_release, group_size):
     net = large_network(32, rounds=1)
     lobby = net[7].core._components.lobby
@@ -71,7 +71,7 @@ def test_scales_of_all_rows_come_from_sums_in_bounded_groups(has_earlier_release
 
 
 @pytest.mark.parametrize("settings", [{}, {"topology": "random-regular:k=4", "secure": True}], ids=str)
-@pytest.mark.system
+@pytest.mark.exhaustive
 def test_all_members_stop_by_the_losses_of_twelve(settings):
     net = large_network(20, rounds=30, stop_after=2, **settings)
     reporters = reporting_seats([str(index) for index in range(20)])

@@ -143,7 +143,7 @@ def assert_equals_local_sweep(table, settings, grid=None, **options):
     assert read_records(remote) == read_records(Path("study"))
 
 
-@pytest.mark.system
+@pytest.mark.exhaustive
 def test_node_reads_the_users_files_and_returns_the_runs(ray):
     settings = {**TABLE, "model": "code/model.py:net", "topology": "graph.toml"}
     table = sweep_on_ray(settings, {"seed": [0, 1]})

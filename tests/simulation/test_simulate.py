@@ -21,6 +21,7 @@ from p2pfl.events import RoundFinished
 from p2pfl.graphs.topology import Topology
 from p2pfl.recipe.recipe import Recipe, to_toml
 from p2pfl.runtime.signals import handle_interrupts
+from p2pfl.setting_references import PYTHON
 from p2pfl.simulation.engines import ENGINES, engine_table, select_engine
 from p2pfl.simulation.results.record import SimulationProgress
 from p2pfl.simulation.results.simulated_run import SimulatedRun
@@ -446,11 +447,11 @@ def test_existing_run_folder_is_not_overwritten(tmp_path: Path) -> None:
 
 @pytest.mark.slow
 def test_training_failure_closes_files_and_records_error_in_summary(tmp_path: Path) -> None:
-    with pytest.raises(TrainingError, match="Lower --lr") as raised:
+    with pytest.raises(TrainingError, match="Lower `lr`") as raised:
         simulate(out=tmp_path, lr=1e38, rounds=9)
     assert (tmp_path / "metrics.csv").exists()
     summary = json.loads((tmp_path / "summary.json").read_text(encoding="utf-8"))
-    assert (summary["error"], summary["stopped"], summary["rounds"]) == (str(raised.value), True, 0)
+    assert (PYTHON.render(summary["error"]), summary["stopped"], summary["rounds"]) == (str(raised.value), True, 0)
     assert mentions(summary["ended_early"], "error", "round 0 of 9")
     assert simulate().summary["error"] is None
 

@@ -59,7 +59,7 @@ def test_sweep_gives_the_same_table_however_it_is_run(tmp_path, monkeypatch, as_
     assert_same_results(sweep("resumed"), expected)
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_run_of_a_sweep_equals_the_run_on_its_own(tmp_path):
     project = write_project(tmp_path)
     settings = project.settings | {"topology": project.grid["topology"][1], "rounds": 2}

@@ -13,7 +13,6 @@ from p2pfl.events import PeerGone, PeerJoined, RoundFinished, RoundsSkipped, Sha
 from p2pfl.network.discovery.candidates import MemoryDiscovery, MemoryLan
 from p2pfl.network.memory import MemoryNetwork
 from p2pfl.telemetry.peer_warnings import WarningLog
-from p2pfl.wording import worded
 from tests.support.messages import mentions
 
 
@@ -86,10 +85,9 @@ def test_healthy_peer_and_peer_with_sinks_log_nothing(options, caplog):
     assert caplog.messages == []
 
 
-def test_log_takes_only_the_keywords_from_the_wording_of_loops(caplog):
-    text = worded("Raise --example.", in_loop="Raise `example`.") + worded(" See the example file.", in_loop=" Retry.")
-    WarningLog("ann")(Warned(peer="a", text=text))
-    assert caplog.messages == ["ann: Raise `example`. See the example file."]
+def test_log_names_keywords_instead_of_flags(caplog):
+    WarningLog("ann")(Warned(peer="a", text="Raise --min-peers or add --resume."))
+    assert caplog.messages == ["ann: Raise `min_peers` or add resume=True."]
 
 
 @pytest.mark.slow

@@ -5,7 +5,6 @@ from dataclasses import dataclass
 
 from p2pfl.averaging.robust.rule import NeighborCountCheck
 from p2pfl.errors import RecipeError
-from p2pfl.wording import worded
 
 _MIN_NEIGHBORS = 3  # with two neighbors, as on a ring, an attacker on each side can isolate a peer
 
@@ -51,14 +50,10 @@ class MajorityCheck:
         min_neighbors = self._min_neighbors(attacker_count)
         suggestion = "a topology with more edges"
         if peers is not None and peers <= min_neighbors:
-            suggestion = f"at least {min_neighbors + 1} peers " + worded(
-                "with --topology complete", in_loop='with topology="complete"'
-            )
+            suggestion = f"at least {min_neighbors + 1} peers with --topology complete"
         if attacker_count > 1:
             suggestion += ", assume fewer attackers"
-        return f"{problem}. Use {suggestion}, " + worded(
-            "or disable the rule with --robust mean.", in_loop='or disable the rule with robust="mean".'
-        )
+        return f"{problem}. Use {suggestion}, or disable the rule with --robust mean."
 
     def problem(self, neighbors: int) -> str:
         """Return why a number of neighbors is too small, or an empty string if it suffices."""

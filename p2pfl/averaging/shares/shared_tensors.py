@@ -12,7 +12,6 @@ from p2pfl.lazy_torch import Tensor, torch
 from p2pfl.printable import format_names
 from p2pfl.types import Buffers
 from p2pfl.vectors.layout import ModelLayout
-from p2pfl.wording import worded
 
 _MAX_LISTED_TENSORS = 12  # maximum number of tensor names in an error message
 
@@ -127,8 +126,8 @@ def _select_shared_tensors(layout: ModelLayout, pattern: str, buffers: Buffers) 
     for name_pattern in _split_patterns(pattern):
         if not any(fnmatchcase(name, name_pattern) for name in names):
             raise RecipeError(
-                worded("the --share pattern", in_loop="the `share` pattern")
-                + f" {name_pattern!r} matches no tensor of the model. The tensor names are: "
+                "the --share pattern"
+                f" {name_pattern!r} matches no tensor of the model. The tensor names are: "
                 f"{format_names(names, _MAX_LISTED_TENSORS)}."
             )
     is_selected = [
@@ -139,9 +138,9 @@ def _select_shared_tensors(layout: ModelLayout, pattern: str, buffers: Buffers) 
     tensors = tuple(tensor for tensor, shared in zip(layout.tensors, is_selected, strict=True) if shared)
     if not sum(prod(shape) for _, shape in tensors):
         raise RecipeError(
-            worded("the --share pattern", in_loop="the `share` pattern")
-            + f" {pattern!r} matches only buffers, which are set to stay local. Include parameters in the pattern, "
-            + worded("or use --buffers mix.", in_loop='or use buffers="mix".')
+            "the --share pattern"
+            f" {pattern!r} matches only buffers, which are set to stay local. Include parameters in the pattern, "
+            "or use --buffers mix."
         )
     return SharedTensors(layout, layout.select(dict(tensors)), tuple(_selected_spans(layout, is_selected)))
 

@@ -147,6 +147,8 @@ def command(
         return
     # A recipe does not show that a flag was given with its default value.
     typed_defaults: dict[str, Any] = {name: settings[name] for name in given_settings({}, settings)}
+    if "buffers" in settings:
+        typed_defaults["buffers"] = settings["buffers"]
     topology = "auto" if is_auto(full_recipe.model) else safe_file_name(full_recipe.topology.partition(":")[0])
     folder = out or create_run_folder(topology)
     columns = (
@@ -328,10 +330,7 @@ def format_duration(seconds: float) -> str:
 def _print_results(
     console: Console, summary: SimulationSummary, outcome: Outcome, hint: str = "", costs: str = ""
 ) -> None:
-    """Print the statistics and final results of a simulation, followed by suggested next commands."""
-    console.print()
-    for line in _statistics_lines(summary, outcome):
-        print_prose(console, line)
+    """Print the final results of a simulation, and then its statistics and the suggested next commands."""
     console.print()
     if summary["ended_early"]:
         console.print(Text(summary["ended_early"], style="bold"))
@@ -355,6 +354,8 @@ def _print_results(
         console.print()
     if 0 < len(own := summary.get("own_test", {}).get("by_peer", {})) <= _MAX_CLIENTS_SHOWN:
         _print_own_scores(console, own)
+    for line in _statistics_lines(summary, outcome):
+        print_prose(console, line)
     if hint:
         print_prose(console, hint)
     if summary.get("personalization"):
@@ -382,20 +383,8 @@ def _print_own_scores(console: Console, by_peer: Mapping[str, Mapping[str, Any]]
 
 def _statistics_lines(summary: SimulationSummary, outcome: Outcome) -> list[str]:
     lines = []
-    if summary["consensus_distance"] is not None:
-        relative = summary["relative_distance"]
-        relative_text = (
-            f" Its square root is {100 * relative:.2g} % of the norm of the average model."
-            if relative is not None
-            else ""
-        )
-        distance = f"{summary['consensus_distance']:.3g}"
-        lines.append(
-            f"Consensus distance: {distance} (mean squared distance of the peers' models from their "
-            f"average).{relative_text}"
-        )
     names = [name for name in summary.get("metrics", ()) if name in outcome.scores]  # absent in release 0.1.0
-    if metrics := {name: outcome.scores[name].mean for name in names}:
+    if metrics := {name: outcome.scores[name].mean for name in names if not name.startswith("validation_")}:
         metrics_text = ", ".join(f"{name} {value:.4g}" for name, value in metrics.items())
         lines.append(f"Final custom metrics (per-peer metrics are averaged): {metrics_text}.")
     if best := summary.get("best"):
@@ -403,13 +392,6 @@ def _statistics_lines(summary: SimulationSummary, outcome: Outcome) -> list[str]
     accuracy, majority = summary["accuracy"], summary.get("trivial")
     if accuracy and majority and (accuracy["mean"] <= majority + 1e-6 or majority >= 0.8):
         lines.append(format_majority(accuracy["mean"], majority))
-    skew = summary["heterogeneity"]
-    if skew["total_variation"] is not None:
-        lines.append(
-            f"Data split: label skew {skew['total_variation']:.2f} (total variation distance), "
-            f"{skew['effective_classes']:.1f} effective classes per peer, size imbalance {skew['gini']:.2f} (Gini "
-            "coefficient)."
-        )
     bytes_per_peer_round = summary["bytes_sent"] / max(1, summary["peers"] * summary["rounds"])
     lines.append(
         f"Sent {format_bytes(summary['bytes_sent'])} of models ({format_bytes(int(bytes_per_peer_round))} per peer "

@@ -56,6 +56,8 @@ p2pfl sweep sweep.toml --on ray --address auto"""
 SWEEP_PANEL = "Sweep"
 # The names that these settings accept never contain a comma.
 _SINGLE_NAME_SETTINGS = frozenset({"topology", "mixing", "algorithm", "compressor", "robust", "attack"})
+# Thousands separators, and commas in a word without a decimal point.
+_COMMA_IN_NUMBER = {int: re.compile(r"\d{1,3}(,\d{3})+|.*,0\d.*"), float: re.compile(r"[^.]*,[^.]+|.*,0\d.*")}
 _MAX_ROWS = 40  # maximum number of rows in the result table
 _MAX_CUSTOM_METRICS = 3  # maximum number of custom metrics in the result table
 _EPSILON_COLUMNS = ("epsilon", "metric_epsilon")  # the second if the grid varies the setting epsilon
@@ -289,18 +291,26 @@ def _parse_grid(arguments: list[str]) -> dict[str, list[Any]]:
                 f'cannot parse --grid {text!r}. Use a setting name and space-separated values, such as "alpha=.1 10".'
             )
         value_type = SETTINGS[key].kind if key in SETTINGS else str
-        suggestion = " ".join(re.sub(r"[][(),]", " ", values).split())  # suggested if the user typed a list with commas
-        grid.setdefault(key, []).extend(
-            _parse_grid_value(key, value_type, value, suggestion) for value in values.split()
-        )
+        words = values.split()
+        if "," in values and (value_type is not str or key in _SINGLE_NAME_SETTINGS):
+            words = _split_at_commas(key, value_type, values)
+        grid.setdefault(key, []).extend(_parse_grid_value(key, value_type, word) for word in words)
     return grid
 
 
-def _parse_grid_value(key: str, value_type: Any, text: str, suggestion: str) -> Any:
-    if "," in text.partition(":")[0] and (value_type is not str or key in _SINGLE_NAME_SETTINGS):
-        raise UsageError(
-            f'--grid {key}={text}: values must be separated by spaces, not commas. Use "{key}={suggestion}".'
-        )
+def _split_at_commas(key: str, value_type: Any, values: str) -> list[str]:
+    """Split a list with commas and optional brackets, or raise `UsageError` if a comma may be part of a number."""
+    words = values.strip().removeprefix("[").removesuffix("]").split()
+    for word in words:
+        if value_type in _COMMA_IN_NUMBER and _COMMA_IN_NUMBER[value_type].fullmatch(word):
+            raise UsageError(
+                f"--grid {key}={word}: this may be one number or several. Separate the values with spaces, as in "
+                f'"{key}={word.replace(",", " ")}", and write a decimal point as a period.'
+            )
+    return [name for word in words for name in checks.split_alternatives(word.rstrip(",")) if name]
+
+
+def _parse_grid_value(key: str, value_type: Any, text: str) -> Any:
     try:
         if value_type is bool:
             return {"true": True, "false": False}[text.lower()]

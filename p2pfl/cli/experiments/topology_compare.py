@@ -31,6 +31,7 @@ from p2pfl.cli.experiments.topology import (
 from p2pfl.cli.experiments.topology_save import schedules_for_clients
 from p2pfl.cli.experiments.topology_times import TIME_TITLES, NetworkOptions, format_times, predict_times
 from p2pfl.cli.options import common as options
+from p2pfl.cli.options.checks import split_alternatives
 from p2pfl.cli.options.recipe_flags import Settings, setting_option, with_settings
 from p2pfl.cli.options.table_options import suggest_table_options
 from p2pfl.cli.output import printing
@@ -127,6 +128,7 @@ def command(
     json: options.Json = False,
 ) -> None:
     """Rank topologies by their predicted training quality or time, or recommend training settings for a dataset."""
+    names = names and [name for text in names for name in split_alternatives(text)]
     flags = {
         "alpha": alpha,
         "model": model,

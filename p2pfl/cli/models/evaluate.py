@@ -12,6 +12,7 @@ from p2pfl.cli.models.evaluate_report import MAX_LABEL_LENGTH, print_report, tru
 from p2pfl.cli.models.evaluate_text import evaluate_next_word_model, load_text_dataset
 from p2pfl.cli.options import common as options
 from p2pfl.cli.options.recipe_flags import Settings, with_settings
+from p2pfl.cli.options.run_folders import select_model_file
 from p2pfl.cli.output import printing
 from p2pfl.errors import ModelError, UsageError
 from p2pfl.printable import pluralize, printable
@@ -41,7 +42,7 @@ _MAX_LISTED_CLASSES = 5  # maximum number of class names listed in a message
 
 ModelFile = Annotated[
     Path,
-    typer.Argument(metavar="MODEL", help="Model file, from runs/…/models/ or p2pfl model get.", show_default=False),
+    typer.Argument(metavar="MODEL", help="Model file or run folder.", show_default=False),
 ]
 CustomModelOption = Annotated[
     str | None,
@@ -87,6 +88,7 @@ def command(
     from p2pfl.learning.verdict.difference import sample_groups
     from p2pfl.storage.models.model_files import read_model_metadata
 
+    file = select_model_file(file)
     metadata = read_model_metadata(file)
     reading = _reading_options(file, metadata, data, read_settings)
     whole = use_all or isinstance(metadata.split, str)  # a model of an earlier release keeps its test set

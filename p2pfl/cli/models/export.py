@@ -7,10 +7,9 @@ import typer
 
 from p2pfl.cli.models.evaluate import CustomModelOption
 from p2pfl.cli.options.checks import check_output_file
-from p2pfl.errors import UsageError
-from p2pfl.printable import format_names, printable
+from p2pfl.cli.options.run_folders import select_model_file
+from p2pfl.printable import printable
 from p2pfl.storage.files.atomic_files import write_output
-from p2pfl.storage.run_layout import MEAN_MODEL
 
 EXAMPLES = """Examples:
 
@@ -31,16 +30,8 @@ def command(
     from p2pfl.budget.model_files import resolve_model_source
     from p2pfl.budget.refusals import model_refusal_reason
     from p2pfl.learning.inference.predictor import open_saved_model
-    from p2pfl.telemetry.run_folder.folder import RunFolder
 
-    if file.is_dir():
-        files = RunFolder(file).model_files()
-        mean_models = [each for each in files if each.stem == MEAN_MODEL]
-        files = mean_models or files
-        if len(files) != 1:
-            found = format_names([*map(str, files)]) or "none"
-            raise UsageError(f"{file} does not contain exactly one final model (found: {found}). Pass a model file.")
-        file = files[0]
+    file = select_model_file(file)
     saved = open_saved_model(file, model)
     out = out or file.parent
     if out.is_dir():

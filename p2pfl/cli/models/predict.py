@@ -13,6 +13,7 @@ from p2pfl.cli.models.evaluate import MODEL_MISSING_DEFAULT, CustomModelOption, 
 from p2pfl.cli.options import common as options
 from p2pfl.cli.options.checks import check_output_file
 from p2pfl.cli.options.recipe_flags import Settings, with_settings
+from p2pfl.cli.options.run_folders import select_model_file
 from p2pfl.cli.output import printing
 from p2pfl.cli.output.tables import TableColumn, number_column, print_table, text_column
 from p2pfl.errors import DataError, ModelError, UsageError
@@ -28,7 +29,7 @@ if TYPE_CHECKING:
 
 EXAMPLES = """Examples:
 
-p2pfl predict runs/demo/models/alice.safetensors digit.png
+p2pfl predict runs/alice digit.png
 
 p2pfl predict alice.safetensors scans/*.jpg --invert yes --top 3
 
@@ -80,6 +81,7 @@ def command(
     from p2pfl.learning.decision import describe_decision
     from p2pfl.learning.inference.predictor import open_saved_model, predict_images
 
+    file = select_model_file(file)
     saved = open_saved_model(file, model)
     metadata, kind = saved.facts, saved.facts.preparation.get("kind")
     files = [Path(name) for name in inputs]

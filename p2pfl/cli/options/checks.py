@@ -155,3 +155,19 @@ def check_output_file(path: Path, suffix: str, inputs: Sequence[Path] = ()) -> N
         raise UsageError(f"writing {path} would overwrite an input. Choose another file with --out.")
     if path.suffix.lower() != suffix or (path.exists() and not path.is_file()):
         raise UsageError(f"{path} is not a {suffix} file. Pass a file name that ends in {suffix} to --out.")
+
+
+def split_alternatives(text: str) -> list[str]:
+    """Split names that are separated by commas, such as "ring,torus:rows=2,cols=3", and keep each name's options.
+
+    A file, or a name whose first comma is among its options, is one alternative.
+    """
+    if "," not in text.partition(":")[0] or Path(text).exists():
+        return [text]
+    names: list[str] = []
+    for piece in filter(None, text.strip("[]()").split(",")):
+        if names and ":" in names[-1] and "=" in piece.partition(":")[0]:
+            names[-1] += f",{piece}"
+        else:
+            names.append(piece)
+    return names

@@ -8,6 +8,7 @@ from typing import Annotated, Any, TypeAlias, get_args
 import typer
 from typer.models import OptionInfo
 
+from p2pfl.printable import printable
 from p2pfl.recipe.extensions import ExtensionOption, extension_options
 from p2pfl.recipe.settings import SETTINGS, SettingDefinition
 from p2pfl.specs import join_names, split_names
@@ -51,6 +52,9 @@ def with_settings(command: str, **defaults: str) -> Callable[[Callable[..., None
             }
             from p2pfl.recipe.size_limits import check_model_size, check_numbers  # lazy, since --help needs no NumPy
 
+            for given in (values, arguments):  # some commands declare --model themselves
+                if isinstance(given.get("model"), str):
+                    given["model"] = _complete_model(given["model"])
             check_numbers(values)  # run both checks before the command imports PyTorch
             check_model_size(values.get("model") or "")
             for name, group in groups.items():
@@ -73,6 +77,16 @@ def with_settings(command: str, **defaults: str) -> Callable[[Callable[..., None
         return called
 
     return decorated
+
+
+def _complete_model(spec: str) -> str:
+    """Return the value of --model with the name of the model that a file defines, and report that name."""
+    from p2pfl.recipe.user_code.model_definitions import name_only_model
+
+    completed = name_only_model(spec)
+    if completed != spec:
+        typer.echo(printable(f"using {completed}, the only model in that file"), err=True)
+    return completed
 
 
 def _join_values(entry: SettingDefinition, values: Sequence[str]) -> str | None:

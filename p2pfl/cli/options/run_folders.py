@@ -7,8 +7,11 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
+import typer
+
 from p2pfl.errors import UsageError
-from p2pfl.storage.run_layout import EVENTS_FILE
+from p2pfl.printable import format_names, printable
+from p2pfl.storage.run_layout import EVENTS_FILE, MEAN_MODEL
 from p2pfl.storage.run_lock import lock_run_folder
 
 
@@ -72,3 +75,22 @@ def lock_new_run_folder(folder: Path, advice: str = "Choose another folder with 
 def safe_file_name(name: str) -> str:
     """Convert a name to a safe file name by replacing unsuitable characters with hyphens."""
     return re.sub(r"[^\w.-]+", "-", name).strip(".-") or "peer"
+
+
+def select_model_file(path: Path) -> Path:
+    """Return a model file unchanged. For a run folder, return and report its final model, or a simulation's average.
+
+    Raises:
+        UsageError: The folder has no such model, or several.
+    """
+    if not path.is_dir():
+        return path
+    from p2pfl.telemetry.run_folder.folder import RunFolder
+
+    files = RunFolder(path).model_files()
+    files = [file for file in files if file.stem == MEAN_MODEL] or files
+    if len(files) != 1:
+        found = format_names([*map(str, files)]) or "none"
+        raise UsageError(f"{path} does not contain exactly one final model (found: {found}). Pass a model file.")
+    typer.echo(printable(f"using {files[0]}"), err=True)
+    return files[0]

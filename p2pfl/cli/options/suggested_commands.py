@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING
 import typer
 
 from p2pfl.printable import shell_join
+from p2pfl.recipe.auto import is_auto
 from p2pfl.recipe.read_options import ReadOptions, read_arguments
 from p2pfl.recipe.relative_paths import VOCABULARY_OPTION
 from p2pfl.recipe.settings import PRIVACY, settings_in_group
@@ -56,6 +57,8 @@ def join_command(
         if settings and key in settings:
             value = settings[key]
             arguments += [f"--{key.replace('_', '-')}", *([] if value is True else [str(value)])]
+    if settings and project is None and is_auto(settings.get("model")):  # its peer may then start first, too
+        arguments += ["--model", "auto"]
     for key in ("model", *PLUGIN_SETTINGS) if settings and project is None else ():
         if settings and plugins.split_function_spec(
             spec := str(settings.get(key, ""))

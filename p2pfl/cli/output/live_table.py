@@ -28,10 +28,6 @@ from p2pfl.events import (
 from p2pfl.printable import format_names, format_percent, pluralize, printable
 from p2pfl.telemetry.peer_warnings import WarningSelector
 
-_DISTANCE_LEGEND = (
-    "distance: mean squared distance to the neighbors' models before averaging (0 means identical models)"
-)
-
 _STATE_STYLES = {"training": "green", "died": "red"}
 _TEXT_COLUMNS = ("peer", "state")  # non-numeric columns, which are left-aligned
 _RESERVED_LINES = 4  # lines needed for the table header and the progress bar
@@ -64,7 +60,6 @@ class LiveTable:
         self._rounds = rounds
         self._printed_rounds = 0  # number of rounds already printed as a progress line
         self._budget = 0.0
-        self._legend_printed = False
         self._lost_models = 0  # models that were lost or refused since the last line about a round
         self._live = Live(console=console, auto_refresh=False, transient=False) if console.is_terminal else None
 
@@ -101,9 +96,6 @@ class LiveTable:
                 row.received_bytes += size
             case RoundFinished():
                 row.last_round, row.round = event, event.round + 1
-                if event.neighbor_distance is not None and not self._legend_printed and self._shows_distance():
-                    self._legend_printed = True
-                    self.print_message(_DISTANCE_LEGEND)
             case ViewTaken(members=members, round=round):
                 if round > 0 and self._live is None and name == next(iter(self._rows)):
                     self.print_message(f"members from round {round + 1}: {format_names(members, MAX_NAMED_MEMBERS)}")
@@ -189,12 +181,6 @@ class LiveTable:
             parts.append(f"{pluralize(self._lost_models, 'model')} missing")
             self._lost_models = 0
         self.print_message("  ".join(parts))
-
-    def _shows_distance(self) -> bool:
-        if self._live is None:
-            return True  # progress lines always include it
-        titles, _ = self._fit_table()
-        return "neighbor distance" in titles
 
     def _fit_table(self) -> tuple[list[str], list[dict[str, Text]]]:
         """Return the titles of the columns and the rows that fit the terminal."""

@@ -72,8 +72,7 @@ def format_majority(accuracy: float, majority: float) -> str:
 def format_best_round(best: Any) -> str:
     """Return a sentence that reports the best round by validation score, with its validation and test scores."""
     if best.get("final"):  # the test scores of the final model are printed separately
-        detail = "" if best["validation_loss"] is None else f", with validation loss {best['validation_loss']:.4g}"
-        return f"The saved model is from round {best['round']}{detail}."
+        return f"The saved model is from round {best['round']}."
     scores = []
     for split in ("validation", "test"):
         accuracy, loss = best[f"{split}_accuracy"], best[f"{split}_loss"]

@@ -46,21 +46,17 @@ def create(name: Name, json: options.Json = False) -> None:
     """Create a network by generating its key. Anyone who has the key can join."""
     from p2pfl.storage.keys.network_keys import create_network, key_path
 
-    ring = create_network(name)
     path = key_path(name)
+    state = f"Network {name!r} already exists, and keeps its key" if path.exists() else f"Created network {name!r}"
+    ring = create_network(name, exist_ok=not json)  # JSON has no place to say that the key is an old one
     if json:
         print_json({"name": name, "token": ring.token, "file": str(path), "tag": ring.key.tag})
         return
     console = printing.console(False)
     for line in (
-        f"Created network {name!r}. To start a peer on this machine, run:",
-        f"  p2pfl start --network {shell_quote(name)}",
-        "To add another machine, run this command here, then run  p2pfl start  on that machine and enter the code:",
-        f"  p2pfl network invite {shell_quote(name)}",
-        "Anyone who has the network key can also join. The key is stored in:",
-        f"  {path}",
-        "To start a peer on a machine that has a copy of the key file, pass the path of that copy:",
-        "  p2pfl start --join path/to/key",
+        f"{state}. Anyone who has this file can join: {path}",
+        f"to start a peer:  p2pfl start --network {shell_quote(name)} --model auto",
+        f"to add a machine:  p2pfl network invite {shell_quote(name)}",
     ):
         print_line(console, line)
 

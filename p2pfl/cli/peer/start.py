@@ -37,7 +37,7 @@ from p2pfl.cli.peer.start_options import StartOptions
 from p2pfl.cli.peer.start_output import PeerPrinter
 from p2pfl.cli.peer.start_page import PeerPage, serve_peer_page
 from p2pfl.cli.peer.start_run import EXIT_NEVER_AVERAGED, ForegroundRun, exit_status, print_summary
-from p2pfl.errors import ModelError, NetworkError, P2pflError, UsageError
+from p2pfl.errors import DataError, ModelError, NetworkError, P2pflError, UsageError
 from p2pfl.events import Sink
 from p2pfl.lazy_torch import import_with_torch
 from p2pfl.printable import format_names, pluralize, printable
@@ -247,12 +247,16 @@ class _PeerStart:
         has_model = any(extension.supply_model(builder, checkpoint) for extension in self._extensions)
         if not (has_checkpoint or has_model or recipe.privacy):  # with differential privacy, images have a fixed shape
             check_default_model({**options.settings, **builder.options, "data": data})
-        with suggest_table_options(data, builder.read_options):
-            with self._console.status(f"reading {builder.data} …"):
+        try:
+            with suggest_table_options(data, builder.read_options), self._console.status(f"reading {builder.data} …"):
                 builder.check(recipe.privacy, recipe.class_names, resumed=has_checkpoint)
-            if self._part and not self._part[0] and not is_builtin_data(builder.read()):
-                raise UsageError(f"--part auto only deals built-in datasets, not {data}. Remove it, or pass I/N.")
-            _print_dataset_summary(self._console, builder)
+        except DataError as error:
+            is_model_open = "model" not in options.settings and recipe.min_peers > 1  # another peer may choose `auto`
+            if recipe.privacy or options.service or not (is_model_open and builder.await_auto(error)):
+                raise
+        if self._part and not self._part[0] and not is_builtin_data(builder.read()):
+            raise UsageError(f"--part auto only deals built-in datasets, not {data}. Remove it, or pass I/N.")
+        _print_dataset_summary(self._console, builder)
         if options.out is None and not options.service:
             folder = create_run_folder(folder_name)
             self._context.with_resource(lock_run_folder(folder))
@@ -261,7 +265,8 @@ class _PeerStart:
     def _print_device(self) -> None:
         if self._device.warning:
             print_line(self._console, printable(self._device.warning), style="yellow")
-        print_line(self._console, f"device: {self._device.description}")
+        if self._device.warning or self._device.name != "cpu":
+            print_line(self._console, f"device: {self._device.description}")
 
     def _create_printer(self) -> PeerPrinter:
         options, settings = self._options, self._options.settings
@@ -368,14 +373,11 @@ class _PeerStart:
         console = self._console
         if result.history:
             print_summary(console, summary, "\n".join(filter(None, (each.warning() for each in self._extensions))))
-            if not resume_hint and (hint := suggest_auto(result.settings, list(self._printer.scores))):
-                print_line(console, hint)
-            data = self._builder.loaded or self._builder.read()
-            kind, model = data.preparation.get("kind"), str(self._options.settings.get("model", ""))
-            if predict_hint := predict_command(summary["model"] or "", kind, model, self._reading):
-                print_line(console, f"to make predictions:  {predict_hint}")
             for extension in self._extensions:
                 extension.print_result(summary, result)
+            if not resume_hint and (hint := suggest_auto(result.settings, list(self._printer.scores))):
+                print_line(console, hint)
+            self._print_models(summary, result)
         elif result.resumed and result.common_model.get("agreed"):
             console.print(Text(f"The run has ended. Its common model is from round {result.common_model['round']}."))
         elif result.file is not None and result.tuned is not None:
@@ -392,6 +394,17 @@ class _PeerStart:
             print_line(console, f"to offer the model to {printable(format_names(names))}:  {command}")
         for extension in self._extensions:
             extension.print_last(summary, result)
+
+    def _print_models(self, summary: PeerSummary, result: "Result") -> None:
+        """Print the saved models, and the command that uses the common one."""
+        if summary["model"]:
+            print_line(self._console, f"model: {summary['model']}")
+        if result.personalized is not None:
+            print_line(self._console, result.personalization)
+        data = self._builder.loaded or self._builder.read()
+        kind, model = data.preparation.get("kind"), str(self._options.settings.get("model", ""))
+        if command := predict_command(summary["model"] or "", kind, model, self._reading):
+            print_line(self._console, f"to make predictions:  {command}")
 
 
 def _has_result(checkpoint: Path, model: Path | None) -> bool:

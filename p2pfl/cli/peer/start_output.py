@@ -17,7 +17,6 @@ from p2pfl.events import (
     RoundFinished,
     RunEvent,
     Started,
-    StateChanged,
     Told,
     Warned,
 )
@@ -59,12 +58,14 @@ class PeerPrinter:
         self._network = network
         self._join_command = join_command
         self._encrypted = encrypted
-        self._waiting_suffix = f" and waiting until {min_peers} peers are present" if min_peers > 1 else ""
+        self._waiting_suffix = f". The run needs {min_peers} peers." if min_peers > 1 else ""
         self._min_peers = min_peers
         self._discovered_peers: set[str] = set()  # IDs of the discovered peers
         self._member_lines = SenderRateLimiter(_MEMBER_LINES_PER_S, burst=MAX_NAMED_MEMBERS)
         self._unprinted: Counter[str] = Counter()  # by message template
         self._has_started = False
+        self._is_auto = False
+        self._hints: list[str] = []  # printed only if no other peer is found
         self.scores: deque[RoundScores] = deque(maxlen=10_000)  # of the latest rounds
 
     def print_message(self, text: str) -> None:
@@ -82,8 +83,13 @@ class PeerPrinter:
         self._waiting_suffix = f" and waiting for enough peers to resume at round {round + 1}"
 
     def handle_event(self, event: RunEvent) -> None:
+        from p2pfl.network.discovery.mdns import NO_INTERFACE_WARNING
+
         if isinstance(event, Warned) and event.reason in (NOT_ENCRYPTED, ATTACKS, NOT_SAVED):
             return  # these warnings are printed before or after the run
+        if isinstance(event, Warned) and event.text == NO_INTERFACE_WARNING:  # peers on this machine need none
+            self._hints.append(event.text)
+            return
         self.live_table.handle_event(self._name, event)
         match event:
             case Listening(addresses=addresses):
@@ -101,15 +107,20 @@ class PeerPrinter:
                 self._print_run_settings(settings, members, round)
             case RoundFinished():
                 self.scores.append(RoundScores(event.round, event.test_accuracy, event.test_loss, event.train_loss))
+            case Told() if event.auto_choices:  # the run folder has them
+                self._is_auto = True
             case Told(text=text):
                 self.print_message(text)
-            case StateChanged(state="finished"):
-                self.print_message(
-                    "training is finished, waiting until the neighbors have received this peer's final model"
-                )
+                if event.is_waiting:
+                    self.print_hints()
             case _:
                 pass
         self.live_table.refresh()
+
+    def print_hints(self) -> None:
+        """Print what may keep other peers from arriving, once, unless the run has started."""
+        while self._hints and not self._has_started:
+            self.live_table.print_message(self._hints.pop(0), wrap=False)
 
     def _print_member_change(self, template: str, name: str, time_s: float) -> None:
         """Print an arrival or departure. If they come too fast, count them for the next line instead."""
@@ -135,8 +146,8 @@ class PeerPrinter:
         if self._encrypted:
             self.live_table.print_message(f"on the next machine:  {self._join_command}", wrap=False)
             invite = f"p2pfl network invite {shell_quote(self._network)}"
-            self.live_table.print_message(
-                f"if that machine has not joined yet, first get a code in another terminal here:  {invite}", wrap=False
+            self._hints.append(
+                f"if the next machine has not joined yet, get a code in another terminal here:  {invite}"
             )
         else:
             self.live_table.print_message(f"to start another peer:  {self._join_command}", wrap=False)
@@ -146,11 +157,13 @@ class PeerPrinter:
         )
         from p2pfl.live.access.entry_points import is_public
 
-        when = "at another site, or if" if is_public(address) else "if"
-        self.live_table.print_message(f"{when} multicast is blocked, add:  --peer {shell_quote(address)}", wrap=False)
+        if is_public(address):
+            self.live_table.print_message(f"at another site, add:  --peer {shell_quote(address)}", wrap=False)
+        self._hints.append(f"if multicast is blocked, add on the next machine:  --peer {shell_quote(address)}")
 
     def _print_run_settings(self, settings: dict[str, Setting], members: tuple[str, ...], round: int) -> None:
         from p2pfl.recipe.from_settings import build_network_recipe
+        from p2pfl.recipe.recipe import AVERAGED_STATISTICS_NOTE
 
         recipe = build_network_recipe(settings)
         self.live_table.set_rounds(recipe.rounds)
@@ -163,15 +176,20 @@ class PeerPrinter:
             return
         round_length = pluralize(recipe.steps, "step") if recipe.steps else pluralize(recipe.epochs, "epoch")
         model = self._builder.facts().model or recipe.model  # a recipe for text data may omit the model
-        self.print_message(
-            f"round {round + 1} starts with {format_names(members, MAX_NAMED_MEMBERS)}: "
-            f"topology {recipe.topology.partition(':edges')[0]}, "
-            f"{'' if recipe.mixing == 'auto' else f'{recipe.mixing} weights, '}"
-            f"{'secure aggregation, ' if recipe.secure else ''}model "
-            f"{model}, {recipe.rounds_summary} of {round_length}, {recipe.optimizer_summary}, "
-            f"batch size {recipe.batch_size}, "
-            f"seed {recipe.seed}{f', {recipe.averaging_summary}' if recipe.averaging_summary else ''}"
-        )
+        parts = [f"topology {recipe.topology.partition(':edges')[0]}"]
+        if recipe.mixing != "auto":
+            parts.append(f"{recipe.mixing} weights")
+        if recipe.secure:
+            parts.append("secure aggregation")
+        if self._is_auto:
+            parts += [f"model {model}", recipe.rounds_summary]
+        else:
+            parts += [f"model {model}", f"{recipe.rounds_summary} of {round_length}", recipe.optimizer_summary]
+            parts += [f"batch size {recipe.batch_size}", f"seed {recipe.seed}", recipe.averaging_summary]
+        names = format_names(members, MAX_NAMED_MEMBERS)
+        self.print_message(f"round {round + 1} starts with {names}: {', '.join(filter(None, parts))}")
+        if recipe.buffers == "mix":
+            self.print_message(AVERAGED_STATISTICS_NOTE)
         if recipe.overlap:
             self.print_message(OVERLAP_NOTICE)
         plan = self._builder.plan

@@ -10,10 +10,11 @@ from rich.console import Console
 from rich.text import Text
 
 from p2pfl.cli.options.monitoring import Telemetry
-from p2pfl.cli.output.printing import format_best_round, format_bytes, print_line
+from p2pfl.cli.output.printing import format_best_round, print_prose
 from p2pfl.cli.output.shutdown import on_shutdown_signal
 from p2pfl.cli.peer.start_extension import CommandExtension
 from p2pfl.cli.peer.start_output import PeerPrinter
+from p2pfl.errors import NetworkError
 from p2pfl.printable import pluralize
 from p2pfl.runtime.processes import raise_open_file_limit
 from p2pfl.storage.run_layout import CHECKPOINTS_DIR
@@ -81,6 +82,9 @@ class ForegroundRun:
         try:
             with self._printer.live_table:
                 asyncio.run(self._run_until_stopped())
+        except NetworkError:
+            self._printer.print_hints()
+            raise
         finally:
             files.close()
             with suppress(OSError):  # remove the empty folder that a failed start leaves behind
@@ -199,17 +203,17 @@ def _describe_scores(outcome: Outcome, metrics: Mapping[str, float]) -> str:
     name = next((name for name in ("accuracy", "loss") if name in outcome.scores), None)
     text = "No test data" if name is None else f"Test {name} {format_score(name, outcome.mean(name))}"
     values = {name: outcome.mean(name) if name in outcome.scores else value for name, value in metrics.items()}
-    return text + "".join(f", {name} {format_score(name, value)}" for name, value in values.items())
+    shown = (name for name in values if not name.startswith("validation_"))
+    return text + "".join(f", {name} {format_score(name, values[name])}" for name in shown)
 
 
 def print_summary(console: Console, summary: PeerSummary, warning: str) -> None:
-    """Print the summary of a live run: warnings and traffic first, then the result and the model path.
+    """Print the summary of a live run: its warnings, and then its end and its scores.
 
     Args:
         warning: The warnings of the extensions, or an empty string.
     """
     outcome = read_outcome(summary, {})
-    sent, received = format_bytes(summary["bytes_sent"]), format_bytes(summary["bytes_received"])
     rounds = pluralize(summary["rounds"], "round")
     if not summary["encrypted"]:
         console.print(Text("INSECURE: this run's network traffic was not encrypted.", style="bold red"))
@@ -220,19 +224,15 @@ def print_summary(console: Console, summary: PeerSummary, warning: str) -> None:
     if summary["failures"]:
         failures = ", ".join(f"{reason} ({count})" for reason, count in summary["failures"].items())
         console.print(Text(f"Lost or rejected models, by reason: {failures}."))
-    console.print(Text(f"Network traffic: {sent} sent, {received} received."))
     duration = f"{summary['wall_s']:.1f} s{', including earlier starts' if summary['resumed'] else ''}"
     ending = {"converged": "Converged after", "stopped": "Stopped after"}.get(outcome.end, "Finished")
-    console.print(Text(f"{ending} {rounds} in {duration}. {_describe_scores(outcome, summary['metrics'])}."))
+    sentences = [f"{ending} {rounds} in {duration}.", f"{_describe_scores(outcome, summary['metrics'])}."]
+    if summary.get("best"):
+        sentences.append(format_best_round(summary["best"]))
+    print_prose(console, " ".join(sentences))
     if summary["rounds_trained"] < summary["rounds"]:
         console.print(Text(f"This peer took part in {summary['rounds_trained']} of these rounds."))
     if summary["isolated"]:
         console.print(Text(describe_isolation(summary["rounds_mixed"]), style="bold red"))
     elif summary.get("undelivered"):
         console.print(Text(describe_undelivered(summary["bytes_sent"]), style="bold red"))
-    if summary.get("best"):
-        console.print(Text(format_best_round(summary["best"])))
-    if summary["model"]:
-        print_line(console, f"model: {summary['model']}")
-    if summary.get("personalization"):
-        print_line(console, summary["personalization"])

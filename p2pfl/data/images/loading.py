@@ -215,7 +215,7 @@ def check_default_model_size(name: str, files: Sequence[Path]) -> None:
     if model_bytes > _MAX_DEFAULT_MODEL_BYTES:
         raise DataError(
             f"{name}: for images of {width}×{height} pixels, the default model would take {model_bytes / 1e6:,.0f} MB, "
-            "which peers exchange in every round. Add --image-size 64 (image_size= in Python) to reduce the images, or "
+            "which peers exchange in every round. Add --image-size 64 to reduce the images, or "
             "name a model with --model."
         )
 
@@ -226,7 +226,7 @@ def check_photo_size(name: str, files: Sequence[Path]) -> None:
     if height * width > _MAX_PHOTO_PIXELS:
         raise DataError(
             f"{name}: images of {width}×{height} pixels take much memory and time, and the model uses only a fraction "
-            "of their pixels. Add --image-size 160 (image_size= in Python) to reduce them while they are read."
+            "of their pixels. Add --image-size 160 to reduce them while they are read."
         )
 
 

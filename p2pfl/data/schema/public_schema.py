@@ -15,13 +15,13 @@ from p2pfl.specs.matching import find_name
 
 _FIXES: Mapping[Measured, str] = {
     "columns": "the means, standard deviations and categories computed from the rows of a table. Declare them "
-    "explicitly, for example with --column age=0:120, or in a file passed to --preparation (preparation= in Python).",
+    "explicitly, for example with --column age=0:120, or in a file passed to --preparation.",
     "image shape": "an image size and channel count inferred from the images. Pass the folder name as the data, or "
     'load the folder with preparation={"kind": "image", "channels": 3, "height": 32, "width": 32}.',
     "task": "the prediction task, which was inferred from whether the folder has text files next to its subfolders. "
     "Declare the task with --data notes/:predict=words or --data notes/:predict=classes.",
     "classes": "the list of classes inferred from the samples. Declare all possible classes, for example with "
-    "--classes 0,1,2 or --classes no,yes (classes= in Python).",
+    "--classes 0,1,2 or --classes no,yes.",
 }
 
 

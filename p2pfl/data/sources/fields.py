@@ -87,7 +87,7 @@ def check_read_options(source: Any, options: Mapping[str, Any]) -> None:
     for name, value in unused.items():
         reason = "p2pfl finds no such key in the data" if name in ("target", "ignore") else "the data is already loaded"
         message = f"{name}={value!r} has no effect, because {reason}. Remove it, or apply it when you load the data."
-        warnings.warn(message, UnusedInput, stacklevel=4)
+        warnings.warn(message, UnusedInput, stacklevel=5)
 
 
 def sample_fields(source: Any) -> list[str]:

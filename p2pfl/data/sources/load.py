@@ -32,6 +32,7 @@ from p2pfl.recipe.size_limits import parse_image_size, peek_settings
 from p2pfl.recipe.user_code.loading import continue_import_draws, import_user_function, unload_modified_files
 from p2pfl.runtime.input_paths import input_path
 from p2pfl.seeds import derive_seed
+from p2pfl.setting_references import PYTHON
 from p2pfl.specs import ParsedSpec, is_function_reference, parse, spec_has_name
 from p2pfl.specs.calling import SEEDING, describe_unknown_inputs, required_parameters, seeded
 from p2pfl.specs.dataset_names import CHATS, HEART, QUADRATIC, SPOKEN_DIGITS, TORCHVISION_NAMES
@@ -59,6 +60,7 @@ NAMES = (
 )  # except for `_NATURALLY_PARTITIONED`, these take precedence over files; keep in sync with `recipe.relative_paths`
 
 
+@PYTHON.entry_point
 def load_data(
     name: str | Path,
     *,
@@ -370,7 +372,7 @@ def mixed_writers(data: Data, parts: int, alpha: float | None) -> str:
         return ""
     return (
         f"{data.name} has only {writers} writers, so it is split randomly among the {parts} peers. To assign one "
-        f"writer to each peer, use --peers {writers} (peers= in Python)."
+        f"writer to each peer, use --peers {writers}."
     )
 
 

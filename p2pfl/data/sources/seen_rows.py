@@ -41,6 +41,8 @@ _MAX_CELLS, _MIN_COLUMNS = 1 << 21, 8  # a larger table is recorded by the colum
 # Limits for the expected number of other people with the same inputs, and with the same inputs except for one.
 _MAX_TWINS, _MAX_NEAR_TWINS = 0.2, 1e-4
 _MIN_KNOWN_IDS = 10
+_CHANCE_LEVEL = 1e-3  # the probability that a file of new rows has enough matches to count as reused
+_MAX_DEPENDENCE = 20  # the factor by which correlated columns may make equal inputs more frequent
 
 
 @dataclass(frozen=True)
@@ -51,7 +53,7 @@ class RowMatches:
         trained: The rows that were trained on.
         held_out: The rows that were held out.
         same_group: The rows of a group that was trained on.
-        ambiguous: The rows that equal a trained row, in data with so few distinct rows that new rows would, too.
+        ambiguous: The rows that equal a trained row, if as many new rows could do so by chance.
         warnings: Messages for the user about what could not be compared.
     """
 
@@ -197,7 +199,8 @@ def _match_split(split: HashedSplit, examples: Examples, hasher: CellHasher, per
         held_out = ~trained & (_occurrence(new[::-1])[::-1] < in_held_out)
     # A changed row is recognized if chance would rarely give another row the same cells, taken as independent.
     counts = np.array([_count(cells[:n], cells[:n]) for cells, _ in pairs])
-    is_distinctive = n * np.prod((counts - 1) / n, axis=0) < _MAX_TWINS
+    twins = n * np.prod((counts - 1) / n, axis=0)
+    is_distinctive = twins < _MAX_TWINS
     similar = np.isin(new_inputs, old_inputs[:n][is_distinctive])
     log_fractions = np.log(counts / n)
     log_twins = np.log(n) + log_fractions.sum(axis=0)
@@ -212,14 +215,34 @@ def _match_split(split: HashedSplit, examples: Examples, hasher: CellHasher, per
         ):
             is_rare[:] = True  # the column has changed in most rows, as an age does from year to year
         similar |= np.isin(new_rest, old_rest[is_rare])
+    has_most_rows = trained.sum() >= 0.9 * n
+    matches = int((np.isin(new_inputs, old_inputs[:n]) | similar).sum())
+    may_be_chance = len(pairs) > 1 and examples.checksums is None and not (per_row or has_most_rows)  # only in tables
+    is_chance = may_be_chance and matches <= _max_chance_matches(old_inputs[:n], twins, len(new))
+    if is_chance:
+        similar[:] = False
     if not per_row and (positions := _positions_by_id(split, examples, pairs, hasher)) is not None:
         similar |= (positions >= 0) & (positions < n)
         held_out |= (positions >= n) & ~trained
     similar &= (in_held_out == 0) if per_row else ~held_out
-    has_most_rows = trained.sum() >= 0.9 * n
+    has_few_distinct_rows = is_distinctive.mean() < 0.5 and not has_most_rows
     masks[0], masks[1] = trained | similar, held_out
-    masks[3] = trained & ~similar & (is_distinctive.mean() < 0.5 and not has_most_rows and not is_grouped)
+    masks[3] = trained & ~similar & ((has_few_distinct_rows or is_chance) and not is_grouped)
     return masks
+
+
+def _max_chance_matches(trained_inputs: Words, twins: npt.NDArray[np.float64], new_rows: int) -> int:
+    """Return how many of a file's rows may have the inputs of a trained row although all of them are new.
+
+    New rows match as often as the trained rows match each other. That rate is capped by the number of `twins` that
+    independent columns would give each trained row, since duplicated records would raise it.
+    """
+    from scipy.stats import binom
+
+    repeated = int((_count(trained_inputs, trained_inputs) > 1).sum())
+    measured = (repeated + 3 * np.sqrt(2 * repeated) + 1) / len(trained_inputs)  # three standard errors above
+    rate = min(1.0, measured, _MAX_DEPENDENCE * float(twins.mean()))
+    return int(binom.isf(_CHANCE_LEVEL, new_rows, rate))
 
 
 def _positions_by_id(

@@ -11,6 +11,7 @@ from p2pfl.data.folds import Fold
 from p2pfl.data.source_rows import SourceRows
 from p2pfl.data.tables.declarations.specification import TablePreprocessing
 from p2pfl.data.tables.encoding.auto import extend_encoding, find_text_codes, guess_notes, without_rare_codes
+from p2pfl.data.tables.encoding.obvious_choices import with_obvious_choices
 from p2pfl.data.tables.encoding.preprocessing import (
     category_indices,
     encode_inputs,
@@ -62,11 +63,13 @@ def load_table(
     """
     if fold is not None and fold.whole and fold.column and not legacy:
         if match_key(options.get("group", fold.column)) != match_key(fold.column):
-            raise DataError(f"--group and --fold name different columns. Remove by={fold.column} from --fold.")
+            raise DataError(f"--group and --fold use different columns. Remove by={fold.column} from --fold.")
         options = {**options, "group": fold.column}
     table = read_with_schema(
         path, options, encoding, detect_group=not (private or legacy), legacy=legacy, legacy_codes=legacy_codes
     )
+    if options.get("auto_encoding") and table.encoding is None and not (private or legacy):
+        table = with_obvious_choices(table, keeps_empty=one_class)
     frame, notes = select_rows(table, one_class=one_class, skip_other_classes=private)
     train, test = split_rows(table, frame, notes, fold=fold, private=private, legacy=legacy, whole=whole)
     encoding = table.encoding or _fit_encoding(
@@ -162,5 +165,5 @@ def check_target(table: Table) -> None:
         problem = f"the target column {target!r} is ignored." if target in table.frame else problem
         raise DataError(
             f"{problem} {table.file.name} has the columns {', '.join(names)}. Choose the column to predict "
-            "with --target COLUMN (target= in Python)."
+            "with --target COLUMN."
         )

@@ -1,4 +1,4 @@
-"""Summarizes how the columns of a table were interpreted, and which flags change that."""
+"""Summarizes how the columns of a table were interpreted."""
 
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
@@ -128,12 +128,7 @@ def summarize_table(data: Data) -> tuple[tuple[str, str], ...]:
     target_description = (
         f"classes {format_names(table.labels, _MAX_CLASSES_SHOWN)}" if table.labels else "a numeric value (regression)"
     )
-    if not table.labels:
-        task_hint = ", --task classification treats the target values as classes"
-    else:
-        task_hint = (
-            ", --task regression treats the target as a numeric value" if all(map(is_number, table.labels)) else ""
-        )
+    may_be_quantity = len(table.labels) > 2 and all(map(is_number, table.labels))
     lines = [
         ("target", f"{table.target}: {target_description}"),
         ("numeric", format_names(numbers, _MAX_COLUMNS_SHOWN)),
@@ -146,6 +141,6 @@ def summarize_table(data: Data) -> tuple[tuple[str, str], ...]:
             if len(data.notes) > _MAX_NOTES_SHOWN
             else "",
         ),
-        ("to change", f"--ignore COLUMN excludes a column{task_hint}"),
+        ("to change", "--task regression treats the target as a numeric value" if may_be_quantity else ""),
     ]
     return tuple((title, text) for title, text in lines if text)

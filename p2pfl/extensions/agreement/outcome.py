@@ -8,14 +8,10 @@ from p2pfl.extensions.agreement.protocol import Agreement
 from p2pfl.extensions.agreement.runs.records import RunEnd
 from p2pfl.extensions.agreement.runs.resumption import HELP_ADVICE
 from p2pfl.protocol.messages import MemberRecord
-from p2pfl.wording import worded, worded_for_peer
 
 _HASH_CHARS = 6
 _MAX_NAMES = 3
-_ADVICE = worded(
-    "To end with one common model, start the run with --common-model.",
-    in_loop="To end with one common model, remove common_model=False.",
-)
+_ADVICE = "To end with one common model, start the run with --common-model."
 
 
 class Outcome(TypedDict, total=False):
@@ -61,9 +57,7 @@ def _describe_failure(
     cause = _failure_cause(agreement)
     if agreement.has_result:
         situation = "has no common model"
-        advice = "Free some disk space, " + worded_for_peer(
-            "and continue with --resume.", in_peer="and continue with resume=True."
-        )
+        advice = "Free some disk space, and continue with --resume."
     elif agreement.saved_round and is_saved:
         situation = f"has saved its own model of round {agreement.saved_round}, not a common one"
         advice = _advise_asking_others(agreement, members, file_of)
@@ -164,10 +158,7 @@ def _describe_differences(
     is_distance_unknown = any(tag not in is_close for tag in hashes)  # earlier releases send only exact hashes
     if hashes_differ and is_distance_unknown:
         return f"The members' models are not identical, but the size of the difference is unknown. {round_and_advice}"
-    incomplete = worded(
-        "Not all members' models could be compared.",
-        in_loop="This peer left before all members had reported their models, which may be the same.",
-    )
+    incomplete = "Not all members' models could be compared, so they may still be the same."
     return f"{incomplete} {round_and_advice}"
 
 

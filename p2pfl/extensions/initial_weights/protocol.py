@@ -21,7 +21,7 @@ from p2pfl.protocol.prepared import Prepared
 from p2pfl.protocol.starting.ready_peers import with_resumed_frozen_weights
 from p2pfl.types import PeerId
 
-PERMISSION = "--share-init (share_init=True in Python)"
+PERMISSION = "--share-init"
 NEEDS_SAME_FILE_ERROR = (
     "the run started from initial weights that its members have not allowed to be sent. Pass the same file with "
     f"--init, or restart the run with {PERMISSION} on a peer that has the file."

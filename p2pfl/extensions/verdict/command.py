@@ -1,6 +1,5 @@
 """Trains the local-only baseline at the end of `p2pfl start`, and prints the verdict."""
 
-import time
 from collections.abc import Mapping
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -23,7 +22,6 @@ if TYPE_CHECKING:
     from p2pfl.live.result import Result
 
 _MAX_ALONE_S = 30.0  # a baseline that is expected to take longer is only trained on request
-_DEADLINE_S = 60.0  # the estimate can be far too low, for example if training alone converges later
 
 
 def record_verdict(summary: PeerSummary, verdict: Verdict | None, command: str = "") -> None:
@@ -50,18 +48,15 @@ def wants_baseline(alone: str, result: "Result") -> bool:
     return is_missing and (alone == "yes" or (alone == "auto" and estimate_s < _MAX_ALONE_S))
 
 
-def add_baseline(console: Console, comparison: "Comparison", summary: Any, folder: Path, alone: str = "yes") -> None:
+def add_baseline(console: Console, comparison: "Comparison", summary: Any, folder: Path) -> None:
     """Train the local-only model, and update the summary and its file. An error or Ctrl-C only ends this training."""
     text = "training on this peer's data only, for comparison (Ctrl-C skips this)"
-    deadline = time.monotonic() + (_DEADLINE_S if alone == "auto" else float("inf"))
     try:
         if not console.is_terminal:
             print_line(console, text)
         with console.status(text) as status:
-            comparison.add_alone(lambda: time.monotonic() >= deadline, lambda n: status.update(f"{text}: round {n}"))
-        if time.monotonic() >= deadline:
-            print_line(console, f"skipped the comparison with training alone, which takes more than {_DEADLINE_S:g} s")
-        elif (verdict := comparison.verdict()) is not None:
+            comparison.add_alone(lambda: False, lambda n: status.update(f"{text}: round {n}"))
+        if (verdict := comparison.verdict()) is not None:
             record_verdict(summary, verdict)
             RunFolder(folder).write_summary(summary)
     except KeyboardInterrupt:
@@ -76,10 +71,8 @@ def print_verdict(console: Console, entry: Mapping[str, Any] | None, settings: M
         return
     verdict = msgspec.convert(entry, Verdict)
     header, *rows = verdict.table()
-    console.print()
     print_table(console, [text_column(""), *map(number_column, header[1:])], rows, keys=1)
-    print_prose(console, " ".join(verdict.notes))
-    print_prose(console, verdict.sentence)
+    print_prose(console, " ".join([verdict.sentence, *verdict.findings]))
     if settings and MAJORITY_NOTE in verdict.notes and not any(map(settings.get, ("stop_after", "epsilon", "noise"))):
         alternative = "" if settings.get("class_weight") == "balanced" else " or --class-weight balanced"
         print_prose(console, f"To predict the other classes too, try --model auto{alternative}.")
@@ -108,7 +101,7 @@ class VerdictReport(CommandExtension):
 
     def after_run(self, summary: PeerSummary, result: "Result") -> None:
         if result.verdict and result.mixed and wants_baseline(self._when, result):
-            add_baseline(self.console, self.peer.comparison(), summary, self.folder, self._when)
+            add_baseline(self.console, self.peer.comparison(), summary, self.folder)
 
     def print_result(self, summary: PeerSummary, result: "Result") -> None:
         print_verdict(self.console, summary["verdict"], result.settings)

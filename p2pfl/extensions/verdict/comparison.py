@@ -93,9 +93,9 @@ class Comparison:
         with self.warning_on_error():
             metadata = self.config.output.facts() if file is None else read_model_metadata(file)
             board = Scoreboard(learner.training_examples, self._test_samples(learner.test_examples, metadata), metadata)
-            board.notes.append(left_out_note(self._data) if self._data else "")
+            board.findings.append(left_out_note(self._data) if self._data else "")
             if self.own_weights and not metadata.decision_weights and personalized is None:
-                board.notes.append(_NO_THRESHOLD_NOTE)
+                board.findings.append(_NO_THRESHOLD_NOTE)
             learner.load(final if file is None else read_vector(file, learner.layout))
             if board.add("together" if self.has_averaged else "alone", learner):
                 self._board = board
@@ -142,11 +142,11 @@ class Comparison:
             learner = self._train_recipe(stopped, on_round)
             linear = None if stopped() else self._better_linear_model(learner, stopped, on_round)
         except TrainingError as error:
-            self._board.notes.append(f"Training alone failed: {error}")
+            self._board.findings.append(f"Training alone failed: {error}")
             return
         self._has_trained_alone = not stopped()
         if self._has_trained_alone and not self._board.add("alone", linear or learner):
-            self._board.notes.append("Training alone failed: the model's outputs are not finite.")
+            self._board.findings.append("Training alone failed: the model's outputs are not finite.")
         elif self._has_trained_alone and linear:
             self._board.notes.append("Alone is a linear model, which beat the run's recipe on validation rows.")
 

@@ -27,6 +27,7 @@ from p2pfl.learning.models import graph_files
 from p2pfl.learning.models.load_for_inference import adapt_image_inputs, load_for_inference
 from p2pfl.printable import format_names, pluralize, printable, shell_quote
 from p2pfl.recipe.read_options import READ_SETTINGS, ReadOptions, read_options
+from p2pfl.setting_references import PYTHON
 from p2pfl.storage.models.model_files import ModelMetadata, read_model_metadata
 
 Prediction: TypeAlias = dict[str, Any]  # see `predict.predict`
@@ -100,7 +101,7 @@ def predict_table(
     if len(frame) < len(read.frame) and "missing" not in settings:
         notes.append(
             f"no prediction for {pluralize(len(read.frame) - len(frame), 'row')} with empty cells, because such rows "
-            'were dropped in training. To fill the cells instead, add --missing mean (missing="mean" in Python).'
+            "were dropped in training. To fill the cells instead, add --missing mean."
         )
         if not len(frame):
             raise DataError(f"{place}: {notes[-1]}")
@@ -124,6 +125,7 @@ def open_saved_model(file: Path, spec: str | None) -> SavedModel:
     return SavedModel(str(file), metadata, partial(load_for_inference, file, metadata, spec))
 
 
+@PYTHON.entry_point
 def load_model(path: str | Path, model: nn.Module | None = None) -> nn.Module:
     """Load a model that was saved by a run or published by a peer, and return it in evaluation mode.
 
@@ -164,6 +166,7 @@ class Predictor:
             return np.array([int(label) for label in labels])
         return np.array(labels) == "True" if {*labels} == {"False", "True"} else np.array(labels, dtype=object)
 
+    @PYTHON.entry_point
     def predict(self, inputs: RawInputs, invert: str = "auto", **options: Unpack[ReadOptions]) -> Array:
         """Return the class or value for each row or image, or None or NaN for a skipped row of a file.
 
@@ -176,6 +179,7 @@ class Predictor:
         labels = [classes.get(each["label"], each["label"]) if each else None for each in predictions]
         return np.array(labels, dtype=self.classes_.dtype if classes and all(predictions) else object)
 
+    @PYTHON.entry_point
     def predict_proba(self, inputs: RawInputs, invert: str = "auto", **options: Unpack[ReadOptions]) -> Array:
         """Return the probabilities [inputs, classes] in the order of `classes_`. The arguments are as in `predict`."""
         if not (labels := self.facts.labels):
@@ -207,7 +211,7 @@ class Predictor:
             for layer, is_training in modes.items():
                 layer.training = is_training
         for note in notes:
-            warnings.warn(note, UnusedInput, stacklevel=3)
+            warnings.warn(note, UnusedInput, stacklevel=4)
         return predictions
 
 

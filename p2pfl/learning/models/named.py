@@ -26,6 +26,7 @@ from p2pfl.recipe.auto import DataProfile, is_image_shape
 from p2pfl.recipe.size_limits import check_model_size, parse_model_width, require_memory
 from p2pfl.recipe.user_code.loading import import_user_function
 from p2pfl.seeds import derive_seed
+from p2pfl.setting_references import PYTHON
 from p2pfl.specs import is_function_reference, parse
 from p2pfl.specs.calling import describe_unknown_inputs, required_parameters, seeded
 from p2pfl.specs.signatures import read_signature
@@ -36,6 +37,7 @@ _TEXT_MODELS = ("gru", "transformer", "bag-of-words")
 _DEFAULT_MODELS = ("mlp", "scattering")  # default models of a recipe, without and with differential privacy
 
 
+@PYTHON.entry_point
 def build_model(
     spec: str | Builder, input_shape: Sequence[int], outputs: int, seed: int = 0, *, downloads: bool = True
 ) -> nn.Module:

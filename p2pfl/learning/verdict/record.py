@@ -47,6 +47,7 @@ class Verdict(msgspec.Struct, frozen=True, kw_only=True):
         groups: The number of independent units among them, such as patients.
         positive_class: The class that sensitivity refers to, or None unless there are two classes.
         notes: Sentences that explain the scores, such as what the trivial baseline predicts.
+        findings: Those of `notes` that are specific to this run, rather than definitions and general caveats.
         command: The command that trains the missing local-only model, or an empty string.
     """
 
@@ -60,6 +61,7 @@ class Verdict(msgspec.Struct, frozen=True, kw_only=True):
     positive_class: str | None = None
     notes: tuple[str, ...] = ()
     command: str = ""
+    findings: tuple[str, ...] = ()
 
     def table(self) -> list[list[str]]:
         """Return the scores as formatted cells: a header row, and then one row per model."""

@@ -37,6 +37,7 @@ class Scoreboard:
         self._is_top3 = metadata.preparation.get("kind") == "next word"
         self._is_regression = test.targets.is_floating_point()
         self._labels: list[str] = []
+        self.findings: list[str] = []  # see `Verdict`
         self.notes: list[str] = []
 
     def add(self, name: str, model: "TorchLearner | Predict", weights: Weights | None = None) -> bool:
@@ -129,18 +130,21 @@ class Scoreboard:
             return paired_difference(changes, units, strata, is_auc=metric == "AUC", error=error)
 
         notes = [*self.notes, describe_decision(self._labels, self._metadata.decision_weights)]
+        findings = [*self.findings]
         if is_binary:
             cases = pluralize(int((test.targets == positive).sum()), "test row")
-            notes.append(f"The positive class is {self._labels[positive]!r} ({cases}), chosen by {reason}.")
+            choice = f"The positive class is {self._labels[positive]!r} ({cases}), chosen by {reason}."
             if reason == "order":
-                notes.append("To choose the other one, use p2pfl evaluate --case CLASS.")
+                findings += [choice, "To choose the other one, use p2pfl evaluate --case CLASS."]
+            else:
+                notes.append(choice)
             notes.append("The ideal Brier score is 0, and the ideal ratio of observed to expected cases (O/E) is 1.")
         if self._is_regression and effective_size(groups) < _MIN_ERROR_UNITS:
             notes.append("A test set this small can miss rare, very large errors. The interval is then too narrow.")
         if self._is_regression and float(scores[first]["R²"] or 0) > 0 and versus("trivial").value > 0:
-            notes.append("The model predicts means, which suit totals. To lower the absolute error, add --loss mae.")
+            findings.append("The model predicts means, which suit totals. To lower the absolute error, add --loss mae.")
         if scores[first].get("accuracy", 1) == scores["trivial"].get("accuracy"):
-            notes.append(MAJORITY_NOTE)
+            findings.append(MAJORITY_NOTE)
         return conclude(
             Verdict(
                 sentence="",
@@ -151,7 +155,8 @@ class Scoreboard:
                 rows=len(test),
                 groups=len(torch.unique(groups)),
                 positive_class=self._labels[positive] if is_binary else None,
-                notes=tuple(filter(None, notes)),
+                notes=tuple(filter(None, notes + findings)),
+                findings=tuple(filter(None, findings)),
             )
         )
 

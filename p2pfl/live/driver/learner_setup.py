@@ -28,7 +28,7 @@ from p2pfl.data.lazy_examples import LazyExamples
 from p2pfl.data.scales import Scale
 from p2pfl.data.schema.schema import decode_agreed_schema, without_scales
 from p2pfl.data.validation import split_train_validation
-from p2pfl.errors import ModelError, RecipeError, UsageError
+from p2pfl.errors import ModelError, RecipeError, UnsharedStatistics, UsageError
 from p2pfl.learning.devices import explain_device_errors
 from p2pfl.learning.learner import (
     DEFAULT_RNG_LOCK,
@@ -61,7 +61,7 @@ from p2pfl.protocol.schema_types import LocalSchema
 from p2pfl.recipe.auto import choose_topology, is_auto, without_auto
 from p2pfl.recipe.from_settings import build_network_recipe, effective_settings, resolve_auto
 from p2pfl.recipe.protocol_rules import build_averaging, build_protocol_rules, build_slice_sizes
-from p2pfl.recipe.recipe import NetworkRecipe
+from p2pfl.recipe.recipe import NetworkRecipe, may_average_statistics
 from p2pfl.recipe.settings.conditions import RunFacts
 from p2pfl.recipe.unused import describe_unused, find_unused, given_settings
 from p2pfl.recipe.user_code.loading import PLUGIN_SETTINGS, import_user_function
@@ -70,7 +70,6 @@ from p2pfl.storage.models.checkpoint import CheckpointContents, CheckpointFiles
 from p2pfl.storage.models.model_files import CheckpointMetadata
 from p2pfl.vectors.layout import Vector, vector_digest
 from p2pfl.vectors.state import Stateful
-from p2pfl.wording import worded
 
 Build: TypeAlias = Callable[[NetworkRecipe], Learner]  # called in a worker thread once the network's recipe is known
 
@@ -299,17 +298,29 @@ class LearnerSetup:
             if isinstance(self.model, HasSchema):
                 self._select_schema(self.model, agreed_schema, requested)
             if without_auto(settings) == settings:
-                return self._build(settings, include_frozen)
+                prepared, learner = self._build_with_statistics(settings, include_frozen)
+                if learner.layout.buffers and "buffers" not in settings:
+                    prepared = replace(prepared, settings=settings, request_fingerprint=requested.fingerprint)
+                return prepared, learner
             if isinstance(self.model, LearnerBuilder) and is_auto(requested.model):
                 profile = self.model.profile()
             peers = max(peers, requested.min_peers)
-            prepared, learner = self._build(resolve_auto(settings, profile, peers), include_frozen)
+            prepared, learner = self._build_with_statistics(resolve_auto(settings, profile, peers), include_frozen)
             return replace(
                 prepared,
                 settings=settings,
                 request_fingerprint=requested.fingerprint,
                 suits_peers=lambda count: choose_topology(count) == choose_topology(peers),
             ), learner
+
+    def _build_with_statistics(self, settings: Settings, include_frozen: bool) -> tuple[Prepared, Learner]:
+        """Build the learner, and average the running statistics of its model unless a peer has set `buffers`."""
+        try:
+            return self._build(settings, include_frozen)
+        except UnsharedStatistics:
+            if "buffers" in settings or not may_average_statistics(build_network_recipe(settings)):
+                raise
+        return self._build({**settings, "buffers": "mix"}, include_frozen)
 
     def _build(self, settings: Settings, include_frozen: bool) -> tuple[Prepared, Learner]:
         recipe = build_network_recipe(settings)
@@ -342,11 +353,7 @@ class LearnerSetup:
             attach_metrics(learner, self.metrics, validation_data)
         if recipe.secure and not self.encrypted:
             raise RecipeError(
-                worded(
-                    "secure aggregation (--secure) requires authenticated connections. Start the peer without "
-                    "--insecure.",
-                    in_loop="secure aggregation requires authenticated connections. Remove insecure=True.",
-                )
+                "secure aggregation (--secure) requires authenticated connections. Start the peer without --insecure."
             )
         if learner.layout.digits and not recipe.secure:
             raise RecipeError(
@@ -355,12 +362,8 @@ class LearnerSetup:
             )
         if recipe.secure and learner.layout.dtype != "float32":
             raise RecipeError(
-                worded(
-                    "secure aggregation (--secure) only supports float32 models. Convert the model with "
-                    "model.float(), or remove --secure.",
-                    in_loop="secure aggregation does not support float64. Convert the model to float32 with "
-                    "model.float(), or remove secure=True.",
-                )
+                "secure aggregation (--secure) only supports float32 models. Convert the model with "
+                "model.float(), or remove --secure."
             )
         sample_count = _sample_count(learner, recipe)
         frozen = _exclude_frozen(learner, recipe, include_frozen, isinstance(self.model, nn.Module | HasSchema))

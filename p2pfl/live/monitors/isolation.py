@@ -25,7 +25,6 @@ from p2pfl.events import (
 from p2pfl.printable import format_names
 from p2pfl.reasons import explain_reason
 from p2pfl.types import PeerId
-from p2pfl.wording import worded
 
 MIN_FAILED_ROUNDS = 5  # consecutive rounds without a model before a warning (fewer would cause false alarms)
 WARNING_DELAY_S = 3.0  # minimum duration before a warning, so that peers can reconnect if rounds are short
@@ -322,8 +321,8 @@ class IsolationDetector:
         elif any(status.state == "member" for status in statuses.values()):
             explanation = (
                 "The topology assigns no neighbor to this peer. "
-                + worded("Choose another --topology", in_loop="Choose another `topology`")
-                + ", or connect more of the peers."
+                "Choose another --topology"
+                ", or connect more of the peers."
             )
         else:
             explanation = (

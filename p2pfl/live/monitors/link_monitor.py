@@ -17,14 +17,13 @@ from p2pfl.printable import format_names, format_path
 from p2pfl.protocol.membership.table import display_names
 from p2pfl.protocol.messages import MAX_MEMBERS, MemberRecord
 from p2pfl.types import PeerId
-from p2pfl.wording import worded
 
 OPEN_PORT_ADVICE = (
     "one member must be running at a TCP port that is open to the other sites. "
-    + worded("Start it with --announce HOST:PORT", in_loop='Start it with announce=["HOST:PORT"]')
-    + ", or run 'p2pfl forward' on a machine that has an open port, and pass "
-    + worded("that address with --peer", in_loop="that address in `peers`")
-    + ". See docs/guides/multiple_sites.md."
+    "Start it with --announce HOST:PORT"
+    ", or run 'p2pfl forward' on a machine that has an open port, and pass "
+    "that address with --peer"
+    ". See docs/guides/multiple_sites.md."
 )
 
 _CAUSES = {"called back": "only one end can be dialed", "forwarded": "neither end can be dialed"}

@@ -1,6 +1,7 @@
 """Reports what a peer waits for once it makes no progress, and why discovered peers cannot be reached."""
 
 import asyncio
+import sys
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from functools import lru_cache
@@ -8,7 +9,7 @@ from functools import lru_cache
 from p2pfl.events import Sink, Told, Warned
 from p2pfl.live.access.config import ConnectionConfig
 from p2pfl.live.access.credentials import NetworkAccess
-from p2pfl.live.probes.findings import Finding
+from p2pfl.live.probes.findings import MACOS_PERMISSION_FIX, Finding
 from p2pfl.live.probes.reachability import check_reachability, probe_peers
 from p2pfl.network.discovery.candidates import PeerCandidate
 from p2pfl.network.paths.dialing import MAX_ADDRESSES
@@ -103,13 +104,16 @@ class WaitMonitor:
         text = wait.text
         if addresses := sorted(candidate.addresses[0] for candidate in self._unconnected.candidates()):
             text += f" Discovered, but not connected: {format_names(addresses, _MAX_SHOWN)}."
+        if sys.platform == "darwin" and len(self._unconnected.core.members) <= 1:
+            text += f" Also, {MACOS_PERMISSION_FIX}."
         now = asyncio.get_running_loop().time()
         repetition = self._repetition_of(text)
         if now < repetition.due_at:
             return
         repetition.due_at = now + repetition.pause_s
         repetition.pause_s = min(2 * repetition.pause_s, _MAX_REPEAT_S)
-        self._emit(Told(peer=self._me, text=text if wait.round is None else f"round {wait.round + 1}: {text}"))
+        text = text if wait.round is None else f"round {wait.round + 1}: {text}"
+        self._emit(Told(peer=self._me, text=text, is_waiting=True))
         for finding in (await self._unconnected.diagnose())[:_MAX_SHOWN]:
             cause, fix = without_period(finding.text), without_period(finding.mend)
             self._warn_once(f"cannot connect to {finding.place}: {cause}. To fix this: {fix}.")

@@ -5,6 +5,10 @@ from typing import Literal, TypeAlias
 
 Level: TypeAlias = Literal["problem", "note"]
 
+MACOS_PERMISSION_FIX = (
+    "in System Settings > Privacy & Security > Local Network, allow the app in which you run p2pfl, if it is listed"
+)
+
 
 @dataclass(frozen=True)
 class Finding:

@@ -27,15 +27,14 @@ from p2pfl.network.http.connect_errors import UnreachableThroughProxy
 from p2pfl.network.http.tls import TlsCredentials
 from p2pfl.network.http.transport import fetch_status
 from p2pfl.network.paths.reachability import Reachability
-from p2pfl.wording import worded
 
 _STATUS_TIMEOUT_S = 2.5
 _MAX_HEADER_BYTES = 1 << 14
 # Smaller clock offsets are not reported, since only the policies and approvals of data owners expire by the clock.
 _MAX_CLOCK_OFFSET_S = 60.0
 _MAX_CONCURRENT_PROBES = 32
-_SEED_ORIGIN = worded("this address is from --peer", in_loop="this address is from `peers`") + " or an invitation"
-_OWN_ADDRESS_FIX = "pass the address of " + worded("another machine with --peer", in_loop="another machine in `peers`")
+_SEED_ORIGIN = "this address is from --peer or an invitation"
+_OWN_ADDRESS_FIX = "pass the address of another machine with --peer"
 
 
 @dataclass(frozen=True)

@@ -36,7 +36,6 @@ from p2pfl.telemetry.csv_text import read_records
 from p2pfl.telemetry.run_folder.folder import RunFolder
 from p2pfl.types import PeerId, Setting
 from p2pfl.vectors.layout import ModelLayout, Vector
-from p2pfl.wording import worded_for_peer
 
 # Maximum number of peer addresses in a checkpoint. A larger value helps to find a network that has moved, but wastes
 # more time on dead addresses.
@@ -164,7 +163,7 @@ class PeerFiles:
         if checkpoint_round < round:
             return (
                 f"The checkpoint {checkpoint} contains the model from round {checkpoint_round}. Free some disk space "
-                + worded_for_peer("and continue with --resume.", in_peer="and continue with resume=True.")
+                "and continue with --resume."
             )
         return f"The checkpoint {checkpoint} contains the model from the last round and can be used as a model file."
 

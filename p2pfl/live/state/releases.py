@@ -21,7 +21,6 @@ from p2pfl.privacy.provenance import UNKNOWN_ORIGIN, ProvenanceTracker
 from p2pfl.protocol.messages import MemberRecord
 from p2pfl.protocol.prepared import Prepared
 from p2pfl.storage.models.model_metadata import UNACCOUNTED, round_up_epsilon
-from p2pfl.wording import worded
 
 
 def open_release_gate(
@@ -81,13 +80,13 @@ def open_release_gate(
             warn(
                 f"earlier runs protected {dataset_name} with differential privacy, but this run adds no noise, so its "
                 "models may reveal the training samples. "
-                + worded("Add --epsilon to protect them.", in_loop="Use p2pfl.Peer with `epsilon` to protect them.")
+                "Add --epsilon to protect them."
             )
         elif limits():
             warn(
                 f"{dataset_name} does not match any dataset that has a privacy limit on this machine, so it is trained "
                 "without differential privacy. If it is a modified copy of such a dataset, stop now and "
-                + worded("restart with --epsilon.", in_loop="use p2pfl.Peer with `epsilon`.")
+                "restart with --epsilon."
             )
         return prepared, gate
     if plan.rounds and (warning := account.warning(max(1, plan.rounds - prepared.round))):

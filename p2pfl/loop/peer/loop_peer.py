@@ -18,7 +18,6 @@ from p2pfl.live.result import Result
 from p2pfl.loop.blocks import completed_runs, describe_block, exclusive_block
 from p2pfl.loop.epochs.preparation import EpochPreparation
 from p2pfl.loop.final_scores import held_out_names, with_logged_values
-from p2pfl.loop.keywords import errors_for_loop
 from p2pfl.loop.learner import LoopLearner
 from p2pfl.loop.logged_values import LoggedValues
 from p2pfl.loop.optimizers import hooks
@@ -32,6 +31,7 @@ from p2pfl.loop.report import report_other_weights, report_own_data, report_save
 from p2pfl.loop.saved_files import SavedFiles
 from p2pfl.loop.settings import check_options, default_settings
 from p2pfl.loop.weights import as_module, find_uncounted_statistics
+from p2pfl.setting_references import LOOP
 from p2pfl.specs.arguments import FLAG
 
 DEFAULT_EVERY = 50
@@ -97,7 +97,7 @@ class LoopPeer:
         averages: The number of averages so far.
     """
 
-    @errors_for_loop()
+    @LOOP.rendering_errors()
     def __init__(
         self,
         model: nn.Module | Sequence[nn.Module],

@@ -15,7 +15,7 @@ from p2pfl.live.peer import Peer
 from p2pfl.live.result import Result
 from p2pfl.loop.final_scores import held_out_names, with_logged_values
 from p2pfl.loop.finishing import share_remaining_training
-from p2pfl.loop.keywords import errors_for_loop, result_for_loop
+from p2pfl.loop.keywords import result_for_loop
 from p2pfl.loop.learner import LoopLearner
 from p2pfl.loop.member import LoopMember, RunState
 from p2pfl.loop.output import LoopOutput
@@ -26,6 +26,7 @@ from p2pfl.printable import without_period
 from p2pfl.protocol.loop_roster import LoopNotice
 from p2pfl.protocol.peer.newcomer import RUN_ENDED_ERROR
 from p2pfl.runtime.run_sync import LoopThread
+from p2pfl.setting_references import LOOP
 from p2pfl.vectors.wire import round_to_dtypes
 
 _SILENT_WAIT_S = 3.0  # a longer wait for the result is reported
@@ -219,7 +220,7 @@ class NetworkMember(LoopMember):
         waiting.add_done_callback(stop)
         ready()
         try:
-            with errors_for_loop():
+            with LOOP.rendering_errors():
                 self.result = replace(result_for_loop(await self._peer.run()), model=self._setup.model)
         except Exception as error:  # raised or reported in the loop's thread
             self._error = self._error or error

@@ -7,7 +7,6 @@ from contextlib import suppress
 
 from p2pfl.errors import UsageError
 from p2pfl.printable import without_period
-from p2pfl.wording import worded
 
 MAX_ANNOUNCED, _MAX_ANNOUNCED_CHARS = 4, 120  # other peers dial only the first few addresses of a member
 _HOST_NAME_PATTERN = re.compile(r"(?!-)[\w-]{1,63}(\.(?!-)[\w-]{1,63})*\.?")  # allows underscores and non-ASCII letters
@@ -66,8 +65,7 @@ def validate_seed_addresses(addresses: Iterable[str]) -> None:
             _validate_host(split_address(address)[0])
         except ValueError as error:
             raise UsageError(
-                worded("--peer:", in_loop="`peers`:")
-                + f" {without_period(error)}. Use the form HOST:PORT, for example 192.168.1.20:7470."
+                f"--peer: {without_period(error)}. Use the form HOST:PORT, for example 192.168.1.20:7470."
             ) from error
 
 
@@ -75,12 +73,7 @@ def validate_announced_addresses(addresses: Sequence[str] | None) -> Sequence[st
     """Return the values of --announce, or raise `UsageError` unless another machine could dial each of them."""
     addresses = addresses or ()
     if len(addresses) > MAX_ANNOUNCED:
-        raise UsageError(
-            worded(
-                f"--announce was passed {len(addresses)} times.", in_loop=f"`announce` has {len(addresses)} entries."
-            )
-            + f" Pass at most {MAX_ANNOUNCED} addresses."
-        )
+        raise UsageError(f"--announce has {len(addresses)} addresses. Pass at most {MAX_ANNOUNCED} addresses.")
     for address in addresses:
         try:
             has_port = address.count(":") == 1 or "]:" in address
@@ -90,8 +83,7 @@ def validate_announced_addresses(addresses: Sequence[str] | None) -> Sequence[st
                 raise ValueError(f"other machines cannot dial {address!r}")
         except ValueError as error:
             raise UsageError(
-                worded("--announce:", in_loop="`announce`:")
-                + f" {without_period(error)}. Use the form HOST or HOST:PORT, for example hub.example.org:443."
+                f"--announce: {without_period(error)}. Use the form HOST or HOST:PORT, for example hub.example.org:443."
             ) from error
     return addresses
 

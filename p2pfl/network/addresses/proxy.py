@@ -14,7 +14,6 @@ from dataclasses import dataclass, field
 from urllib.parse import unquote
 
 from p2pfl.network.addresses.host_port import join_address, split_address
-from p2pfl.wording import worded
 
 _MAX_RESPONSE_BYTES = 1 << 14
 # The password extends to the last @, so it may contain special characters with or without percent-encoding.
@@ -114,11 +113,7 @@ class Proxy:
             )
         fix = "Ask"
         if port != 443:
-            fix = (
-                "Many proxies allow only port 443. Open that port to the member "
-                + worded("and --announce it there", in_loop="and pass it in `announce` there")
-                + ", or ask"
-            )
+            fix = "Many proxies allow only port 443. Open that port to the member and set --announce there, or ask"
         return ProxyError(
             f"the proxy {self} refused the connection (HTTP status {status})", f"{fix} your administrator to allow it."
         )

@@ -6,7 +6,6 @@ from p2pfl.errors import Unreachable
 from p2pfl.network.addresses.dns import UNKNOWN_NAME
 from p2pfl.network.addresses.host_port import split_address
 from p2pfl.network.addresses.source_binding import is_local_address
-from p2pfl.wording import worded
 
 # Delay before warning, since both peers may have been started together. DNS failures are reported immediately.
 _WARNING_DELAY_S = 3.0
@@ -42,7 +41,7 @@ class SeedFailureReporter:
     def _warn_once(self, address: str, kind: str, explanation: str) -> None:
         if (address, kind) not in self._reported:
             self._reported.add((address, kind))
-            self._warn(worded(f"--peer {address}:", in_loop=f"{address} in `peers`:") + f" {explanation}")
+            self._warn(f"--peer {address}: {explanation}")
 
 
 def explain_seed_failure(address: str, error: Unreachable) -> str:

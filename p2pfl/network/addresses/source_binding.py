@@ -21,7 +21,6 @@ from aiohttp import AddrInfoType, SocketFactoryType
 from p2pfl.errors import UsageError
 from p2pfl.network.addresses.host_port import join_address, split_address
 from p2pfl.network.addresses.interfaces import Interface, expand_scopes, list_interfaces, source_address_for
-from p2pfl.wording import worded
 
 _Address: TypeAlias = ipaddress.IPv4Address | ipaddress.IPv6Address
 
@@ -186,15 +185,11 @@ def resolve_for_interface(interface: str | None, addresses: Sequence[str]) -> tu
         if not reachable_hosts:
             other_source = next(filter(None, map(source_address_for, hosts)), "")
             fix = (
-                worded(f"Use --interface {other_source},", in_loop=f'Use interface="{other_source}",')
-                + " which has a route to it."
+                (f"Use --interface {other_source}, which has a route to it.")
                 if other_source
-                else worded("Choose another --interface.", in_loop="Choose another `interface`.")
+                else ("Choose another --interface.")
             )
-            raise UsageError(
-                worded(f"--peer {address}:", in_loop=f"{address} in `peers`:")
-                + f" this address is not reachable through interface {interface}. {fix}"
-            )
+            raise UsageError(f"--peer {address}: this address is not reachable through interface {interface}. {fix}")
         reachable.update((join_address(scoped_host, port), None) for scoped_host in reachable_hosts)
     return tuple(reachable)
 
@@ -285,7 +280,7 @@ def _resolve_host(host: str, port: int) -> list[str]:
         address_infos = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM)
     except (OSError, UnicodeError) as error:
         raise UsageError(
-            worded(f"--peer {host}:{port}:", in_loop=f"{host}:{port} in `peers`:")
-            + " the host name cannot be resolved. Check the spelling, or use the IP address instead."
+            f"--peer {host}:{port}:"
+            " the host name cannot be resolved. Check the spelling, or use the IP address instead."
         ) from error
     return list(dict.fromkeys(str(info[4][0]) for info in address_infos))

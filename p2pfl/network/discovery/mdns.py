@@ -52,7 +52,6 @@ from p2pfl.network.discovery.service_records import (
     validate_announcement,
 )
 from p2pfl.types import PeerId
-from p2pfl.wording import worded
 
 __all__ = ["NO_INTERFACE_WARNING", "PEER_SERVICE_TYPE", "MdnsDiscovery", "discover_peers", "parse_candidate"]
 
@@ -274,8 +273,8 @@ class MdnsDiscovery:
         if num_working < len(self._active_interfaces):
             return (
                 f"peer discovery works on only {num_working} of {len(self._active_interfaces)} network interfaces. "
-                + worded("Select one with --interface", in_loop="Select one with `interface`")
-                + ", or raise the system's limit on multicast memberships (on Linux, net.ipv4.igmp_max_memberships)."
+                "Select one with --interface"
+                ", or raise the system's limit on multicast memberships (on Linux, net.ipv4.igmp_max_memberships)."
             )
         return None
 

@@ -12,7 +12,6 @@ from p2pfl.errors import ConnectionSymptom, Unreachable
 from p2pfl.network.addresses.dns import UNKNOWN_NAME, UNKNOWN_NAME_FIX, describe_dns_failure
 from p2pfl.network.addresses.proxy import ProxyError
 from p2pfl.network.transport import BANNED_STATUS
-from p2pfl.wording import worded
 
 NOT_A_PEER = "not a p2pfl peer"
 
@@ -97,8 +96,8 @@ def _explain_connect_error(error: OSError) -> _Explanation:
     if is_invalid_record or reason in ("WRONG_VERSION_NUMBER", "HTTP_REQUEST", "UNEXPECTED_MESSAGE"):
         return _Explanation(
             "the remote end does not use TLS, so it is either a peer "
-            + worded("started with --insecure", in_loop="started with insecure=True")
-            + " (unlike this one) or another program"
+            "started with --insecure"
+            " (unlike this one) or another program"
         )
     if isinstance(error, ssl.SSLCertVerificationError):
         return _Explanation(
@@ -149,10 +148,7 @@ def _explain_missing_response(error: Exception, encrypted: bool) -> _Explanation
 def _explain_error_response(error: aiohttp.ClientResponseError) -> _Explanation:
     """Return a readable explanation of an HTTP error response from a peer."""
     if "\\x15\\x03" in error.message or "\x15\x03" in error.message:
-        return _Explanation(
-            "the remote peer uses TLS, but this peer was "
-            + worded("started with --insecure", in_loop="started with insecure=True")
-        )
+        return _Explanation("the remote peer uses TLS, but this peer was started with --insecure")
     if error.status == BANNED_STATUS:
         return _Explanation("the remote peer has banned this peer")
     if error.status == 503:

@@ -8,7 +8,6 @@ from contextlib import suppress
 
 from p2pfl.errors import NetworkError, UsageError, is_port_taken
 from p2pfl.network.http.admission import ConnectionAcceptor
-from p2pfl.wording import worded
 
 DEFAULT_PORT = 7470
 _MAX_PORTS_TRIED = 30
@@ -44,11 +43,7 @@ def bind_listeners(hosts: Sequence[str], requested_port: int | None) -> dict[str
         return bound
     if requested_port:
         raise NetworkError(
-            f"port {requested_port} is in use. "
-            + worded(
-                "Choose another --port, or omit --port to use the first free port.",
-                in_loop="Choose another `port`, or omit it to use the first free port.",
-            )
+            f"port {requested_port} is in use. Choose another --port, or omit --port to use the first free port."
         )
     raise NetworkError(f"cannot find a free port to listen on at {', '.join(hosts)}")
 

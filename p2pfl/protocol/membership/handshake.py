@@ -31,12 +31,10 @@ from p2pfl.protocol.messages import (
 from p2pfl.protocol.participant import Close, Effect, Emit, LinkId, Send
 from p2pfl.seeds import derive_seed
 from p2pfl.types import PeerId, seat_order
-from p2pfl.wording import worded
 
 _REJECTION_WARNINGS = {  # warnings by rejection reason; this peer cannot verify the remote peer's claim
     "duplicate seat": (
-        "another peer reports that this peer's data partition is already in use; if so, "
-        + worded("choose a different --part", in_loop="choose a different `seat`")
+        "another peer reports that this peer's data partition is already in use; if so, choose a different --part"
     ),
     "duplicate identity": "another peer reports that two processes use this peer's identity; if so, stop one of "
     "them, or run 'p2pfl network renew' on its machine to create new identities",
@@ -44,7 +42,8 @@ _REJECTION_WARNINGS = {  # warnings by rejection reason; this peer cannot verify
     "older release",
     "impossible settings": (
         "another peer does not support all the settings that this peer requested; update p2pfl on that machine, or "
-        "omit newer " + worded("settings such as --overlap", in_loop="settings such as `overlap`")
+        "omit newer "
+        "settings such as --overlap"
     ),
 }
 _DUPLICATE_IDENTITY_WARNING = (
@@ -199,11 +198,7 @@ class PeerMessenger:
 
     def _meet_named_run(self, link: LinkId, hello: Hello, run_name: str) -> list[Effect]:
         """Open a bridge to a peer of this network whose run has another name."""
-        option = (
-            worded("with --run ", in_loop="with run_name=") + shell_quote(printable(run_name))
-            if run_name
-            else worded("without --run", in_loop="without `run_name`")
-        )
+        option = ("with --run " + shell_quote(printable(run_name))) if run_name else ("without --run")
         detail = "" if hello.me.state == "observer" else f"{printable(hello.me.name)} was started {option}"
         if self._links.authenticated_peer(link) in ("", hello.me.peer):
             self.separation.add(link, self._sent_hellos[link], hello)

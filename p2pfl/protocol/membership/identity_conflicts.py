@@ -10,7 +10,6 @@ from dataclasses import dataclass
 
 from p2pfl.protocol.messages import Hello, MemberRecord
 from p2pfl.types import PeerId, is_index, seat_order
-from p2pfl.wording import worded
 
 MAX_WAITED_S = 3600.0  # cap on the self-reported waiting time; longer waits count as equal
 DUPLICATE_IDENTITY_ERROR = (
@@ -66,9 +65,7 @@ def find_identity_conflict(
         return IdentityConflict("duplicate identity", DUPLICATE_IDENTITY_ERROR, local_peer_loses=False)
     if not is_index(newcomer.seat):
         return None
-    text = f"data partition {int(newcomer.seat) + 1} is already used by {{}}; " + worded(
-        "choose a different --part", in_loop="choose a different `seat`"
-    )
+    text = f"data partition {int(newcomer.seat) + 1} is already used by {{}}; choose a different --part"
     if seat_order(newcomer.seat) == seat_order(me.seat):
         if (is_in_lobby and is_unconfirmed) or (not is_in_lobby and newcomer.state != "lobby"):
             return None  # both stay: seats only define an order, and identical data triggers a warning

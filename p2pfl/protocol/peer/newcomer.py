@@ -20,7 +20,6 @@ from p2pfl.protocol.starting.lobby import CONNECTIVITY_TIMEOUT_S, Lobby
 from p2pfl.protocol.starting.schema_agreement import UNSPECIFIED_SCHEMA, schema_digest
 from p2pfl.types import PeerId
 from p2pfl.vectors.layout_difference import describe_tensor_difference
-from p2pfl.wording import worded
 
 FAST_RETRY_S = 1.0  # retry delay if no member is available, or if the member may itself be waiting for a snapshot
 _LARGE_NETWORK_RETRY_S = 3.0  # a large network takes longer to drop an unresponsive member
@@ -231,9 +230,9 @@ class RunJoiner:
 def observer_warning(prepared: Prepared, running: RunDescriptor) -> str:
     """Return the warning for a peer that cannot join a run because its model has another layout."""
     mismatch = describe_tensor_difference(prepared.tensors, running.tensors)
-    text = f"this peer's model differs from the network's model ({mismatch}). " + worded(
-        "The peer stays connected as an observer, but its model is not averaged.",
-        in_loop='Use the same model on all peers, or add run_name="NAME" to train separately.',
+    text = (
+        f"this peer's model differs from the network's model ({mismatch}). "
+        "It is not averaged. Use the same model on all peers, or add --run NAME to train separately."
     )
     if running.frozen:
         text += (

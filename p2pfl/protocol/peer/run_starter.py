@@ -27,7 +27,6 @@ from p2pfl.protocol.starting.lobby_actions import KeepWaiting, LobbyAction, Lobb
 from p2pfl.protocol.starting.other_runs import run_difference, run_rank
 from p2pfl.protocol.starting.start_barrier import StartBarrier
 from p2pfl.types import PeerId
-from p2pfl.wording import worded, worded_for_peer
 
 
 class RunStarter:
@@ -217,9 +216,7 @@ class RunStarter:
             return []
         text = (
             f"{self._layer.disseminator.display_name(peer)} trains on the same data as this peer. "
-            + worded_for_peer(
-                "Give each peer different data with --part I/N or --data.", in_peer="Give each peer different data."
-            )
+            "Give each peer different --data."
         )
         return [Emit(Warned(peer=self._id, text=text))]
 
@@ -234,10 +231,7 @@ class RunStarter:
             size = sum(hello.running is not None and not run_difference(hello.running, other) for hello in hellos)
             other = structs.replace(other, size=min(other.size, size if size > 1 else 0))
         if run_rank(own) < run_rank(other):
-            advice = worded(
-                "Start this peer again without --resume to join the other run, or add --run NAME to stay apart.",
-                in_loop='Start the script again to join the other run, or add run_name="NAME" to stay apart.',
-            )
+            advice = "Start this peer again without --resume to join the other run, or add --run NAME to stay apart."
             return self._lifecycle.fail(f"{met} The other run continues. {advice}", "run differs")
         return self._lifecycle.warnings.warn(
             f"{met} Its peers stop, unless they have an earlier release of p2pfl. In that case, stop them yourself."

@@ -10,7 +10,6 @@ from p2pfl.protocol.rounds.served_shares import MAX_ROUNDS_AHEAD
 from p2pfl.protocol.rounds.synchronous.round import SynchronousRound
 from p2pfl.protocol.starting.schema_agreement import have_same_schema
 from p2pfl.types import PeerId
-from p2pfl.wording import worded
 
 _MAX_NAMES = 5
 _DEFAULT_MIN_PEERS = 2
@@ -102,14 +101,12 @@ def _are_compatible(own: ModelReady, theirs: ModelReady) -> bool:
 
 def _explain_missing_peers(peer: PeerComponents, found: list[PeerId], missing_count: int) -> str:
     if found:
-        advice = f"Found {_names(peer, found)}. Start more peers, or restart all " + worded(
-            "with a lower --min-peers.", in_loop="with a lower `min_peers`."
-        )
+        advice = f"Found {_names(peer, found)}. Start more peers, or restart all with a lower --min-peers."
     else:
         advice = "No other peer has joined. Start one with the same network key."
     return (
         f"waiting for {pluralize(missing_count, 'more peer')}. {advice} If a running peer is not found, pass "
-        + worded("--peer HOST:PORT, or run 'p2pfl doctor'.", in_loop="peers=[\"HOST:PORT\"], or run 'p2pfl doctor'.")
+        "--peer HOST:PORT, or run 'p2pfl doctor'."
     )
 
 

@@ -6,12 +6,8 @@ from p2pfl.protocol.participant import Effect, Emit, Mixed
 from p2pfl.protocol.rounds.context import RoundContext
 from p2pfl.protocol.warnings import WarningDeduplicator
 from p2pfl.types import PeerId
-from p2pfl.wording import worded
 
-_LOCAL_ADVICE = worded(
-    "Lower --lr, use --model auto, or check this peer's data.",
-    in_loop="Lower the learning rate, or check this peer's data.",
-)
+_LOCAL_ADVICE = "Lower --lr or check this peer's data."
 _LOCAL_DIVERGENCE_WARNING = (
     "this peer's model has diverged, so the peer continues from its previous model and its neighbors ignore the "
     "diverged one. " + _LOCAL_ADVICE
@@ -56,9 +52,6 @@ def warn_diverged_peers(
         for effect in warnings.warn(
             f"the model of {names.get(peer, peer[:8])} has diverged and is excluded from averaging while its weights "
             "are too large. "
-            + worded(
-                "Lower --lr on that peer or check its data.",
-                in_loop="Lower the learning rate on that peer or check its data.",
-            )
+            "Lower --lr on that peer or check its data."
         )
     ]

@@ -22,7 +22,6 @@ from p2pfl.protocol.rounds.placement import order_from_placement, relabel_nodes,
 from p2pfl.protocol.rounds.served_shares import MAX_ROUNDS_AHEAD
 from p2pfl.specs.plugins import cache_per_revision
 from p2pfl.types import PeerId
-from p2pfl.wording import worded
 
 _TOPOLOGY_DESCRIPTIONS = {"ring": "a ring", "complete": "a complete graph", "chain": "a chain"}
 _RING_DEGREE = 2  # number of neighbors in a ring
@@ -36,8 +35,8 @@ def why_too_many_peers(min_peers: int, *, peers_flag: str | None = None) -> str:
     return (
         f"min_peers is {min_peers}, but a live network has at most {MAX_MEMBERS} members, so the run would never "
         "start. "
-        + worded(f"Use {peers_flag or '--min-peers'} {MAX_MEMBERS}", in_loop=f"Use min_peers={MAX_MEMBERS}")
-        + " or less, or simulate a larger network with p2pfl simulate --peers."
+        f"Use {peers_flag or '--min-peers'} {MAX_MEMBERS}"
+        " or less, or simulate a larger network with p2pfl simulate --peers."
     )
 
 
@@ -65,18 +64,16 @@ def why_cannot_start(rules: ProtocolRules, nodes: int, round: int, *, peers_flag
         security_problem = why_sums_are_unsafe(topology, static=static) if rules.secure and not rules.totals else ""
         incompatibility = rules.incompatibility(rules.schedule(nodes)) if rules.schedule is not None else ""
     except UsageError as error:
-        return f"the run cannot start with {peers}: {without_period(error)}. " + worded(
-            f"Change --topology, --mixing or {peers_flag or '--min-peers'}.",
-            in_loop="Change `topology`, `mixing` or `min_peers`.",
+        return (
+            f"the run cannot start with {peers}: {without_period(error)}. "
+            f"Change --topology, --mixing or {peers_flag or '--min-peers'}."
         )
     if security_problem:
-        return (
-            worded("a run with --secure", in_loop="a run with secure=True")
-            + f" cannot start with {peers}: {security_problem}"
-        )
+        return f"a run with --secure cannot start with {peers}: {security_problem}"
     if incompatibility:
-        return f"the run cannot start with {peers}: {incompatibility.removesuffix('.')}. " + worded(
-            f"Alternatively, change {peers_flag or '--min-peers'}.", in_loop="Alternatively, change `min_peers`."
+        return (
+            f"the run cannot start with {peers}: {incompatibility.removesuffix('.')}. "
+            f"Alternatively, change {peers_flag or '--min-peers'}."
         )
     return ""
 
@@ -215,8 +212,8 @@ def many_links_warning(rules: ProtocolRules, nodes: int) -> str:
     warning = (
         "this topology makes a peer exchange models with many different peers, each over its own connection, so it "
         f"scales poorly beyond {MAX_MESH_MEMBERS} peers. "
-        + worded("Start the next run with --topology", in_loop="Start the next run with the topology")
-        + f" {'tree' if rules.exchange == 'relay' else 'expander:k=8'}, which keeps a few fixed neighbors."
+        "Start the next run with --topology"
+        f" {'tree' if rules.exchange == 'relay' else 'expander:k=8'}, which keeps a few fixed neighbors."
     )
     # Small sparse and dense graphs look alike. A power of two also lets most membership changes reuse the result.
     for size in (max(2 ** int(log2(nodes)), _PROBE_SIZE), nodes):

@@ -20,7 +20,6 @@ from p2pfl.protocol.starting.ready_peers import ReadyPeers
 from p2pfl.protocol.starting.schema_agreement import UNSPECIFIED_SCHEMA, SchemaNegotiation, have_same_schema
 from p2pfl.types import AUTO, PeerId
 from p2pfl.vectors.layout_difference import describe_tensor_difference
-from p2pfl.wording import worded, worded_for_peer
 
 # Time for which the set of peers must be stable before a run starts. Another peer may be about to start a run with the
 # same peers.
@@ -94,8 +93,8 @@ class Lobby:
         if has_failed and (self.target_settings or {}).get("model") == AUTO:
             self._pending_warnings.append(
                 "a peer left before it had built its model. If it runs an earlier release, which does not know "
-                + worded_for_peer("--model auto, update", in_peer='model="auto", update')
-                + " p2pfl there or name a model."
+                "--model auto, update"
+                " p2pfl there or name a model."
             )
 
     def detect_duplicate_data(self, peer: PeerId, fingerprint: str) -> bool:
@@ -294,7 +293,7 @@ class Lobby:
             self._pending_warnings.append(
                 "another peer enabled differential privacy after this peer had sent its data schema, so the schema "
                 "was not protected by noise. Next time, start this peer "
-                + worded_for_peer("with --epsilon or --noise too.", in_peer="with `epsilon` or `noise` too.")
+                "with --epsilon or --noise too."
             )
         self._has_sent_ready = False
 
@@ -544,10 +543,7 @@ class Lobby:
             wait_s = round(self._config.wait_s, 2)
             return f"the run did not start within {wait_s:g} s, after this warning: {self._model_mismatch}"
         advice = (
-            worded(
-                "Start p2pfl on another machine, or pass --peer HOST:PORT.",
-                in_loop='Start the script on another machine, or pass peers=["HOST:PORT"].',
-            )
-            + " Run p2pfl doctor to diagnose connection problems."
+            "Start a peer on another machine, or pass --peer HOST:PORT."
+            " Run p2pfl doctor to diagnose connection problems."
         )
         return f"{summary}. {advice}"

@@ -150,7 +150,8 @@ class NetworkSettings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_
         Buffers,
         SettingInfo(
             "How to handle buffers such as BatchNorm statistics: reject the model (refuse), average them like "
-            "parameters (mix), or keep them on each peer (local).",
+            "parameters (mix), or keep them on each peer (local). If it is not set, a model with BatchNorm gets mix, "
+            "except with differential privacy.",
             AVERAGING,
             LIVE_COMMANDS,
             unused_if=(NO_BUFFERS,),
@@ -310,7 +311,7 @@ class NetworkSettings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_
             "federated learning do. The learning rate schedule continues.",
             TRAINING,
             LIVE_COMMANDS,
-            since="0.2.1",
+            since="0.3.0",
             unused_if=(STATELESS_OPTIMIZER,),
         ),
     ] = False
@@ -321,7 +322,7 @@ class NetworkSettings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_
             "privacy. Use 0 to disable it.",
             TRAINING,
             LIVE_COMMANDS,
-            since="0.2.1",
+            since="0.3.0",
         ),
     ] = 0.0
     lr_schedule: Annotated[

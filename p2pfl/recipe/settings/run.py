@@ -215,7 +215,7 @@ class RunSettings(NetworkSettings, frozen=True, kw_only=True, forbid_unknown_fie
             "Compare with the baselines at equal cost: pooled trains on as many samples as all peers together, alone "
             "and fedavg keep the participation, and fedavg reports the traffic of a server.",
             SIMULATOR,
-            since="0.2.1",
+            since="0.3.0",
             unused_if=(NO_BASELINES,),
         ),
     ] = False

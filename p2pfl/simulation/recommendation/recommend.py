@@ -27,6 +27,7 @@ from p2pfl.recipe.protocol_rules import build_slice_sizes
 from p2pfl.recipe.recipe import NetworkRecipe, Recipe
 from p2pfl.recipe.settings import SETTINGS
 from p2pfl.runtime.thread_limits import limit_threads
+from p2pfl.setting_references import PYTHON
 from p2pfl.simulation.engines import changed_network_settings
 from p2pfl.simulation.network.distributions import parse_distribution
 from p2pfl.simulation.network.limits import LIMIT_SETTINGS, NetworkLimits
@@ -219,6 +220,7 @@ class RoundCostModel:
 
 
 @limit_threads()
+@PYTHON.entry_point
 def recommend(
     recipe: Recipe | Mapping[str, Setting] | str | Path | None = None,
     *,

@@ -433,7 +433,7 @@ class SimulationRecorder:
             return ""
         return (
             f"note: the gradient norm and suboptimality took {self._diagnostics_s:.1f} of {self.elapsed_s:.1f} s. To "
-            "skip them, add --no-diagnostics (in Python, diagnostics=False)."
+            "skip them, add --no-diagnostics."
         )
 
     def _write_round(self, report: RoundReport, cells: dict[str, ColumnValues], writer: RunWriter) -> None:

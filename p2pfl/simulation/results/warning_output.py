@@ -8,8 +8,14 @@ from contextvars import ContextVar
 from typing import Any
 
 from p2pfl.errors import UnusedInput
+from p2pfl.setting_references import PYTHON
 
-_default_output: ContextVar[Callable[[str], None]] = ContextVar("output", default=logging.getLogger("p2pfl").warning)
+
+def _log_warning(text: str) -> None:
+    logging.getLogger("p2pfl").warning(PYTHON.render(text))
+
+
+_default_output: ContextVar[Callable[[str], None]] = ContextVar("output", default=_log_warning)
 
 
 def is_in_sweep() -> bool:

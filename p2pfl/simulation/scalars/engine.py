@@ -22,6 +22,7 @@ from p2pfl.lazy_torch import on_cpu
 from p2pfl.recipe.size_limits import require_memory
 from p2pfl.recipe.topology_files import TopologyLike, as_topology, load_schedule
 from p2pfl.seeds import derive_seed
+from p2pfl.setting_references import PYTHON
 from p2pfl.simulation.scalars.schemes import AveragingScheme, Floats, Generators, build_scheme, needs_topology
 
 if TYPE_CHECKING:
@@ -140,6 +141,7 @@ class Averaging:
         return {"mean": float(rounds.mean()), "standard_error": standard_error, "reached": reached}
 
 
+@PYTHON.entry_point
 def average(
     spec: str = "gossip",
     topology: TopologyLike = "ring",

@@ -15,7 +15,7 @@ def warn_unused(name: str, reason: str, depth: int = 0) -> None:
         depth: The number of calls between that function and this one.
     """
     # `isolated` adds a call around these functions.
-    warnings.warn(f"{name} has no effect, because {reason}.", UnusedInput, stacklevel=4 + depth)
+    warnings.warn(f"{name} has no effect, because {reason}.", UnusedInput, stacklevel=5 + depth)
 
 
 def with_named_data(settings: Mapping[str, Any], train: Any, test: object) -> tuple[dict[str, Any], Any]:

@@ -23,7 +23,7 @@ from p2pfl.data.from_python import to_zero_based_classes, with_stream_length
 from p2pfl.data.lazy_examples import LazyExamples, batch_size_note
 from p2pfl.data.sources import quadratic
 from p2pfl.data.sources.quadratic_objective import Objective
-from p2pfl.errors import DataError, ModelError, RecipeError, TopologyError, UnusedInput, UsageError
+from p2pfl.errors import DataError, ModelError, RecipeError, TopologyError, UnsharedStatistics, UnusedInput, UsageError
 from p2pfl.graphs.schedule import Schedule
 from p2pfl.graphs.weighting import apply_mixing_method
 from p2pfl.learning.devices import (
@@ -54,7 +54,7 @@ from p2pfl.optimization.losses import NamedLoss, named_loss
 from p2pfl.printable import format_names, pluralize
 from p2pfl.recipe.auto import is_auto
 from p2pfl.recipe.from_settings import DP_SGD_DEFAULTS, build_run_recipe, recipe_to_settings, resolve_auto
-from p2pfl.recipe.recipe import Recipe
+from p2pfl.recipe.recipe import Recipe, may_average_statistics
 from p2pfl.recipe.size_limits import check_simulation_size
 from p2pfl.recipe.topology_files import TopologyLike, load_schedule, load_topology
 from p2pfl.recipe.user_code.fresh_state import StateMark
@@ -162,12 +162,18 @@ def resolve(
     if lazy_tensor_names(module):
         build = partial(_build_initialized, build, data.train, recipe.seed)
         module = build()
-    layout = recipe.model_layout(module)  # fail early if the model cannot be built or averaged
+    try:
+        layout = recipe.model_layout(module)  # fail early if the model cannot be built or averaged
+    except UnsharedStatistics:
+        if not may_average_statistics(recipe):
+            raise
+        recipe = msgspec.structs.replace(recipe, buffers="mix")
+        layout = recipe.model_layout(module)
     check_mixed_precision(recipe.mixed_precision, layout.torch_dtype)
     of_object = isinstance(data.train, LazyExamples) or is_sequences(data.train.targets)
     if is_custom:
         for note in own_training_notes(module):
-            warnings.warn(note, UnusedInput, stacklevel=4)
+            warnings.warn(note, UnusedInput, stacklevel=5)
         step = BatchLoss(module.to(device), loss, recipe.mixed_precision)
         data, dry_run = _adapt_data_to_model(recipe, data, step)
         _check_single_samples(recipe, data, step, dict(zip(names, trained_parts, strict=False)))

@@ -18,6 +18,7 @@ from p2pfl.recipe.recipe import Recipe
 from p2pfl.recipe.toml import Sweep
 from p2pfl.recipe.user_code.fresh_state import isolated, rewind
 from p2pfl.runtime.signals import handle_interrupts
+from p2pfl.setting_references import PYTHON
 from p2pfl.simulation.identity.digests import WEIGHTS
 from p2pfl.simulation.results.warning_output import WarningOutput
 from p2pfl.simulation.setup.arguments import warn_unused
@@ -65,6 +66,7 @@ class Step:
 
 
 @isolated()
+@PYTHON.entry_point
 def sweep(
     base: Sweep | Recipe | Mapping[str, Any] | str | Path | None = None,
     grid: Mapping[str, Any] | Sequence[Mapping[str, Any]] | None = None,
@@ -173,7 +175,7 @@ def _show_note(say: Callable[[str], None] | None, text: str) -> None:
     if say:
         say(f"note: {text}")
     else:
-        warnings.warn(text, stacklevel=4)
+        warnings.warn(text, stacklevel=5)
 
 
 def _parse_shard(shard: str | tuple[int, int] | None) -> tuple[int, int]:

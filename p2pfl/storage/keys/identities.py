@@ -19,7 +19,6 @@ from p2pfl.storage.files.json_file import JsonFile
 from p2pfl.trust.identity import SECRET_BYTES, Identity
 from p2pfl.trust.network_key import KeyRing
 from p2pfl.types import PeerId
-from p2pfl.wording import worded
 
 _STARTS_SHIFT = 16  # incarnation = starts << 16, which leaves 65,536 incarnations per run for refutations
 _MAX_PEERS_PER_NAME = 1000
@@ -257,7 +256,7 @@ def _lock_identity_file(path: Path, after_incarnation: int, peer: PeerId | None)
     if locked_identity is None:
         raise IdentityInUse(
             f"the identity {path} is in use by another process. Stop that peer, or start this one with a different "
-            + worded("--identity or --name.", in_loop="`identity` or `name`.")
+            "--identity or --name."
         )
     return locked_identity
 

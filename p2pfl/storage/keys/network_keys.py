@@ -25,7 +25,6 @@ from p2pfl.storage.files.home import (
 from p2pfl.storage.files.json_file import JsonFile
 from p2pfl.storage.keys.identities import running_peers
 from p2pfl.trust.network_key import KEY_BYTES, MAX_RETIRED_TAGS, KeyRing, NetworkKey
-from p2pfl.wording import worded
 
 
 class _StoredKeyRing(msgspec.Struct, frozen=True):
@@ -70,7 +69,7 @@ def other_networks_hint(network: str) -> str:
         return ""
     flags = " or ".join(f"--network {shell_quote(name)}" for name in others)
     keywords = " or ".join(f"network={name!r}" for name in others)
-    choice = worded(f"{flags} ({keywords} in Python)", in_loop=keywords)
+    choice = f"{flags} ({keywords} in Python)"
     names = format_names([*map(repr, others)], conjunction="and")
     return f" This machine has a key for {names}. If that is what you meant, pass {choice}."
 

@@ -51,7 +51,7 @@ __all__ = [
 ]
 
 _MAX_EXACT_INTEGER = 2**53  # larger floats cannot have a fractional part
-_MAX_CLASSES = 20  # by default, an integer target with more distinct values is a regression target
+MAX_CLASSES = 20  # by default, an integer target with more distinct values is a regression target
 
 
 def fit_preprocessing(
@@ -132,7 +132,7 @@ def encode_inputs(
         suggestion = did_you_mean_suffix(absent, frame.columns)
         raise DataError(
             f"the table lacks the required column {absent!r}{suggestion or '.'} Add the column, or use "
-            '--missing mean to treat its values as missing (in Python, pass missing="mean").'
+            "--missing mean to treat its values as missing."
         )
 
     @lru_cache(maxsize=1)  # the features of a column follow each other
@@ -235,7 +235,7 @@ def is_continuous(column: "pd.Series[Any]") -> bool:
     """Return whether a column holds a continuous quantity rather than discrete classes, such as disease stages."""
     import pandas as pd
 
-    return column.nunique() > _MAX_CLASSES or pd.api.types.is_float_dtype(_to_int_if_whole(column))
+    return column.nunique() > MAX_CLASSES or pd.api.types.is_float_dtype(_to_int_if_whole(column))
 
 
 def _infer_task(name: str, column: "pd.Series[Any]", task: Task | None) -> Task:
@@ -244,14 +244,14 @@ def _infer_task(name: str, column: "pd.Series[Any]", task: Task | None) -> Task:
     if task == "regression" and is_text:
         raise DataError(
             f"the target column {name!r} contains text, so it cannot be used for regression. Pass "
-            "task='classification'."
+            "--task classification."
         )
     if task is not None:
         return task
-    if is_text and distinct > _MAX_CLASSES:
+    if is_text and distinct > MAX_CLASSES:
         raise DataError(
             f"the target column {name!r} has {distinct} distinct text values. If they are classes, pass "
-            "task='classification'."
+            "--task classification."
         )
     return "regression" if is_continuous(column) else "classification"
 

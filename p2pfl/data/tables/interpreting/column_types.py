@@ -107,7 +107,7 @@ def merge_spellings(name: str, column: "pd.Series[Any]") -> tuple["pd.Series[Any
 def unusable_column_message(name: str, column: "pd.Series[Any]") -> str:
     """Return an error message that explains why a string column cannot be used as an input, and how to fix it."""
     cells = column.dropna()
-    if not is_date_column(cells) and cells.astype(str).str.count(" ").mean() >= _MIN_SPACES_IN_FREE_TEXT:
+    if is_free_text(cells):
         return (
             f"column {name!r} contains free text, such as {str(cells.iloc[0])[:_MAX_CHARS_SHOWN]!r}. Either "
             f"{ignore_column_hint(name)}, or train a text model on this column with --data "
@@ -130,6 +130,11 @@ def unusable_column_message(name: str, column: "pd.Series[Any]") -> str:
         f"can have at most {MAX_CATEGORIES}. Either {ignore_column_hint(name)}, merge its values into fewer "
         "categories, or use --model auto, which hashes codes that repeat."
     )
+
+
+def is_free_text(cells: "pd.Series[Any]") -> bool:
+    """Return whether non-empty cells hold sentences, rather than names, codes or dates."""
+    return not is_date_column(cells) and cells.astype(str).str.count(" ").mean() >= _MIN_SPACES_IN_FREE_TEXT
 
 
 def is_date_column(cells: "pd.Series[Any]") -> bool:

@@ -101,7 +101,7 @@ def handle_missing_values(
             )
         elif missing == "mean":
             alternatives = " Alternatively, --missing category treats empty text cells as a category."
-        raise DataError(f'{problem}.{hint} {fix} with --missing drop (in Python, pass missing="drop").{alternatives}')
+        raise DataError(f"{problem}.{hint} {fix} with --missing drop.{alternatives}")
     return frame
 
 

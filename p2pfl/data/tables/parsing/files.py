@@ -296,7 +296,7 @@ def _parse_table(
 
 def ignore_column_hint(name: str) -> str:
     """Return the part of an error message that explains how to exclude a column with --ignore."""
-    return f"exclude the column with --ignore {shell_quote(name)} (ignore= in Python)"
+    return f"exclude the column with --ignore {shell_quote(name)}"
 
 
 class _NumberFormatDetector:

@@ -10,7 +10,6 @@ from p2pfl.protocol.participant import Effect, Emit
 from p2pfl.protocol.peer.components import PeerComponents
 from p2pfl.protocol.prepared import ProtocolRules
 from p2pfl.types import PeerId
-from p2pfl.wording import worded
 
 _DETECTION_S = 15.0  # a member that is not declared dead this long after its link was lost is reachable by others
 _SILENT_PINGS = 3  # periods of the failure detector without any message
@@ -177,11 +176,7 @@ class Quorum:
     def _describe_change(self) -> str:
         """Return the message for a pause that has just begun or ended."""
         if self.pause_reason:
-            return f"{self.pause_reason}. " + worded(
-                "Press Ctrl-C to save this peer's model and exit.",
-                in_loop="Press Ctrl-C to stop waiting. The block then ends normally, and the model keeps its own "
-                "weights.",
-            )
+            return f"{self.pause_reason}. Press Ctrl-C to stop waiting and keep this peer's own model."
         if self._components.lifecycle.state == "finished":
             return "enough members are present to end the run"
         return "enough members are present again, and the run continues"

@@ -24,12 +24,9 @@ from p2pfl.protocol.peer.components import PeerComponents
 from p2pfl.protocol.prepared import Prepared
 from p2pfl.protocol.rounds.model_history import RoundModel
 from p2pfl.types import PeerId
-from p2pfl.wording import worded
 
 _POLL_S = 0.5
-_INVITED = "joining an unfinished run that waits for members. " + worded(
-    "To start a new run instead, add --run NAME.", in_loop='To start a new run instead, add run_name="NAME".'
-)
+_INVITED = "joining an unfinished run that waits for members. To start a new run instead, add --run NAME."
 
 
 @dataclasses.dataclass(frozen=True)

@@ -6,13 +6,10 @@ from p2pfl.protocol.membership.run_separation import TRAINING_PHASES, RunContact
 from p2pfl.protocol.messages import MembershipUpdate, RunStanding
 from p2pfl.protocol.participant import Effect, Emit, LinkId
 from p2pfl.protocol.peer.components import PeerComponents
-from p2pfl.wording import worded
 
 _REPORT_AFTER_S = 5.0  # shorter bridges are a normal part of a start
 _MAX_REPORTS = 32
-_APART_ADVICE = worded(
-    "To keep runs apart on purpose, add --run NAME.", in_loop='To keep runs apart on purpose, add run_name="NAME".'
-)
+_APART_ADVICE = "To keep runs apart on purpose, add --run NAME."
 
 
 class OtherRuns:
@@ -118,12 +115,11 @@ def _describe_separation(own: RunStanding, contact: RunContact) -> str:
     if other.phase == "waiting":
         return f"{name} waits for a new run. It can join this one only while enough of the members are training."
     if other.phase in TRAINING_PHASES:
-        return f"{name} trains in another run. To join that run, " + worded(
-            "start this peer again in a new folder.", in_loop="start the script again."
-        )
+        return f"{name} trains in another run. To join that run, start this peer again in a new folder."
     return (
         f"{name} belongs to an earlier run, and waits for its other members. Start those again to continue that run, "
-        f"or start {name} " + worded("again in a new folder to begin a new one.", in_loop="again to begin a new one.")
+        f"or start {name} "
+        "again in a new folder to begin a new one."
     )
 
 
@@ -152,8 +148,5 @@ def _superseded_error(name: str) -> str:
     return (
         f"this run has met {printable(name)} of another run, which was started separately, with the same settings but "
         "with another model, or other classes, columns or scales. The other run continues. "
-        + worded(
-            "Start this peer again without --resume to join it, or add --run NAME to stay apart.",
-            in_loop='Start the script again to join it, or add run_name="NAME" to stay apart.',
-        )
+        "Start this peer again without --resume to join it, or add --run NAME to stay apart."
     )

@@ -13,16 +13,12 @@ from p2pfl.extensions.agreement.runs.standing import recipe_digest
 from p2pfl.protocol.messages import ModelReady, RunDescriptor
 from p2pfl.protocol.peer.components import PeerComponents
 from p2pfl.types import PeerId
-from p2pfl.wording import worded
 
 SETTING = "common_model"
-_CONFLICT_ERROR = "the run has common_model = {}, but this peer asks for the opposite. " + worded(
-    "Omit the setting to join it.", in_loop="Pass the same `common_model` on all peers."
-)
+_CONFLICT_ERROR = "the run has common_model = {}, but this peer asks for the opposite. Omit the setting to join it."
 _UNSAFE_ERROR = (
-    worded("with --secure on this topology", in_loop="with secure=True on this topology")
-    + ", a member could subtract its own sum from any common model and be left with one peer's model. Choose the "
-    "topology complete, " + worded("or remove --common-model.", in_loop="or pass common_model=False.")
+    "with --secure on this topology, a member could subtract its own sum from any common model and be left with one "
+    "peer's model. Choose the topology complete, or use --no-common-model."
 )
 
 

@@ -22,7 +22,6 @@ from p2pfl.protocol.rounds.snapshots import choose_snapshot_sender
 from p2pfl.protocol.rounds.synchronous.overlap_round import OverlapRound
 from p2pfl.protocol.rounds.synchronous.round import SynchronousRound
 from p2pfl.types import PeerId
-from p2pfl.wording import worded
 
 
 class SecureRound(SynchronousRound):
@@ -57,8 +56,7 @@ class SecureRound(SynchronousRound):
         # to compare with yet, and healthy models can grow many times in one round, so only extreme norms are withheld.
         if not self._context.rules.totals and is_norm_excessive(event.norm, self._norm or 0.0, event.vector.shape[0]):
             effects = self._warnings.warn(
-                "this peer's model has diverged and is excluded from secure averaging. "
-                + worded("Lower --lr.", in_loop="Lower the learning rate.")
+                "this peer's model has diverged and is excluded from secure averaging. Lower --lr."
             ) + self._outgoing.notify_withheld(current.number, outgoing_sums)
             outgoing_sums = {}
             current.is_share_withheld = True

@@ -1,0 +1,200 @@
+"""Tests that commands accept input with only one sensible reading, and still refuse input with two."""
+
+import json
+
+import numpy as np
+import pandas as pd
+import pytest
+import torch
+
+import p2pfl
+from p2pfl.cli.experiments.sweep import _parse_grid
+from p2pfl.errors import DataError, ModelError, SuspectData, UsageError
+from p2pfl.recipe.user_code.model_definitions import name_only_model
+from tests.support.commands import run_command
+from tests.support.messages import line_mentions, naming
+
+NET = "class Net(nn.Module):\n    def __init__(self):\n        self.block = Block()\n"
+BLOCK = "class Block(nn.Module):\n    pass\n"
+BATCH_NORM = """from torch import nn
+
+def build(input_shape, outputs):
+    return nn.Sequential(nn.Linear(input_shape[0], 4), nn.BatchNorm1d(4), nn.Linear(4, outputs))
+"""
+
+
+@pytest.fixture
+def run(monkeypatch, capsys, tmp_path):
+    monkeypatch.chdir(tmp_path)
+    return lambda *arguments: run_command(monkeypatch, capsys, *arguments)
+
+
+def patients(rows=120, seed=0):
+    """Return a table with a text ID, free text, an empty column and a few empty cells."""
+    random = np.random.default_rng(seed)
+    table = pd.DataFrame({"age": random.normal(60, 9, rows).round(2), "ward": random.choice(["a", "b"], rows)})
+    table["ill"] = np.where(table["age"] > 60, "yes", "no")
+    table["record"] = [f"P{seed}-{number}" for number in range(rows)]
+    table["remark"] = [f"seen on day {number} of the study" for number in range(rows)]
+    table["unused"] = np.nan
+    table.loc[[3, 9], "age"] = np.nan
+    table.loc[5, "ward"] = np.nan
+    return table
+
+
+def test_auto_reads_a_table_as_the_explicit_options_would(tmp_path):
+    patients().to_csv(file := tmp_path / "rows.csv", index=False)
+    with pytest.raises(DataError):
+        p2pfl.load_data(file, target="ill")
+    automatic = p2pfl.load_data(file, target="ill", auto_encoding=True)
+    options = {"ignore": ["record", "remark", "unused"], "missing": "category"}
+    explicit = p2pfl.load_data(file, target="ill", auto_encoding=True, **options)
+    assert automatic.preparation == explicit.preparation
+    assert torch.equal(automatic.train.inputs, explicit.train.inputs)
+    assert line_mentions("\n".join(automatic.notes), "ignored", "record", "remark", "unused")
+
+
+def test_auto_takes_many_repeated_texts_for_classes(tmp_path):
+    table = pd.DataFrame({"x": np.arange(260) % 7, "letter": [chr(ord("A") + row % 26) for row in range(260)]})
+    table.to_csv(file := tmp_path / "rows.csv", index=False)
+    assert p2pfl.load_data(file, target="letter", auto_encoding=True).outputs == 26
+
+
+def test_creating_a_network_again_keeps_its_key(run):
+    key = p2pfl.create_network("home")
+    status, out, _ = run("network", "create", "home")
+    assert (status, "already exists" in out, p2pfl.create_network("home", exist_ok=True)) == (0, True, key)
+
+
+@pytest.mark.parametrize("columns", ["remark ill", "remark id ill", "dose ward ill", "pressure ward ill", "died ward"])
+def test_auto_refuses_what_may_need_a_correction(tmp_path, columns):
+    columns = columns.split()
+    table = patients().assign(id=range(120), dose=["high?", *map(str, np.arange(119) + 0.5)])
+    table = table.assign(pressure=[f"{100 + row}/80" for row in range(120)], died=["yes", None, "no", None] * 30)
+    table[columns].to_csv(file := tmp_path / "rows.csv", index=False)
+    with pytest.raises(DataError, match=columns[0]):
+        p2pfl.load_data(file, target="ill" if "ill" in columns else "died", auto_encoding=True)
+
+
+@pytest.mark.computes
+def test_peer_without_a_model_follows_the_choices_of_auto(live, tmp_path):
+    patients(seed=1).dropna(subset=["age", "ward"])[["age", "ward", "ill"]].to_csv(tmp_path / "a.csv", index=False)
+    patients(seed=2).to_csv(tmp_path / "b.csv", index=False)
+    flags = ("--target", "ill", "--rounds", "2", "--alone", "no")
+    bob = live.start("bob", "--data", str(tmp_path / "b.csv"), *flags)
+    alice = live.start("alice", "--data", str(tmp_path / "a.csv"), "--model", "auto", *flags)
+    for peer in (alice, bob):
+        assert peer.wait_for_exit() == 0, peer.output_tail()
+        assert peer.logged("the same at 2 of 2")
+
+
+@pytest.mark.parametrize(
+    ("source", "name"),
+    [
+        (BLOCK + NET, "Net"),
+        (BATCH_NORM, "build"),
+        (BLOCK + NET + 'def make():\n    """Build it."""\n    return Net()\n', "make"),
+        (BLOCK + "def train():\n    model = Block()\n    print(model)\n", "Block"),
+        ("def make():\n    model = nn.Linear(1, 1)\n    return model\ndef helper():\n    return 1\n", "make"),
+    ],
+)
+def test_only_model_of_a_file_is_found(tmp_path, source, name):
+    (file := tmp_path / "model.py").write_text(source)
+    assert name_only_model(str(file)) == f"{file}:{name}"
+
+
+@pytest.mark.parametrize(
+    ("source", "facts"),
+    [
+        (BLOCK + BATCH_NORM, ("Block", "build")),
+        (BLOCK + "def make():\n    model = Block()\n    initialize(model)\n    return model\n", ("Block", "make")),
+        ("x = 1\n", ("model.py:NAME",)),
+        (BLOCK + "def build():\n    model = resnet18()\n    model.fc = Block()\n    return model\n", ("NAME",)),
+        (BLOCK + "class Net(ResNet):\n    block = Block\n", ("NAME",)),
+        (BLOCK + "def build():\n    return Block().apply(initialize)\n", ("NAME",)),
+        ("def (\n", ("Python",)),
+    ],
+)
+def test_file_without_exactly_one_model_is_refused(tmp_path, source, facts):
+    (file := tmp_path / "model.py").write_text(source)
+    with pytest.raises(ModelError, match=naming(*facts)):
+        name_only_model(str(file))
+
+
+@pytest.mark.slow
+def test_model_file_with_batch_norm_trains_and_its_folder_predicts(run, tmp_path):
+    (tmp_path / "model.py").write_text(BATCH_NORM)
+    patients().dropna(subset=["age", "ward"])[["age", "ward", "ill"]].to_csv("rows.csv", index=False)
+    command = ("simulate", "--data", "rows.csv", "--target", "ill", "--peers", "2", "--rounds", "1")
+    status, out, err = run(*command, "--model", "model.py", "--out", "default")
+    assert (status, "BatchNorm" in out, "model.py:build" in err) == (0, True, True)
+    assert run(*command, "--model", "model.py:build", "--buffers", "mix", "--out", "explicit")[0] == 0
+    answers = [
+        json.loads(run("predict", source, "rows.csv", "--model", "model.py", "--json")[1])["predictions"]
+        for source in ("default", "explicit/models/mean.safetensors")
+    ]
+    assert answers[0] == answers[1]
+    for refused in (("--buffers", "refuse"), ("--noise", "1")):
+        status, _, err = run(*command, "--model", "model.py", *refused)
+        assert (status, "BatchNorm" in err) == (2, True)
+
+
+@pytest.mark.slow
+def test_peers_average_running_statistics():
+    network = p2pfl.LocalNetwork(steps=2, batch_size=8)
+    for name, shift in (("ann", 0.0), ("bob", 10.0)):
+        model = torch.nn.Sequential(torch.nn.BatchNorm1d(1, momentum=1.0), torch.nn.Linear(1, 2))
+        network.add(name, model, (torch.full((16, 1), shift), torch.arange(16) % 2))
+    for result in network.run(1).values():
+        assert float(result.model[0].running_mean) == pytest.approx(5.0)
+
+
+@pytest.mark.parametrize(
+    ("text", "values"),
+    [
+        ("topology=ring,star", ["ring", "star"]),
+        ("topology=[ring, star]", ["ring", "star"]),
+        ("topology=ring,torus:rows=2,cols=3,star", ["ring", "torus:rows=2,cols=3", "star"]),
+        ("topology=torus:rows=2,cols=3", ["torus:rows=2,cols=3"]),
+        ("lr=0.1,1", [0.1, 1.0]),
+        ("peers=4,8", [4, 8]),
+        ("rounds=100, 200", [100, 200]),
+    ],
+)
+def test_grid_values_may_be_separated_by_commas(text, values):
+    assert list(_parse_grid([text]).values()) == [values]
+
+
+@pytest.mark.parametrize("text", ["lr=0,1", "rounds=1,000", "rounds=1,000,2,000", "lr=0,1,0,01", "lr=1,5e-3"])
+def test_comma_that_may_belong_to_a_number_is_refused(text):
+    with pytest.raises(UsageError, match="one number or several"):
+        _parse_grid([text])
+
+
+@pytest.mark.slow
+def test_topologies_to_compare_may_be_separated_by_commas(run):
+    flags = ("--peers", "6", "--json")
+    assert run("topology", "compare", "ring,star", *flags) == run("topology", "compare", "ring", "star", *flags)
+
+
+def test_names_that_differ_only_in_case_are_reported(tmp_path):
+    (file := tmp_path / "edges.csv").write_text("from,to\nalice,bob\nbob,carol\ncarol,Alice\n")
+    with pytest.warns(SuspectData, match=naming("alice", "Alice")):
+        assert len(p2pfl.load_topology(str(file)).labels) == 4
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("has_classes", [False, True])
+def test_chance_matches_do_not_change_a_score_but_reused_rows_do(run, has_classes):
+    random = np.random.default_rng(0)
+    table = pd.DataFrame({"age": random.normal(60, 12, 900).round(), "crp": random.lognormal(1.5, 1.4, 900).round(1)})
+    table["cost"] = random.choice(["low", "high"], 900) if has_classes else random.normal(size=900)
+    for name, rows in {"old": table[:600], "new": table[600:], "mixed": table[450:]}.items():
+        rows.to_csv(f"{name}.csv", index=False)
+    p2pfl.simulate(data="old.csv", target="cost", model="logistic", peers=2, rounds=1, out="run")
+    new, everything, mixed = (
+        json.loads(run("evaluate", "run", "--data", *arguments, "--json")[1])
+        for arguments in (["new.csv"], ["new.csv", "--all"], ["mixed.csv"])
+    )
+    assert (new["left_out"], new["loss"]) == (0, everything["loss"])
+    assert mixed["left_out"] >= 100  # four fifths of the 150 reused rows were trained on
