@@ -184,6 +184,18 @@ def test_names_that_differ_only_in_case_are_reported(tmp_path):
 
 
 @pytest.mark.slow
+def test_chance_match_with_another_peer_does_not_return_a_trained_row(run):
+    random, network = np.random.default_rng(0), p2pfl.LocalNetwork(steps=1)
+    for name in ("north", "south"):
+        table = pd.DataFrame({"age": random.normal(60, 12, 600).round(), "bmi": random.normal(27, 4, 600).round(1)})
+        table.assign(ill=random.choice(["no", "yes"], 600)).to_csv(f"{name}.csv", index=False)
+        network.add(name, "logistic", f"{name}.csv", target="ill", out=name)
+    result = network.run(1)["north"]
+    report = json.loads(run("evaluate", "north", "--data", "north.csv", "--json")[1])
+    assert 600 - report["left_out"] == result.verdict.rows
+
+
+@pytest.mark.slow
 @pytest.mark.parametrize("has_classes", [False, True])
 def test_chance_matches_do_not_change_a_score_but_reused_rows_do(run, has_classes):
     random = np.random.default_rng(0)

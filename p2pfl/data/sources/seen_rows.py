@@ -88,15 +88,19 @@ def match_rows(record: TrainingRecord, examples: Examples, stage: str = "test", 
         per_row: Whether a sample's result must not depend on other samples, as differential privacy requires.
     """
     masks, warnings = np.zeros((4, len(examples)), dtype=np.bool_), set()
+    is_certain = np.zeros(len(examples), dtype=np.bool_)  # a chance match with another split does not undo this
     with record.guarded():
         for own in (True, False):
             # Another peer's rows and group IDs may equal this peer's held-out ones by chance.
             is_open = np.True_ if own else ~masks[1]
             for split in (split for split in record.splits(own=own) if stage in split.stages):
-                masks |= _match_split(split, examples, record.hasher, per_row) & is_open
+                found = _match_split(split, examples, record.hasher, per_row) & is_open
+                masks |= found
+                is_certain |= found[0] & ~found[3]
                 if own and split.groups and _lacks_groups(examples):
                     warnings.add(_ungrouped_warning(_find_column(examples, split.group_column, record.hasher)))
     trained, held_out, same_group, ambiguous = masks
+    ambiguous &= ~is_certain
     if (groups := _groups(examples)) is not None and not per_row:
         same_group |= np.isin(groups, groups[trained & ~ambiguous])
         held_out = np.isin(groups, groups[held_out])
