@@ -158,7 +158,7 @@ def test_unavailable_device_error_lists_available_devices(run: Run) -> None:
         (["--model", "cnn:hidden=many"], ("hidden=128",)),
         (["--model", "no_such_package:model"], ("module", "'no_such_package'")),
         (["--model", "faulty_models:empty"], ("no parameters",)),
-        (["--model", "faulty_models:normed"], ("--buffers mix",)),
+        (["--model", "faulty_models:normed", "--buffers", "refuse"], ("--buffers mix",)),
         (["--init", "gone.safetensors"], ("does not exist", "gone.safetensors")),
         (["--init", "rows.csv"], ("rows.csv", "not a valid model file")),
         (["--lr", "1e9", "--steps", "5"], ("nan", "round 1", "--lr")),
@@ -185,7 +185,7 @@ def test_failed_start_can_be_retried_with_same_folder(run: Run, tmp_path: Path) 
     ("arguments", "facts"),
     [
         (["--data", "mnist10"], ("'mnist10'", "mnist10k")),
-        (["--model", "faulty_models:normed"], ("--buffers mix",)),
+        (["--model", "faulty_models:normed", "--buffers", "refuse"], ("--buffers mix",)),
         (["--model", "faulty_models:wrong"], ("ValueError: no such thing as this (",)),
         (["--lr", "1e9"], ("--lr",)),
     ],

@@ -190,9 +190,11 @@ def test_chance_match_with_another_peer_does_not_return_a_trained_row(run):
         table = pd.DataFrame({"age": random.normal(60, 12, 600).round(), "bmi": random.normal(27, 4, 600).round(1)})
         table.assign(ill=random.choice(["no", "yes"], 600)).to_csv(f"{name}.csv", index=False)
         network.add(name, "logistic", f"{name}.csv", target="ill", out=name)
-    result = network.run(1)["north"]
+    results = network.run(1)
     report = json.loads(run("evaluate", "north", "--data", "north.csv", "--json")[1])
-    assert 600 - report["left_out"] == result.verdict.rows
+    assert 600 - report["left_out"] == results["north"].verdict.rows
+    at_south = json.loads(run("evaluate", "north", "--data", "south.csv", "--json")[1])
+    assert 600 - at_south["left_out"] == results["south"].verdict.rows
 
 
 @pytest.mark.slow

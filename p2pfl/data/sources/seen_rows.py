@@ -175,8 +175,9 @@ def _hash_split(stages: tuple[str, ...], parts: list[Examples], identity: int, h
     ids = {
         hasher.column_id(match_key(name)): _hash_ids(rows, name, hasher).tobytes() for name in filter(None, [id_name])
     }
+    reading = msgspec.to_builtins(rows.rules)
     return HashedSplit(
-        stages, len(parts[0]), columns, targets, groups, group_column, ids, msgspec.to_builtins(rows.rules)
+        stages, len(parts[0]), columns, targets, groups, group_column, ids, reading, excludes_chance=True
     )
 
 
@@ -221,10 +222,12 @@ def _match_split(split: HashedSplit, examples: Examples, hasher: CellHasher, per
         similar |= np.isin(new_rest, old_rest[is_rare])
     has_most_rows = trained.sum() >= 0.9 * n
     matches = int((np.isin(new_inputs, old_inputs[:n]) | similar).sum())
-    may_be_chance = len(pairs) > 1 and examples.checksums is None and not (per_row or has_most_rows)  # only in tables
-    is_chance = may_be_chance and matches <= _max_chance_matches(old_inputs[:n], twins, len(new))
+    may_be_chance = split.excludes_chance and len(pairs) > 1 and not (per_row or has_most_rows)
+    by_chance = _max_chance_matches(old_inputs[:n], twins, len(new)) if may_be_chance else -1
+    is_chance = matches <= by_chance
     if is_chance:
         similar[:] = False
+        held_out &= held_out.sum() > by_chance
     if not per_row and (positions := _positions_by_id(split, examples, pairs, hasher)) is not None:
         similar |= (positions >= 0) & (positions < n)
         held_out |= (positions >= n) & ~trained
