@@ -487,7 +487,7 @@ def test_simulation_reports_guarantee_also_for_pooled_baseline() -> None:
     assert len(guarantees) == 2
     assert mentions(guarantees[0], "sample", "add or remove")
     assert any(mentions(text, "delta 0.005", "1/359") for text in messages)
-    with pytest.raises(UsageError, match=naming("algorithm gossip", "topology complete")):
+    with pytest.raises(UsageError, match=naming('algorithm="gossip"', 'topology="complete"')):
         simulate(settings, algorithm="fedavg")
 
 
@@ -506,7 +506,7 @@ def test_resume_cannot_extend_run_with_target_epsilon(tmp_path: Path) -> None:
         return PeerFiles(tmp_path, "a", print).resume_settings(metadata, {"rounds": 9})["rounds"]
 
     assert resumed_rounds(rounds=4) == resumed_rounds(rounds=4, noise=1.0) == 9
-    with pytest.raises(RecipeError, match=naming("uses rounds=4", "rounds=9", "`rounds`")):
+    with pytest.raises(RecipeError, match=naming("uses rounds=4", "rounds=9", "--rounds")):
         resumed_rounds(rounds=4, epsilon=3.0)
     run = {"epsilon": 3.0, "delta": 1e-4, "peers": 2, "rounds": 1, "data": "digits", "model": "logistic"}
     simulate(run, out=tmp_path / "run")
