@@ -45,7 +45,7 @@ def live(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Live]:
         yield live
 
 
-def queue_request(scientist: str, dataset: str, nonce: int, data: str) -> TrainingRequest:
+def queue_request(scientist: str, dataset: str, nonce: int, data: str = "scans") -> TrainingRequest:
     hostile_proposal = msgspec.structs.replace(proposal(nonce), purpose=HTML_INJECTION)
     now = datetime.now(UTC)
     return RequestQueue().put(

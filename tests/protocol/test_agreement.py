@@ -216,7 +216,7 @@ def test_secure_topology_whose_every_result_reveals_a_model_is_refused():
     """Six peers with four neighbors each form three pairs that receive the same sum."""
     net = network(6, topology="random-regular:k=4", secure=True, common_model=True)
     net.run()
-    assert all(mentions(node.done.error, "--secure", "--common-model") and not node.trains for node in net.nodes)
+    assert all(mentions(node.done.error, "--secure", "--no-common-model") and not node.trains for node in net.nodes)
 
 
 @pytest.mark.parametrize("is_set", [False, True])

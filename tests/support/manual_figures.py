@@ -10,8 +10,7 @@ import sys
 import tempfile
 from pathlib import Path
 
-from tests.test_guides import ROOT, read_blocks, shell_commands
-
+ROOT = Path(__file__).parents[2]
 FIGURES = {  # by guide: the plot that its first commands write, and the image that the guide shows
     "analyze": ("runs/ring/plots/accuracy.png", "ring.png"),
     "sweeps": ("runs/three/plots/accuracy.png", "topologies.png"),
@@ -19,9 +18,10 @@ FIGURES = {  # by guide: the plot that its first commands write, and the image t
 
 
 def draw(guide: str, plot: str, image: str) -> None:
-    block = next(block for block in read_blocks(f"docs/guides/{guide}.md") if block.language == "sh")
+    page = (ROOT / "docs" / "guides" / f"{guide}.md").read_text(encoding="utf-8")
+    block = page.partition("```sh\n")[2].partition("```")[0]
     with tempfile.TemporaryDirectory() as folder:
-        for command in shell_commands(block):
+        for command in block.replace("\\\n", "").splitlines():
             words = shlex.split(command.replace("--format pdf", "--format png"))
             subprocess.run([sys.executable, "-m", *words], cwd=folder, check=True)
         shutil.copy(Path(folder, plot), ROOT / "docs" / "images" / image)
