@@ -150,7 +150,7 @@ def test_repeated_query_requires_same_peers(query: Callable[..., Any]) -> None:
     assert all(isinstance(first[name], NetworkError) and mentions(first[name], *retry_hint) for name in "abc")
     second = asyncio.run(query_all("abcde"))
     assert all(isinstance(error, UsageError) for error in second.values())
-    assert all(mentions(error, "data of d", *retry_hint) for error in second.values())
+    assert all(mentions(error, "data of d", "a, b, c, e", "min_peers=4") for error in second.values())
     third = asyncio.run(query_all("abce"))
     assert [answer["age"].members for answer in third.values()] == [("a", "b", "c", "e")] * 4
     other = asyncio.run(query_all("abcde", columns={"height": range(10)}))
