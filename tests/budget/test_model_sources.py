@@ -112,7 +112,7 @@ def test_simulated_model_counts_as_trained_without_noise(data, home, source):
     set_limit(str(data), Limit())
     with pytest.raises(BudgetError, match=naming("privacy budget", "without noise")):
         upload(continued)
-    with pytest.raises(UsageError, match=naming("init", "privacy budget")):
+    with pytest.raises(UsageError, match=naming("privacy budget") + "(?=.*(`init`|init=))"):
         train(data, "refused", noise=4.0, init=simulated)
 
 
