@@ -16,6 +16,7 @@ from tests.support import sources
 
 LAYERS = {
     # shared types and helpers
+    "command_lines": 0,
     "errors": 0,
     "events": 0,
     "lazy_torch": 0,

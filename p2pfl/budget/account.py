@@ -6,7 +6,7 @@ from datetime import UTC, datetime
 from typing import TYPE_CHECKING
 
 from p2pfl.budget.ledger import Ledger, Limit, delta_for
-from p2pfl.printable import shell_quote
+from p2pfl.command_lines import command_line
 from p2pfl.privacy.accounting import Spend, compute_epsilon
 from p2pfl.privacy.provenance import ProvenanceTracker
 from p2pfl.privacy.release_chain import HashChainSuffix, Release, missing_charges, release_spends, releases_visible_to
@@ -227,8 +227,8 @@ class Account:
     def _budget_advice(self, needed: float) -> str:
         if needed > _MAX_SUGGESTED_EPSILON:
             return "Train with more noise or for fewer rounds."
-        limited = shell_quote(self._ledger.limiting_dataset(self.data))
-        return f"To raise the limit, run: p2pfl privacy limit {limited} --epsilon {math.ceil(needed)}"
+        limited = self._ledger.limiting_dataset(self.data)
+        return f"To raise the limit, run: {command_line('privacy limit', limited, '--epsilon', math.ceil(needed))}"
 
     def _epsilon_after(self, rounds: int) -> float:
         return compute_epsilon(

@@ -28,8 +28,8 @@ from p2pfl.budget.shared_budgets import (
     related_datasets,
     strip_reader_options,
 )
+from p2pfl.command_lines import command_line
 from p2pfl.old_names import renamed_getattr
-from p2pfl.printable import shell_join
 from p2pfl.privacy.accounting import check_privacy_parameters, compute_epsilon
 from p2pfl.privacy.release_chain import HashChainSuffix, Release, release_spends
 from p2pfl.protocol.messages import MAX_LEDGER_DIGESTS
@@ -234,7 +234,7 @@ class Ledger:
             return ""
         return (
             "If only a few distinct rows are possible, rows of different people can match by chance. If these "
-            "datasets describe different people, run: " + shell_join(["p2pfl", "privacy", "separate", data, *names])
+            "datasets describe different people, run: " + command_line("privacy separate", data, *names)
         )
 
     def _datasets_sharing_budget(self, data: str, others: Iterable[str]) -> list[str]:

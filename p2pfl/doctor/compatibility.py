@@ -2,9 +2,10 @@
 
 from collections.abc import Sequence
 
+from p2pfl.command_lines import command_line
 from p2pfl.live.probes.findings import Finding, note, problem
 from p2pfl.network.discovery.candidates import PeerCandidate
-from p2pfl.printable import pluralize, shell_quote
+from p2pfl.printable import pluralize
 
 _ALIAS_LENGTH = 26  # length of the pseudonym announced in an encrypted network; other peers announce their ID
 
@@ -37,7 +38,7 @@ def check_network_tags(
                 note("former key", f"tag {tag}", text, "wait a minute for the other members to pass on the new key")
             )
     if network is not None and network not in current_tags.values():
-        create_command = f"p2pfl network create {shell_quote(network)}"
+        create_command = command_line("network create", network)
         fix = (
             "run 'p2pfl network join' with a code from a member. To create a new network instead, run: "
             f"{create_command}"

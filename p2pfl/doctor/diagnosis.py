@@ -6,6 +6,7 @@ from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
 
+from p2pfl.command_lines import command_line
 from p2pfl.doctor.compatibility import check_network_tags, check_protocol_versions
 from p2pfl.doctor.inbound import check_inbound, probe_inbound
 from p2pfl.doctor.machine import (
@@ -35,7 +36,7 @@ from p2pfl.network.discovery.mdns import NO_INTERFACE_WARNING, discover_peers
 from p2pfl.network.http.tls import TlsCredentials
 from p2pfl.network.http.transport import DEFAULT_PORT
 from p2pfl.network.paths.reachability import Reachability
-from p2pfl.printable import pluralize, shell_quote
+from p2pfl.printable import pluralize
 from p2pfl.protocol.messages import PROTOCOL_VERSIONS
 from p2pfl.storage.files.home import DamagedFile, home
 from p2pfl.storage.keys.identities import local_peer_ids
@@ -148,7 +149,7 @@ async def diagnose(network: str | None, seconds: float, addresses: Sequence[str]
     outbound = [item for item in outbound if item.place not in announced]
     for address in () if is_linked else sorted(announced):
         text = "a peer on this machine announces this address, but no other machine is connected to it"
-        fix = f"check that the port is open by running  p2pfl doctor --peer {shell_quote(address)}  at another site"
+        fix = f"check that the port is open by running  {command_line('doctor', '--peer', address)}  at another site"
         findings.append(note("announced address", address, text, fix))
     findings += [replace(item, level="note") if item.place in seeds and not addresses else item for item in outbound]
     reachability = await _find_reachability(

@@ -12,13 +12,13 @@ from difflib import get_close_matches
 from functools import partial
 from typing import TYPE_CHECKING, Any, TypeVar
 
+from p2pfl.command_lines import command_line
 from p2pfl.errors import RecipeError, TopologyError
 from p2pfl.graphs import builders, expander, random_graphs, schedules
 from p2pfl.graphs.designed import stl_fw
 from p2pfl.graphs.schedule import Schedule, cache_schedules
 from p2pfl.graphs.topology import Topology, check_node_limit
 from p2pfl.old_names import renamed_getattr
-from p2pfl.printable import shell_quote
 from p2pfl.specs import convert_options, create_from_spec, parse, parse_name, plugins, spec_has_name
 from p2pfl.specs.calling import seeded
 
@@ -130,9 +130,9 @@ def check_needs_no_clients(spec: str) -> None:
     if inputs := requested_inputs(spec):
         raise TopologyError(
             f"topology {spec} needs the {' and '.join(inputs).replace('_', ' ')} of all clients, which live peers "
-            f"never send. Save the graph with p2pfl topology save {shell_quote(spec)} graph.toml --clients FILES, and "
-            "use that file as the topology. "
-            "To simulate or compare it, add --data or --clients."
+            "never send. Save the graph with "
+            f"{command_line('topology save', spec, 'graph.toml', '--clients', 'FILES')}, and use that file as the "
+            "topology. To simulate or compare it, add --data or --clients."
         )
 
 

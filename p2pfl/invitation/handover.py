@@ -6,9 +6,9 @@ from collections.abc import Callable
 
 import msgspec
 
+from p2pfl.command_lines import command_line
 from p2pfl.errors import UsageError
 from p2pfl.invitation.channel import InvitationChannel
-from p2pfl.printable import shell_quote
 from p2pfl.protocol.messages import AdmissionRecord
 from p2pfl.storage.keys.admissions import record_admission
 from p2pfl.storage.keys.identities import load_or_create_identity, local_peer_ids, running_peers
@@ -76,8 +76,8 @@ async def send_network_key(
     if newcomer.peer in ring.banned:
         await channel.send(exchange.encrypt_secret(msgspec.msgpack.encode(NetworkKeyMessage(refused="banned"))))
         raise UsageError(
-            f"{newcomer.name} is permanently banned from network {network!r}. To join as a new peer, that machine "
-            f"must first run: p2pfl network remove {shell_quote(network)}"
+            f"{newcomer.name} is permanently banned from network {network!r}. To join as a new peer, that machine must "
+            f"first run: {command_line('network remove', network)}"
         )
     if reason := admit(newcomer, ring):
         await channel.send(exchange.encrypt_secret(msgspec.msgpack.encode(NetworkKeyMessage(refused=reason))))

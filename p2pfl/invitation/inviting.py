@@ -17,6 +17,7 @@ from concurrent.futures import Future
 from contextlib import AsyncExitStack, suppress
 from typing import Literal, TypeAlias
 
+from p2pfl.command_lines import command_line
 from p2pfl.errors import NetworkError, P2pflError, ProtocolError, UsageError
 from p2pfl.invitation.channel import EXCHANGE_TIMEOUT_S, INVITATION_PORTS, InvitationCertificate, InvitationChannel
 from p2pfl.invitation.codes import InvitationCode, generate_code, generate_long_code
@@ -42,7 +43,7 @@ from p2pfl.network.http.tls import TlsCredentials
 from p2pfl.network.limits import TransportLimits
 from p2pfl.network.paths.tickets import Tickets
 from p2pfl.network.transport import ignore_rejection
-from p2pfl.printable import shell_quote, without_period
+from p2pfl.printable import without_period
 from p2pfl.protocol.membership.admissions import MAX_ADMISSIONS_PER_MEMBER
 from p2pfl.storage.keys.network_keys import default_network, load_key_ring, networks
 from p2pfl.storage.keys.tried_codes import record_joined_network
@@ -142,13 +143,14 @@ class Invitation:
         """The step-by-step instructions for joining the network from the other machine."""
         if self._group:
             return (
-                f"On each machine, run  p2pfl start --join {self.code}  (or enter the code on its web page).",
+                f"On each machine, run  {command_line('start', '--join', self.code)}  (or enter the code on its web "
+                "page).",
                 "Each name appears here. After a typo or an interruption, run the same command again.",
             )
         return (
             "On the other machine, run  p2pfl start  (or open its web page and choose to join a network).",
-            f"When prompted for the code, enter  {self.code}  (if there is no prompt, run  p2pfl start --join "
-            f"{self.code})",
+            f"When prompted for the code, enter  {self.code}  (if there is no prompt, run  "
+            f"{command_line('start', '--join', self.code)})",
             "The machine joins the network within a few seconds, and its name appears here.",
         )
 
@@ -425,11 +427,11 @@ def _missing_network_message(requested: str | None, available: Sequence[str]) ->
     if requested is None and available:
         return (
             "no network was specified for the invitation. Run "
-            f"{' or '.join(f'p2pfl network invite {shell_quote(name)}' for name in available)}"
+            f"{' or '.join(command_line('network invite', name) for name in available)}"
         )
     hint = (
         f". The available networks are: {', '.join(available)}."
         if available
-        else f". To create a network, run: p2pfl network create {shell_quote(requested or 'home')}"
+        else f". To create a network, run: {command_line('network create', requested or 'home')}"
     )
     return f"this machine has {f'no key for network {requested!r}' if requested else 'no network key'}{hint}"

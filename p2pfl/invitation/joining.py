@@ -12,6 +12,7 @@ from dataclasses import dataclass
 
 import msgspec
 
+from p2pfl.command_lines import command_line
 from p2pfl.errors import NetworkError, ProtocolError, UsageError
 from p2pfl.invitation.channel import EXCHANGE_TIMEOUT_S, InvitationChannel
 from p2pfl.invitation.codes import InvitationCode, parse_code
@@ -19,7 +20,7 @@ from p2pfl.invitation.discovery import OpenInvitation, connect_to_invitation, fi
 from p2pfl.invitation.handover import NetworkKeyMessage
 from p2pfl.network.addresses.host_port import join_address, split_address
 from p2pfl.network.http.listeners import DEFAULT_PORT
-from p2pfl.printable import printable, shell_quote
+from p2pfl.printable import printable
 from p2pfl.protocol.membership.admissions import verify_admission
 from p2pfl.storage.keys.admissions import store_admissions
 from p2pfl.storage.keys.identities import load_or_create_identity
@@ -140,15 +141,15 @@ async def _redeem_code(
         raise UsageError(f"this machine was refused, because {printable(handover.refused)}. {_NEW_CODE_HINT}")
     if handover.refused:
         raise UsageError(
-            f"this peer is banned from network {inviter.network!r}. To join as a new peer, first run  p2pfl network "
-            f"remove {shell_quote(inviter.network)}  on this machine. {_NEW_CODE_HINT}"
+            f"this peer is banned from network {inviter.network!r}. To join as a new peer, first run  "
+            f"{command_line('network remove', inviter.network)}  on this machine. {_NEW_CODE_HINT}"
         )
     stored = load_key_ring(inviter.network) if code.is_group and not replace else None
     if stored is not None and stored.key != KeyRing.of_token(handover.token).key:
-        typed = shell_quote(f"{code}@{code.address}" if code.address else str(code))
+        typed = f"{code}@{code.address}" if code.address else str(code)
         raise UsageError(
             f"this machine already has a network named {stored.name!r} with another key. Its place is reserved. To "
-            f"replace the key, run: p2pfl network join {typed} --replace --name {shell_quote(name)}"
+            f"replace the key, run: {command_line('network join', typed, '--replace', '--name', name)}"
         )
     ring = join_network(handover.token, replace=replace)
     record_joined_network(str(code), ring.name)

@@ -15,8 +15,8 @@ from typing import Any
 
 import msgspec
 
+from p2pfl.command_lines import command_line
 from p2pfl.errors import RecipeError
-from p2pfl.printable import shell_quote
 from p2pfl.recipe.auto import AUTOMATIC_SETTINGS
 from p2pfl.recipe.checks import setting_error
 from p2pfl.recipe.from_settings import build_run_recipe, check_attackers, check_value
@@ -217,8 +217,8 @@ def find_recipe_file(path: Path) -> Path:
         return path
     if not (path / RECIPE_FILE).is_file():
         raise RecipeError(
-            f"the folder {path} does not contain a {RECIPE_FILE}. To create one, run: p2pfl recipe new "
-            f"{shell_quote(f'{path}/')}"
+            f"the folder {path} does not contain a {RECIPE_FILE}. To create one, run: "
+            + command_line("recipe new", f"{path}/")
         )
     return path / RECIPE_FILE
 
@@ -232,7 +232,7 @@ def _read_settings(requested_path: Path) -> tuple[Path, str, dict[str, Any]]:
     except OSError as error:
         suggested_path = path if path.suffix else f"{path}/"  # a project folder, whose trailing slash `Path` removed
         raise RecipeError(
-            f"cannot read {path}: {error.strerror}. To create it, run: p2pfl recipe new {shell_quote(suggested_path)}"
+            f"cannot read {path}: {error.strerror}. To create it, run: {command_line('recipe new', suggested_path)}"
         ) from error
     except TextDecodeError as error:
         raise RecipeError(f"cannot read {path}: {error}") from error

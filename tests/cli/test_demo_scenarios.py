@@ -2,6 +2,7 @@
 
 import json
 import os
+import re
 import subprocess
 import threading
 from contextlib import suppress
@@ -149,7 +150,9 @@ def test_private_hospital_demo_shows_cost_and_prompts_for_patient(tmp_path):
         assert process.wait(60 * SLACK) == 0  # the process has closed the terminal
     assert line_mentions(output, "protecting each patient", "differential privacy")
     assert line_mentions(output, "Without noise", "can reconstruct")
-    assert "models/cleveland.safetensors NEW.csv     (makes predictions with the model)" in output
+    assert re.search(
+        r"to make predictions:  p2pfl predict \S+models/cleveland.safetensors NEW.csv$", output, re.MULTILINE
+    )
     assert "not medical advice" in output
     assert "Traceback" not in output
 

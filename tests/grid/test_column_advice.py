@@ -11,7 +11,6 @@ from p2pfl.errors import DataError
 from p2pfl.grid.catalog.column_advice import TableAdvice, analyze_column, analyze_table
 from p2pfl.grid.catalog.dataset_publication import make_dataset_source, publish_dataset
 from tests.support.messages import mentions, naming
-from tests.support.shell import split_command
 
 ROWS = 400
 
@@ -72,7 +71,8 @@ def test_column_argument_parses_to_proposed_declaration():
     for column in (values, ("oslo", "rome")):
         cells = pd.Series([column[row % len(column)] for row in range(100)])
         advice = analyze_column("income per year", cells)
-        arguments = split_command(advice.column_argument)
+        flag, *arguments = advice.arguments
+        assert flag == "--column"
         assert parse_column_declarations(arguments) == {"income per year": advice.declaration}
         assert set(advice.declaration) == set(column)
 

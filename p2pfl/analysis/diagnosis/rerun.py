@@ -5,7 +5,7 @@ from collections.abc import Mapping
 from pathlib import Path
 
 from p2pfl.analysis.loading.interface import Measured
-from p2pfl.printable import shell_join
+from p2pfl.command_lines import command_line, setting_arguments
 from p2pfl.recipe.recipe import Recipe
 from p2pfl.recipe.relative_paths import PATH_SETTINGS
 from p2pfl.recipe.settings import SETTINGS
@@ -32,18 +32,10 @@ def rerun_command(run: Measured, changes: Mapping[str, Setting]) -> str | None:
     return _start_command(run.recipe, folder, changes)
 
 
-def _flags(changes: Mapping[str, Setting]) -> list[str]:
-    arguments = []
-    for name, value in changes.items():
-        flag = f"--{name.replace('_', '-')}"
-        arguments += [flag] if value is True else [flag, str(value)]
-    return arguments
-
-
 def _simulate_command(run: Measured, folder: Path, changes: Mapping[str, Setting]) -> str:
     if not changes:
-        return shell_join(["p2pfl", "simulate", "--resume", "--out", folder])
-    return shell_join(["p2pfl", "simulate", folder / RECIPE_FILE, *_flags(changes)])
+        return command_line("simulate", "--resume", "--out", folder)
+    return command_line("simulate", folder / RECIPE_FILE, *setting_arguments(changes))
 
 
 def _is_repeatable(run: Measured) -> bool:
@@ -74,4 +66,4 @@ def _start_command(recipe: Recipe, folder: Path, changes: Mapping[str, Setting])
     here = f"{Path.cwd()}{os.sep}"
     arguments = [word.removeprefix(here) for name, words in recorded.items() if name not in replaced for word in words]
     resume = ["--resume", "--out", str(folder)] if continues else []
-    return shell_join(["p2pfl", "start", *arguments, *_flags(changes), *resume])
+    return command_line("start", *arguments, *setting_arguments(changes), *resume)

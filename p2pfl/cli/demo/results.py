@@ -10,6 +10,7 @@ from rich.text import Text
 from p2pfl.cli.demo.gains_table import print_combined_gains, print_gains
 from p2pfl.cli.output.printing import format_bytes, print_line, print_prose
 from p2pfl.cli.output.tables import TableColumn, number_column, print_table
+from p2pfl.command_lines import command_line
 from p2pfl.demo.scenarios import Scenario
 from p2pfl.printable import format_percent, pluralize
 from p2pfl.telemetry.run_folder.outcome import Outcome, format_score
@@ -23,7 +24,7 @@ def print_results(
     """Print the results of a demo, followed by suggested next commands.
 
     Args:
-        next_commands: Suggested commands as (command, description) pairs. A description may be empty.
+        next_commands: Suggested commands as (command, purpose) pairs.
     """
     per_round = summary["bytes_sent"] / max(1, summary["peers"] * int(summary["rounds"]))
     links = "Every link between processes" if scenario is not None and scenario.processes else "Every link"
@@ -53,12 +54,11 @@ def print_results(
             f"A model can leak information about an individual {scenario.example}. To test this, and to see how "
             "much accuracy privacy protection costs, run:",
         )
-        print_line(console, f"  p2pfl demo {scenario.name} {scenario.hiding}")
+        print_line(console, f"  {command_line('demo', scenario.name, *scenario.hiding.split())}")
     console.print()
     console.print(Text(f"Files: {summary['folder']}"))
-    console.print(Text("Next:", style="bold"))
     for command, purpose in next_commands:
-        print_line(console, f"  {command}{f'     ({purpose})' if purpose else ''}")
+        print_line(console, f"to {purpose}:  {command}")
 
 
 def _print_accuracies(console: Console, outcome: Outcome, member: str) -> None:

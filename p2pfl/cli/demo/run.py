@@ -21,11 +21,11 @@ from p2pfl.cli.options.table_options import suggest_table_options
 from p2pfl.cli.output.live_table import LiveTable
 from p2pfl.cli.output.printing import OVERLAP_NOTICE, print_prose
 from p2pfl.cli.output.tables import print_column_summary
+from p2pfl.command_lines import command_line
 from p2pfl.demo.gains import measure_members, measure_privacy_cost
 from p2pfl.demo.scenarios import Scenario
 from p2pfl.errors import P2pflError, UsageError
 from p2pfl.events import Sink
-from p2pfl.printable import shell_join, shell_quote
 from p2pfl.recipe.read_options import read_arguments, read_options
 from p2pfl.specs import is_function_reference
 from p2pfl.storage.run_layout import PERSONALIZED_DIR
@@ -338,21 +338,20 @@ class Demo:
         self.console.print(Text(f"cannot write to {self.folder}: {error.strerror}. The run continues."))
 
     def next_commands(self) -> list[tuple[str, str]]:
-        """Return the commands to suggest after the demo, as (command, description) pairs."""
+        """Return the commands to suggest after the demo, as (command, purpose) pairs."""
         from p2pfl.storage.models.model_files import read_model_metadata
 
         model = self.model_path(self.names[0])
-        arguments = ["p2pfl", "evaluate", str(model), "--data", self.data]
-        arguments += read_arguments(self.read_settings)
+        arguments = [str(model), "--data", self.data, *read_arguments(self.read_settings)]
         model_spec = str(self.settings.get("model", ""))
         arguments += ["--model", model_spec] if is_function_reference(model_spec) else []
         kind = read_model_metadata(model).preparation.get("kind") if model.exists() else None
         asking = predict_command(str(model), kind, model_spec, self.read_settings) if kind in ("table", "text") else ""
         return [
-            (f"p2pfl analyze {shell_quote(self.folder)}", "plots the results"),
-            *([(shell_join(arguments), "")] if model.exists() else []),
-            *([(asking, "makes predictions with the model")] if asking else []),
-            ("p2pfl network create home", "creates a network for your own peers"),
+            (command_line("analyze", self.folder), "plot the results"),
+            *([(command_line("evaluate", *arguments), "evaluate the model")] if model.exists() else []),
+            *([(asking, "make predictions")] if asking else []),
+            (command_line("network create", "home"), "create a network for your own peers"),
         ]
 
 

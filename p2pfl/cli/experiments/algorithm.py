@@ -12,8 +12,9 @@ from p2pfl.cli.options import common as options
 from p2pfl.cli.output import printing
 from p2pfl.cli.output.help import CommandApp
 from p2pfl.cli.output.tables import print_key_values, print_table, text_column
+from p2pfl.command_lines import command_line, setting_arguments
 from p2pfl.errors import UsageError
-from p2pfl.printable import shell_quote
+from p2pfl.printable import shell_join
 from p2pfl.recipe.presets import PRESETS, Preset
 from p2pfl.recipe.user_code.loading import register_custom_functions
 from p2pfl.specs import plugins
@@ -75,7 +76,9 @@ def list_(json: options.Json = False) -> None:
                 rows.append((entry.name, *costs, Text(entry.what).append(details)))
         print_table(console, (title, *(("traffic", "memory") if has_costs else ()), text_column()), rows)
         console.print()
-    presets = ((name, f"{preset.what}: {format_flags(preset)}") for name, preset in PRESETS.items())
+    presets = (
+        (name, f"{preset.what}: {shell_join(setting_arguments(preset.settings))}") for name, preset in PRESETS.items()
+    )
     print_table(console, ("--preset", text_column()), presets)
     console.print()
     console.print(
@@ -108,7 +111,7 @@ def show(
             printing.print_json({"name": name, **_preset_to_json(PRESETS[name])})
         else:
             console.print(Text(f"{name}: {PRESETS[name].what}", style="bold"))
-            printing.print_line(console, f"p2pfl simulate {format_flags(PRESETS[name])}")
+            printing.print_line(console, command_line("simulate", *setting_arguments(PRESETS[name].settings)))
         return
     choices = {entry.name: entry for entry in load_component_catalog()}
     if name.partition(":")[0] not in choices and plugins.split_function_spec(name) is not None:
@@ -161,13 +164,7 @@ def choice_to_json(choice: ComponentInfo) -> dict[str, Any]:
 def example_command(choice: ComponentInfo) -> str:
     """Return an example `p2pfl simulate` command that uses the component."""
     flags = {choice.kind: choice.name, **choice.along}
-    return f"p2pfl simulate --data digits --peers 25 --alpha 0.1 {format_flags(flags)}"
-
-
-def format_flags(settings: "Preset | dict[str, Any]") -> str:
-    """Format settings, or the settings of a preset, as command-line flags."""
-    values = settings.settings if isinstance(settings, Preset) else settings
-    return " ".join(f"--{key.replace('_', '-')} {shell_quote(value)}" for key, value in values.items())
+    return command_line("simulate", "--data", "digits", "--peers", 25, "--alpha", 0.1, *setting_arguments(flags))
 
 
 def _print_choice(console: Console, choice: ComponentInfo) -> None:

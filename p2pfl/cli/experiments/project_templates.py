@@ -3,6 +3,7 @@
 import textwrap
 from collections.abc import Mapping, Sequence
 
+from p2pfl.command_lines import command_line
 from p2pfl.recipe.settings import SETTINGS
 
 MODEL = '''"""The model that the peers train together. You can replace it with any PyTorch module."""
@@ -209,18 +210,11 @@ p2pfl start .{data_flags[1]} --join CODE
 
 def _usage_command(data_kind: str, uses_model_file: bool, is_classification: bool) -> str:
     """Return an example command that makes a prediction with the trained model, or evaluates it."""
-    model_flag = " --model model.py:Model" if uses_model_file else ""
-    example_inputs = {
-        "table": "NEW.csv",
-        "images": "NEW.png",
-        "texts": f'"{"A TEXT" if is_classification else "how are"}"',
-    }
+    model = ["--model", "model.py:Model"] if uses_model_file else []
+    example_inputs = {"table": "NEW.csv", "images": "NEW.png", "texts": "A TEXT" if is_classification else "how are"}
     if data_kind in example_inputs:
-        return f"p2pfl predict runs/…/models/NAME.safetensors {example_inputs[data_kind]}{model_flag}"
-    return (
-        "p2pfl evaluate runs/…/models/NAME.safetensors --data "
-        f"{'DATA' if data_kind else 'data.py:examples'}{model_flag}"
-    )
+        return command_line("predict", "runs/RUN-FOLDER", example_inputs[data_kind], *model)
+    return command_line("evaluate", "runs/RUN-FOLDER", "--data", "DATA" if data_kind else "data.py:examples", *model)
 
 
 def _markdown_table(rows: Sequence[tuple[str, str]]) -> str:

@@ -15,8 +15,9 @@ from p2pfl.cli.output import printing
 from p2pfl.cli.output.help import CommandApp
 from p2pfl.cli.output.printing import print_json, print_line
 from p2pfl.cli.output.tables import print_column_summary
+from p2pfl.command_lines import command_line
 from p2pfl.errors import P2pflError, UsageError
-from p2pfl.printable import pluralize, shell_join, shell_quote
+from p2pfl.printable import pluralize, shell_join
 from p2pfl.recipe.read_options import read_arguments
 
 if TYPE_CHECKING:
@@ -68,8 +69,8 @@ def new(
     if denotes_folder(file):
         if sweep:
             raise UsageError(
-                "--sweep writes a single file, not a project folder. To sweep the settings of a project, run: p2pfl "
-                f'sweep {shell_quote(file)} --grid "alpha=.1 10"'
+                "--sweep writes a single file, not a project folder. To sweep the settings of a project, run: "
+                + command_line("sweep", file, "--grid", "alpha=.1 10")
             )
         _create_project(path, data, read_settings, force)
         return
@@ -91,7 +92,7 @@ def new(
     print_line(console, f"  {shell_join(['p2pfl', 'sweep' if sweep else 'simulate', file])}")
     if not path.suffix:
         console.print(
-            Text(f"To create a project folder with a model and data, run:  p2pfl recipe new {shell_quote(file + '/')}")
+            Text(f"To create a project folder with a model and data, run:  {command_line('recipe new', file + '/')}")
         )
 
 

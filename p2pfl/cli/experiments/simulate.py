@@ -32,8 +32,9 @@ from p2pfl.cli.output.printing import (
     progress_bars,
 )
 from p2pfl.cli.output.tables import number_column, print_table
+from p2pfl.command_lines import command_line
 from p2pfl.errors import P2pflError, UsageError
-from p2pfl.printable import format_percent, pluralize, shell_join, shell_quote
+from p2pfl.printable import format_percent, pluralize
 from p2pfl.recipe.auto import is_auto, suggest_auto
 from p2pfl.recipe.baseline_notes import describe_unequal_costs
 from p2pfl.recipe.read_options import read_options
@@ -197,7 +198,7 @@ def command(
         costs = describe_unequal_costs([(run.recipe, run.outcome.baselines)])
         _print_results(console, cast(SimulationSummary, run.summary), run.outcome, hint, costs)
     if not run.record.models_saved:
-        resume_command = shell_join(["p2pfl", "simulate", "--resume", "--out", str(folder)])
+        resume_command = command_line("simulate", "--resume", "--out", str(folder))
         raise P2pflError(
             f"some models could not be saved to {folder / 'models'}. Free some disk space, then run:  {resume_command}"
         )
@@ -363,9 +364,9 @@ def _print_results(
     print_line(console, f"Files: {summary['folder']}")
     console.print(Text("Next:", style="bold"))
     if summary["stopped"]:
-        print_line(console, f"  p2pfl simulate --resume --out {shell_quote(summary['folder'])}")
+        print_line(console, f"  {command_line('simulate', '--resume', '--out', summary['folder'])}")
     for command in ("analyze", "page"):
-        print_line(console, f"  p2pfl {command} {shell_quote(summary['folder'])}")
+        print_line(console, f"  {command_line(command, summary['folder'])}")
 
 
 def _print_own_scores(console: Console, by_peer: Mapping[str, Mapping[str, Any]]) -> None:

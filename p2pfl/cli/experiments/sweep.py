@@ -23,8 +23,9 @@ from p2pfl.cli.options.run_folders import safe_file_name
 from p2pfl.cli.output import printing
 from p2pfl.cli.output.printing import print_json, print_line, print_prose, progress_bars
 from p2pfl.cli.output.tables import TableColumn, number_column, print_column_summary, print_table, text_column
+from p2pfl.command_lines import command_line
 from p2pfl.errors import DataError, P2pflError, UsageError
-from p2pfl.printable import pluralize, shell_quote
+from p2pfl.printable import pluralize
 from p2pfl.recipe.baseline_notes import describe_unequal_costs
 from p2pfl.recipe.folds import expand_folds
 from p2pfl.recipe.read_options import READ_SETTINGS, read_options
@@ -458,7 +459,7 @@ def _print_results(
     if len(finished):
         console.print(Text("Next:", style="bold"))
         for command in ("analyze", "page"):
-            print_line(console, f"  p2pfl {command} {shell_quote(folder)}")
+            print_line(console, f"  {command_line(command, folder)}")
 
 
 def _describe_costs(finished: "pd.DataFrame", groups: list[str]) -> str:

@@ -9,8 +9,9 @@ import typer
 from p2pfl.cli.options import common as options
 from p2pfl.cli.output import printing
 from p2pfl.cli.output.tables import number_column, print_table
+from p2pfl.command_lines import command_line
 from p2pfl.errors import DataError, UsageError
-from p2pfl.printable import pluralize, printable, shell_quote
+from p2pfl.printable import pluralize, printable
 from p2pfl.storage.run_layout import EVENTS_FILE
 
 EXAMPLES = """Examples: run the first on every machine.
@@ -81,4 +82,6 @@ def command(
     if network.partial:
         text = "The run used only some links. To measure all of them, repeat it with --topology complete."
         printing.print_prose(console, text)
-    printing.print_line(console, f"Next: p2pfl topology compare ring complete --network-file {shell_quote(str(out))}")
+    printing.print_line(
+        console, f"Next: {command_line('topology compare', 'ring', 'complete', '--network-file', str(out))}"
+    )

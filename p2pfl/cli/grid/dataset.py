@@ -15,8 +15,9 @@ from p2pfl.cli.options.recipe_flags import Settings, with_settings
 from p2pfl.cli.output import printing
 from p2pfl.cli.output.help import CommandApp
 from p2pfl.cli.output.tables import number_column, print_key_values, print_table, text_column
+from p2pfl.command_lines import command_line
 from p2pfl.errors import DataError, UsageError
-from p2pfl.printable import pluralize, printable, shell_quote
+from p2pfl.printable import pluralize, printable
 from p2pfl.recipe.read_options import ReadOptions, read_arguments, read_options
 
 if TYPE_CHECKING:
@@ -318,14 +319,14 @@ def _owner_advice(dataset: "PublishedDataset") -> Iterable[str]:
     yield from find_blockers(policy, dataset.samples)
     if not policy.recipes:
         yield (
-            "The policy does not allow any requests yet. To allow private training and statistics, run: p2pfl "
-            f"dataset update {shell_quote(dataset.name)} --policy {RECOMMENDED_PRESET}"
+            "The policy does not allow any requests yet. To allow private training and statistics, run: "
+            f"{command_line('dataset update', dataset.name, '--policy', RECOMMENDED_PRESET)}"
         )
     if dataset.schema.columns and not dataset.schema.target:
         if texts := [each.name for each in dataset.schema.columns if not (each.width or each.is_date)]:
             yield (
                 f"Not available for statistics and fits: {', '.join(texts)}. To use a text column, declare it with "
-                f"p2pfl dataset update {dataset.name} --column NAME=A,B,… or --column NAME=date."
+                f"{command_line('dataset update', dataset.name)} --column NAME=A,B,… or --column NAME=date."
             )
     elif dataset.schema.columns:
         with suppress(DataError):  # `show` already reports a missing file
@@ -342,21 +343,17 @@ def _build_add_command(file: Path, table: "TableAdvice", target: str, reading: R
     from p2pfl.grid.policy.explanations import RECOMMENDED_PRESET
     from p2pfl.specs import join_names
 
-    arguments = [
-        "p2pfl dataset add",
-        unique_dataset_name(file.name.partition(".")[0]),
-        shell_quote(file),
-        f"--target {shell_quote(target) if target else 'COLUMN'} --policy {RECOMMENDED_PRESET}",
-        *map(shell_quote, read_arguments({**reading, "target": None})),
-    ]
+    arguments = [unique_dataset_name(file.name.partition(".")[0]), str(file)]
+    arguments += ["--target", target or "COLUMN", "--policy", RECOMMENDED_PRESET]
+    arguments += read_arguments({**reading, "target": None})
     # The target's classes are read from the rows. Declaring a range would turn it into a regression target.
     declared = [column for column in table.columns if column.proposed and (column.name != target or column.amount)]
-    arguments += [f"--column {column.column_argument}" for column in declared if column.column_argument]
+    arguments += [word for column in declared for word in column.arguments]
     if ignored_columns := [column.name for column in table.columns if not column.proposed and column.name != target]:
-        arguments.append(f"--ignore {shell_quote(join_names(ignored_columns))}")
+        arguments += ["--ignore", join_names(ignored_columns)]
     if "missing" not in reading and any(column.empty for column in table.columns if column.proposed):
-        arguments.append("--missing category")
-    return " ".join(arguments)
+        arguments += ["--missing", "category"]
+    return command_line("dataset add", *arguments)
 
 
 def _dataset_to_json(dataset: "PublishedDataset") -> dict[str, Any]:

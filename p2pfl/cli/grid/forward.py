@@ -10,6 +10,7 @@ from p2pfl.cli.options.join_code import load_or_join_network
 from p2pfl.cli.options.service import AsService
 from p2pfl.cli.output import printing
 from p2pfl.cli.output.shutdown import on_shutdown_signal
+from p2pfl.command_lines import command_line
 from p2pfl.grid.owner_services import default_owner_name
 from p2pfl.printable import shell_quote
 
@@ -56,7 +57,7 @@ def command(
     )
 
     def print_next_steps() -> None:
-        printer.print_message(f"to add a machine, run this here:  p2pfl network invite {shell_quote(ring.name)}")
+        printer.print_message(f"to add a machine, run this here:  {command_line('network invite', ring.name)}")
         printer.print_message(f"machines that already have the key add:  --peer {shell_quote(node.addresses[0])}")
 
     async def run() -> None:

@@ -9,8 +9,9 @@ from rich.text import Text
 from p2pfl.cli.options import common as options
 from p2pfl.cli.output import printing
 from p2pfl.cli.output.help import CommandApp
+from p2pfl.command_lines import command_line
 from p2pfl.errors import UsageError
-from p2pfl.printable import printable, shell_quote
+from p2pfl.printable import printable
 
 app = CommandApp(
     help="Create, explain and test the policies that control what others may learn from your data.",
@@ -49,7 +50,7 @@ def explain(policy: _PolicyOrAll = None, json: options.Json = False) -> None:
                 Text(f"{item.name}: {item.title}{' (recommended)' if item.recommended else ''}", style="bold")
             )
             console.print(Text(f"  {item.summary}"))
-        console.print(Text(f"For details on a preset, run: p2pfl policy explain {presets[0].name}"))
+        console.print(Text(f"For details on a preset, run: {command_line('policy explain', presets[0].name)}"))
         return
     parsed_policy = read_policy(policy)
     sentences, preset = list(explain_policy(parsed_policy)), find_preset(policy)
@@ -82,7 +83,7 @@ def new(
         raise UsageError(f"cannot write {file}: {error.strerror}") from error
     console = printing.console(False)
     printing.print_line(
-        console, f"wrote {file}. To see what this policy allows, run:\n  p2pfl policy explain {shell_quote(file)}"
+        console, f"wrote {file}. To see what this policy allows, run:\n  {command_line('policy explain', file)}"
     )
 
 

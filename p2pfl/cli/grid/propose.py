@@ -11,6 +11,7 @@ from p2pfl.cli.options.checks import check_finite_rounds
 from p2pfl.cli.options.keys import resolve_key_ring
 from p2pfl.cli.options.recipe_flags import Settings, with_settings
 from p2pfl.cli.output import printing
+from p2pfl.command_lines import command_line
 from p2pfl.errors import UsageError
 from p2pfl.printable import printable
 from p2pfl.recipe.settings import DATA, TRAINING
@@ -187,6 +188,6 @@ def _next_step_hint(run: "RunRecord") -> str:
     undecided_owners = [answer.name for answer in run.answers if answer.standing.state == "waiting" and answer.asked]
     prefix = f"waiting for a decision from {', '.join(undecided_owners)}. " if undecided_owners else ""
     return (
-        f"{prefix}{'To' if prefix else 'to'} follow the run and download the model, run: p2pfl runs show {run.id[:8]} "
-        "--wait"
+        f"{prefix}{'To' if prefix else 'to'} follow the run and download the model, run: "
+        f"{command_line('runs show', run.id[:8], '--wait')}"
     )

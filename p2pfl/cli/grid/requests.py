@@ -13,6 +13,7 @@ from p2pfl.cli.output import printing
 from p2pfl.cli.output.help import CommandApp
 from p2pfl.cli.output.printing import print_line
 from p2pfl.cli.output.tables import number_column, print_key_values, print_table, text_column
+from p2pfl.command_lines import command_line
 from p2pfl.printable import printable
 from p2pfl.telemetry.run_folder.outcome import format_score
 
@@ -177,7 +178,7 @@ def approve(
         until = request.approval.expires
         warnings = list(request.asked.risks)
         if will_lack_epsilon(request):
-            warnings.append(f"{NO_EPSILON_WARNING} To withdraw, run: p2pfl requests revoke {request.id[:8]}")
+            warnings.append(f"{NO_EPSILON_WARNING} To withdraw, run: {command_line('requests revoke', request.id[:8])}")
         for warning in warnings:
             print_line(printing.console(False), printable(f"warning: {warning}"))
     message = f"request {request.id[:8]} is approved until {until:%Y-%m-%d}. To see what is released, run: p2pfl log"
@@ -207,7 +208,7 @@ def ask(
     from p2pfl.grid.policy.queue import RequestQueue
 
     request = RequestQueue().add_question(id, question, datetime.now(UTC))
-    hint = f"To check for an answer, run: p2pfl requests show {request.id[:8]}"
+    hint = f"To check for an answer, run: {command_line('requests show', request.id[:8])}"
     print_line(
         printing.console(False),
         printable(f"your question is sent to {proposer_display_name(request)} while p2pfl serve is running. {hint}"),
@@ -275,16 +276,15 @@ def _available_actions(summary: "RequestSummary") -> Iterable[tuple[str, str]]:
     """Yield a (label, command) pair for each action that the owner can take on a request."""
     id = summary.id[:8]
     if summary.stage == "waiting" and not summary.is_study:
-        yield "audit the privacy risk", f"p2pfl audit {id}"
+        yield "audit the privacy risk", command_line("audit", id)
     commands = {
-        "approve": ("approve", f"approve {id}"),
-        "deny": ("deny permanently", f'deny {id} --reason "…"'),
-        "ask": ("ask the proposer", f'ask {id} "…"'),
-        "revoke": ("revoke the approval", f"revoke {id}"),
+        "approve": ("approve", command_line("requests approve", id)),
+        "deny": ("deny permanently", f'{command_line("requests deny", id)} --reason "…"'),
+        "ask": ("ask the proposer", f'{command_line("requests ask", id)} "…"'),
+        "revoke": ("revoke the approval", command_line("requests revoke", id)),
     }
     for decision in summary.decisions:
-        title, command = commands[decision]
-        yield title, f"p2pfl requests {command}"
+        yield commands[decision]
 
 
 def _state_label(request: "TrainingRequest", stage: "RequestStage") -> str:

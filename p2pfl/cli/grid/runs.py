@@ -15,6 +15,7 @@ from p2pfl.cli.output import printing
 from p2pfl.cli.output.help import CommandApp
 from p2pfl.cli.output.printing import print_line
 from p2pfl.cli.output.tables import number_column, print_table, text_column
+from p2pfl.command_lines import command_line
 from p2pfl.errors import ModelError, UsageError
 from p2pfl.printable import format_percent, pluralize, printable, shell_quote, without_period
 
@@ -73,8 +74,8 @@ def list_(context: typer.Context, json: options.Json = False) -> None:
     for run in records:
         if run.state == "incomplete":
             text = (
-                f"run {run.id[:8]} is incomplete. To see which owners averaged their models, run:  p2pfl runs show "
-                f"{run.id[:8]}"
+                f"run {run.id[:8]} is incomplete. To see which owners averaged their models, run: "
+                f" {command_line('runs show', run.id[:8])}"
             )
             print_line(console, text)
 
@@ -188,7 +189,10 @@ def follow_run(console: Console, run: "ProposedRun", poll_interval_s: float = _P
         return _poll_until_finished(console, run, poll_interval_s)
     except KeyboardInterrupt:
         console.print(
-            Text(f"the owners continue training. To follow the run again, run: p2pfl runs show {run.id[:8]} --wait")
+            Text(
+                "the owners continue training. To follow the run again, run: "
+                f"{command_line('runs show', run.id[:8], '--wait')}"
+            )
         )
         raise
 
@@ -317,7 +321,7 @@ def _print_questions(console: Console, run: "RunRecord", first_step: str = "") -
         print_line(console, printable(f"{name} asks: {question}"))
     if run.questions:
         owner_flag = f" --owner {shell_quote(next(iter(run.questions)))}" if len(run.questions) > 1 else ""
-        command = f'p2pfl runs answer {run.id[:8]} "…"{owner_flag}'
+        command = f'{command_line("runs answer", run.id[:8])} "…"{owner_flag}'
         print_line(console, printable(f"to answer, {first_step}run: {command}"))
 
 

@@ -15,8 +15,9 @@ from p2pfl.cli.options.table_options import infer_table_options
 from p2pfl.cli.output import printing
 from p2pfl.cli.output.printing import print_line
 from p2pfl.cli.output.tables import number_column, print_table, text_column
+from p2pfl.command_lines import command_line
 from p2pfl.errors import DataError, UsageError
-from p2pfl.printable import pluralize, printable, shell_join
+from p2pfl.printable import pluralize, printable
 from p2pfl.recipe.read_options import ReadOptions, read_arguments, read_options
 from p2pfl.recipe.settings import OUTPUT
 from p2pfl.specs.matching import match_key
@@ -190,9 +191,7 @@ def _print_description(console: Console, description: _Description, out: Path | 
         print_line(console, printable(f"error: {description.error}"), style="red")
     flags = {"preparation": out} if out else {**description.options, "if_present": False}
     target = [] if description.schema.target else ["--target", "COLUMN"]
-    start = shell_join(
-        ["p2pfl", "start", "--data", str(description.path), *target, *read_arguments(flags), "--model", "auto"]
-    )
+    start = command_line("start", "--data", str(description.path), *target, *read_arguments(flags), "--model", "auto")
     if out is not None:
         print_line(console, f"Wrote {out}. Edit it if needed, and reuse it for later exports.")
     if not description.error:

@@ -5,6 +5,7 @@ import sys
 from pathlib import Path
 from typing import TYPE_CHECKING
 
+from p2pfl.command_lines import command_line
 from p2pfl.errors import UsageError
 from p2pfl.printable import shell_quote
 
@@ -112,7 +113,7 @@ def require_key_ring(name: str) -> "KeyRing":
     ring = load_key_ring(name)
     if ring is None:
         known = ", ".join(ring.name for ring in networks())
-        create_hint = f"Join it with  p2pfl network join  or create it with  p2pfl network create {shell_quote(name)}"
+        create_hint = f"Join it with  p2pfl network join  or create it with  {command_line('network create', name)}"
         hint = f"Available networks: {known}." if known else create_hint
         raise UsageError(f"this machine has no key for network {name!r}. {hint}")
     return ring

@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING
 
 import typer
 
-from p2pfl.printable import shell_join
+from p2pfl.command_lines import command_line, setting_arguments
 from p2pfl.recipe.auto import is_auto
 from p2pfl.recipe.read_options import ReadOptions, read_arguments
 from p2pfl.recipe.relative_paths import VOCABULARY_OPTION
@@ -38,11 +38,11 @@ def join_command(
     The command repeats the privacy settings, because the peer that starts first uses only the settings it knows. A
     project folder provides most settings, so the other machine needs a copy of that folder.
     """
-    arguments = ["p2pfl", "start"]
+    arguments = []
     if warning:
         from p2pfl.network.addresses.interfaces import insecure_warning
 
-        arguments = ["p2pfl", "start", "--network", network, "--insecure"]
+        arguments = ["--network", network, "--insecure"]
         arguments += [] if warning == insecure_warning(("127.0.0.1",)) else ["--interface", "ITS-ADDRESS"]
     is_partitioned = part is not None and (part[1] > 1 or not part[0])
     if project is not None:
@@ -53,18 +53,21 @@ def join_command(
     arguments += data_arguments
     if is_partitioned and part is not None:
         arguments += ["--part", f"{part[0] % part[1] + 1}/{part[1]}" if part[0] else "auto"]
-    for key in _PRIVACY_SETTINGS if settings and settings.keys() & {"epsilon", "noise", "secure"} else ("min_peers",):
-        if settings and key in settings:
-            value = settings[key]
-            arguments += [f"--{key.replace('_', '-')}", *([] if value is True else [str(value)])]
-    if settings and project is None and is_auto(settings.get("model")):  # its peer may then start first, too
-        arguments += ["--model", "auto"]
-    for key in ("model", *PLUGIN_SETTINGS) if settings and project is None else ():
-        if settings and plugins.split_function_spec(
-            spec := str(settings.get(key, ""))
-        ):  # the other machine needs the code too
-            arguments += [f"--{key.replace('_', '-')}", plugins.strip_directory(spec)]
-    return shell_join(arguments)
+    return command_line("start", *arguments, *setting_arguments(_shared_settings(settings or {}, project)))
+
+
+def _shared_settings(settings: Mapping[str, Setting], project: Path | None) -> dict[str, Setting]:
+    """Return the settings that the next peer must be given, because it cannot adopt them from the network."""
+    is_protected = settings.keys() & {"epsilon", "noise", "secure"}
+    shared = {key: settings[key] for key in (_PRIVACY_SETTINGS if is_protected else ("min_peers",)) if key in settings}
+    if project is not None:
+        return shared
+    if is_auto(settings.get("model")):  # its peer may then start first, too
+        shared["model"] = "auto"
+    for key in ("model", *PLUGIN_SETTINGS):
+        if plugins.split_function_spec(spec := str(settings.get(key, ""))):  # the other machine needs the code too
+            shared[key] = plugins.strip_directory(spec)
+    return shared
 
 
 def shared_read_options(data: "Data", options: ReadOptions, *, same_file: bool = False) -> Mapping[str, object]:
@@ -120,27 +123,21 @@ def predict_command(model: str, kind: object, model_spec: str, options: Mapping[
     conversions = read_arguments({name: options.get(name) for name in _CONVERSION_SETTINGS if kind == "table"})
     if any(flag in conversions for flag in ("--rename", "--recode", "--factor", "--missing-code")):
         conversions.append("--if-present")
-    return shell_join(["p2pfl", "predict", model, example_input, *model_arguments, *conversions])
+    return command_line("predict", model, example_input, *model_arguments, *conversions)
 
 
 def resume_command(context: typer.Context, network: str, folder: Path) -> str:
     """Return the command that resumes a stopped run from its checkpoint, with the user's original options."""
     resumed = ["--resume", "--out", str(folder), "--network", network]
-    return shell_join(
-        [
-            "p2pfl",
-            "start",
-            *resumed,
-            *passed_arguments(context, ("resume", "out", "network", "join", "init", "share_init")),
-        ]
-    )
+    without = ("resume", "out", "network", "join", "init", "share_init")
+    return command_line("start", *resumed, *passed_arguments(context, without))
 
 
 def alone_command(context: typer.Context, network: str, folder: Path) -> str:
     """Return the command that trains the local-only baseline of a saved run, with the user's original options."""
     own = ["--alone", "only", "--out", str(folder), "--network", network, "--no-page"]
     without = ("alone", "resume", "out", "network", "join", "page", "no_page", "allow_host")
-    return shell_join(["p2pfl", "start", *own, *passed_arguments(context, without)])
+    return command_line("start", *own, *passed_arguments(context, without))
 
 
 def service_arguments(context: typer.Context, network: str, name: str, folder: Path) -> list[str]:

@@ -23,6 +23,7 @@ from p2pfl.cli.output import printing
 from p2pfl.cli.output.help import CommandApp
 from p2pfl.cli.output.printing import print_json, print_line, print_prose
 from p2pfl.cli.output.tables import number_column, print_table, text_column
+from p2pfl.command_lines import command_line
 from p2pfl.errors import UsageError
 from p2pfl.printable import pluralize, printable, shell_quote
 
@@ -55,8 +56,8 @@ def create(name: Name, json: options.Json = False) -> None:
     console = printing.console(False)
     for line in (
         f"{state}. Anyone who has this file can join: {path}",
-        f"to start a peer:  p2pfl start --network {shell_quote(name)} --model auto",
-        f"to add a machine:  p2pfl network invite {shell_quote(name)}",
+        f"to start a peer:  {command_line('start', '--network', name, '--model', 'auto')}",
+        f"to add a machine:  {command_line('network invite', name)}",
     ):
         print_line(console, line)
 
@@ -129,7 +130,7 @@ def _print_invitation(console: Console, invitation: "Invitation") -> None:
     if invitation.line:
         print_line(console, f"{who} at any site can join network {invitation.network!r} with this line:\n")
         print_line(console, f"    {invitation.line}\n", style="bold")
-        print_line(console, f"Send it, and run this there:  p2pfl network join {shell_quote(invitation.line)}\n")
+        print_line(console, f"Send it, and run this there:  {command_line('network join', invitation.line)}\n")
         print_line(console, "A machine on the same local network can use this short code instead:\n")
     else:
         print_line(console, f"{who} can join network {invitation.network!r} with this code:\n")
@@ -198,7 +199,7 @@ def join(
         print_json({"name": ring.name, "file": str(key_path(ring.name)), "tag": ring.key.tag, "epoch": ring.epoch})
         return
     print_line(printing.console(False), f"Saved the key of network {ring.name!r}. To start a peer, run:")
-    print_line(printing.console(False), f"  p2pfl start --network {shell_quote(ring.name)}")
+    print_line(printing.console(False), f"  {command_line('start', '--network', ring.name)}")
     print_line(
         printing.console(False),
         "To publish data or train on other members' data, use:  p2pfl dataset add …, p2pfl serve, p2pfl search",

@@ -13,6 +13,7 @@ from p2pfl.cli.output import printing
 from p2pfl.cli.output.help import CommandApp
 from p2pfl.cli.output.printing import format_bytes, print_json, print_line
 from p2pfl.cli.output.shutdown import on_shutdown_signal
+from p2pfl.command_lines import command_line
 from p2pfl.errors import UsageError
 from p2pfl.printable import printable, shell_quote
 
@@ -88,8 +89,8 @@ def serve(
                 print_line(console, SECURITY_NOTICE)
                 print_line(
                     console,
-                    f"Each member runs: p2pfl relay average MODEL --at {shell_quote(_advertised_address(address))} "
-                    "--members N",
+                    "Each member runs: "
+                    f"{command_line('relay average', 'MODEL', '--at', _advertised_address(address), '--members', 'N')}",
                 )
                 await stopped.wait()
 

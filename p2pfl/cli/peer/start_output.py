@@ -7,6 +7,7 @@ from rich.console import Console
 
 from p2pfl.cli.output.live_table import MAX_NAMED_MEMBERS, LiveTable
 from p2pfl.cli.output.printing import OVERLAP_NOTICE
+from p2pfl.command_lines import command_line
 from p2pfl.events import (
     ATTACKS,
     NOT_ENCRYPTED,
@@ -145,7 +146,7 @@ class PeerPrinter:
             return
         if self._encrypted:
             self.live_table.print_message(f"on the next machine:  {self._join_command}", wrap=False)
-            invite = f"p2pfl network invite {shell_quote(self._network)}"
+            invite = command_line("network invite", self._network)
             self._hints.append(
                 f"if the next machine has not joined yet, get a code in another terminal here:  {invite}"
             )

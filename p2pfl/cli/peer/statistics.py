@@ -15,9 +15,10 @@ from p2pfl.cli.options.join_code import load_or_join_network
 from p2pfl.cli.options.recipe_flags import Settings, with_settings
 from p2pfl.cli.output import printing
 from p2pfl.cli.output.tables import number_column, print_table
+from p2pfl.command_lines import command_line
 from p2pfl.errors import UsageError
 from p2pfl.events import Listening, PeerGone, PeerJoined, RunEvent, Started, Warned
-from p2pfl.printable import printable, shell_join, shell_quote
+from p2pfl.printable import printable, shell_quote
 from p2pfl.recipe.read_options import ReadOptions, read_options
 from p2pfl.specs.matching import find_name
 
@@ -205,9 +206,9 @@ def parse_bins(specs: Sequence[str], columns: Sequence[str]) -> dict[str, tuple[
 
 def _command_for_other_peers(values_by_flag: Mapping[str, Sequence[str | None]], min_peers: int) -> str:
     """Return the `p2pfl statistics` command that the other peers must run."""
-    arguments = ["p2pfl", "statistics", "--data", "ITS-OWN.csv"]
+    arguments = ["--data", "ITS-OWN.csv"]
     arguments += [word for flag, values in values_by_flag.items() for text in values if text for word in (flag, text)]
-    return shell_join([*arguments, "--min-peers", str(min_peers)])
+    return command_line("statistics", *arguments, "--min-peers", min_peers)
 
 
 class _EventPrinter:

@@ -12,6 +12,7 @@ from p2pfl.cli.options import common as options
 from p2pfl.cli.options.recipe_flags import Settings, with_settings
 from p2pfl.cli.output import printing
 from p2pfl.cli.output.tables import number_column, print_table, text_column
+from p2pfl.command_lines import command_line
 from p2pfl.errors import UsageError
 from p2pfl.printable import format_percent, pluralize, printable
 from p2pfl.types import Setting
@@ -385,11 +386,14 @@ def next_step_hint(result: Mapping[str, Any]) -> str:
     """Suggest the owner's next command after the audit of a request, or return "" if the request is closed."""
     id, state = result["request"]["id"][:8], result["request"]["state"]
     if state == "approved":
-        return f"the request is already approved. To revoke the approval, run: p2pfl requests revoke {id}"
+        return f"the request is already approved. To revoke the approval, run: {command_line('requests revoke', id)}"
     if state != "waiting":
         return ""
     if result["verdict"] == "pass":
-        return f"to decide, run p2pfl requests approve {id} or p2pfl requests deny {id} --reason …"
+        return (
+            f"to decide, run {command_line('requests approve', id)} or "
+            f"{command_line('requests deny', id, '--reason')} …"
+        )
     fix = (
         "a lower epsilon"
         if result["privacy"]
@@ -398,6 +402,6 @@ def next_step_hint(result: Mapping[str, Any]) -> str:
         else ("differential privacy (epsilon) or secure aggregation")
     )
     return (
-        f'to deny the request, run p2pfl requests deny {id} --reason "propose it with {fix}". To accept the risk, '
-        f"run p2pfl requests approve {id}"
+        f"to deny the request, run {command_line('requests deny', id, '--reason', 'propose it with ' + fix)}. "
+        f"To accept the risk, run {command_line('requests approve', id)}"
     )

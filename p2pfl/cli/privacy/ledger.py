@@ -11,8 +11,9 @@ from rich.text import Text
 from p2pfl.cli.options import common as options
 from p2pfl.cli.output import printing
 from p2pfl.cli.output.tables import number_column, print_table
+from p2pfl.command_lines import command_line
 from p2pfl.errors import UsageError
-from p2pfl.printable import printable, shell_join
+from p2pfl.printable import printable
 
 if TYPE_CHECKING:
     from p2pfl.budget.ledger import Ledger, Limit
@@ -155,7 +156,7 @@ def approve(
     printing.print_line(printing.console(False), printable(message))
     for other, other_limit in Ledger().limits_for(name).items():
         if other_limit.recipients is not None and (allowed := other_limit.recipients.get(peer_id, 0.0)) < epsilon:
-            command = shell_join(["p2pfl", "privacy", "approve", peer, other, "--epsilon", f"{epsilon:g}"])
+            command = command_line("privacy approve", peer, other, "--epsilon", f"{epsilon:g}")
             note = (
                 f"{other} contains the same rows and limits {peer} to epsilon {allowed:g}. To raise that limit, run: "
                 f"{command}"

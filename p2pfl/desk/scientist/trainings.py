@@ -2,6 +2,7 @@
 
 from typing import Any
 
+from p2pfl.command_lines import command_line
 from p2pfl.desk.shared.refusals import explain_denial
 from p2pfl.grid.training.participation import (
     INCOMPLETE_ADVICE,
@@ -11,7 +12,7 @@ from p2pfl.grid.training.participation import (
 )
 from p2pfl.grid.training.run_records import FINAL_STATES, OwnerReply, RunRecord
 from p2pfl.grid.training.training_records import display_reason
-from p2pfl.printable import shell_quote, without_period
+from p2pfl.printable import without_period
 
 
 def all_owners_finished(run: RunRecord) -> bool:
@@ -70,7 +71,7 @@ def describe_run(run: RunRecord) -> dict[str, Any]:
     if run.model_path.exists():
         path = str(run.model_path)
         description["model"] = path
-        description["command"] = f"p2pfl predict {shell_quote(path)} FILE"
+        description["command"] = command_line("predict", path, "FILE")
         description["python"] = f"p2pfl.load_model({path!r})"
     return description
 

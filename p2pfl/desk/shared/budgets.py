@@ -9,7 +9,7 @@ from typing import Any
 import msgspec
 
 from p2pfl.budget.ledger import DELTA, Ledger, Limit, delta_for, set_limit
-from p2pfl.printable import shell_quote
+from p2pfl.command_lines import command_line
 from p2pfl.privacy.accounting import check_privacy_parameters, compute_epsilon
 from p2pfl.privacy.release_chain import Release, release_spends, releases_visible_to
 from p2pfl.types import PeerId
@@ -81,8 +81,8 @@ def set_privacy_budget(data: str, epsilon: float, delta: float | None = None, di
         limiting_dataset = ledger.limiting_dataset(data)
         return (
             f"the privacy budget of {display_name or data} is still limited to epsilon {effective_limit.epsilon:g} by "
-            f"{limiting_dataset}, which contains the same rows. To raise that limit, run: p2pfl privacy limit "
-            f"{shell_quote(limiting_dataset)} --epsilon {epsilon:g}"
+            f"{limiting_dataset}, which contains the same rows. To raise that limit, run: "
+            + command_line("privacy limit", limiting_dataset, "--epsilon", f"{epsilon:g}")
         )
     spent = ledger.epsilon(data, delta_for(effective_limit, (release.delta for release in ledger.releases_for(data))))
     message = f"the privacy budget of {display_name or data} is now epsilon {epsilon:g}"

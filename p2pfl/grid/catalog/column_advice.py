@@ -14,6 +14,7 @@ import msgspec
 import numpy as np
 import numpy.typing as npt
 
+from p2pfl.command_lines import command_line
 from p2pfl.data.tables.declarations.column import Range
 from p2pfl.data.tables.encoding.preprocessing import is_continuous
 from p2pfl.data.tables.interpreting.column_types import column_kind
@@ -23,7 +24,7 @@ from p2pfl.data.tables.parsing.cleaning import MAX_CATEGORIES
 from p2pfl.data.tables.parsing.decoding import CELL_SEPARATOR
 from p2pfl.errors import DataError
 from p2pfl.grid.catalog.schemas import MAX_LABEL_LENGTH, MAX_VALUES, MIN_CLASS_ROWS, sort_labels
-from p2pfl.printable import pluralize, shell_quote
+from p2pfl.printable import pluralize
 from p2pfl.recipe.read_options import ReadOptions
 from p2pfl.specs import join_names
 
@@ -92,13 +93,13 @@ class ColumnAdvice(msgspec.Struct, frozen=True, kw_only=True):
         return self.values or None
 
     @property
-    def column_argument(self) -> str:
-        """The shell-quoted argument of --column that declares this column, or "" if none is needed."""
+    def arguments(self) -> tuple[str, ...]:
+        """The flag --column with the value that declares this column, or nothing if it needs no declaration."""
         if self.declaration is None:
-            return ""
+            return ()
         if self.values:
-            return shell_quote(f"{self.name}={_format_categories(self.values)}")
-        return shell_quote(f"{self.name}={self.low:.12g}:{self.high:.12g}")
+            return "--column", f"{self.name}={_format_categories(self.values)}"
+        return "--column", f"{self.name}={self.low:.12g}:{self.high:.12g}"
 
 
 class TableAdvice(msgspec.Struct, frozen=True, kw_only=True):
@@ -236,20 +237,16 @@ def publication_hints(published: "PublishedDataset", columns: Iterable[ColumnAdv
             "scientist must then specify the ranges. Training without it requests the exact mean and standard "
             "deviation over all owners."
         )
-    flags = [f"--column {column.column_argument}" for column in with_values]
-    flags += [
-        f"--column {advice_by_name[name].column_argument}"
-        for name in without_range
-        if name in advice_by_name and advice_by_name[name].column_argument
-    ]
+    declared = [*with_values, *(advice_by_name[name] for name in without_range if name in advice_by_name)]
+    flags = [word for column in declared for word in column.arguments]
     if with_gaps or (source.missing in ("refuse", "mean") and any(column.empty for column in with_values)):
-        flags.append("--missing category")
+        flags += ["--missing", "category"]
     if identifying:
-        flags.append(f"--ignore {shell_quote(join_names([*source.ignore, *(column.name for column in identifying)]))}")
+        flags += ["--ignore", join_names([*source.ignore, *(column.name for column in identifying)])]
     if flags:
         yield (
-            "To change this, check that the following categories and ranges may be made public, then run: p2pfl "
-            f"dataset update {published.name} {' '.join(flags)}"
+            "To change this, check that the following categories and ranges may be made public, then run: "
+            + command_line("dataset update", published.name, *flags)
         )
 
 

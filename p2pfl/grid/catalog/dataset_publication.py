@@ -10,6 +10,7 @@ import torch
 
 from p2pfl.budget.log import open_release_log
 from p2pfl.budget.row_hashes import store_row_hashes
+from p2pfl.command_lines import command_line
 from p2pfl.data.examples import Data, Examples
 from p2pfl.data.sources.load import NAMES, load_data
 from p2pfl.data.tables.declarations.column import ColumnDeclaration
@@ -96,8 +97,8 @@ def publish_dataset(
     """
     if name in read_published_datasets():
         raise UsageError(
-            f"a dataset named {name!r} is already published. Change it with 'p2pfl dataset update {name}', or choose "
-            "another name."
+            f"a dataset named {name!r} is already published. Change it with '{command_line('dataset update', name)}', "
+            "or choose another name."
         )
     return _validate_and_save(name, source, normalize_tags(tags, name), description, policy, mock, on_note, dry_run)
 

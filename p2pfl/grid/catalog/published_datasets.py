@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING
 
 import msgspec
 
+from p2pfl.command_lines import command_line
 from p2pfl.errors import DataError, UsageError
 from p2pfl.grid.catalog.cards import MAX_MOCK_BYTES, MAX_NAME_LENGTH, MAX_TOTAL_MOCK_BYTES, DatasetCard, MockSample
 from p2pfl.grid.catalog.schemas import Schema
@@ -125,7 +126,9 @@ class PublishedDataset(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=
                 return ""
         except DataError as error:
             return str(error)
-        return f"{self.source.data} has changed since it was published. Run 'p2pfl dataset update {self.name}'."
+        return (
+            f"{self.source.data} has changed since it was published. Run '{command_line('dataset update', self.name)}'."
+        )
 
     def load_data(self, preparation: "Mapping[str, JSON] | None" = None) -> "Data":
         """Load the private data of the published dataset.
@@ -140,8 +143,8 @@ class PublishedDataset(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=
         shape_matches = tuple(data.input_shape) == self.schema.shape
         if preparation is None and not (shape_matches and data.outputs == self.schema.outputs):
             raise DataError(
-                f"the columns, shape or classes of {self.source.data} have changed since it was published. Run 'p2pfl "
-                f"dataset update {self.name}'."
+                f"the columns, shape or classes of {self.source.data} have changed since it was published. Run "
+                f"'{command_line('dataset update', self.name)}'."
             )
         return data
 

@@ -10,6 +10,7 @@ from collections.abc import Iterable
 import msgspec
 
 from p2pfl.budget.source import ReleaseSource
+from p2pfl.command_lines import command_line
 from p2pfl.errors import UsageError
 from p2pfl.grid.catalog.cards import MAX_CATALOG_BYTES, MAX_MODELS, MAX_NAME_LENGTH, MAX_TOTAL_MOCK_BYTES, ModelCard
 from p2pfl.grid.catalog.published_datasets import (
@@ -123,7 +124,7 @@ def check_can_add_model(card: ModelCard) -> None:
     models = read_published_models()
     if card.name in models:
         raise UsageError(
-            f"a model named {card.name!r} is already published. Withdraw it with 'p2pfl model remove {card.name}', or "
-            "choose another name."
+            f"a model named {card.name!r} is already published. Withdraw it with "
+            f"'{command_line('model remove', card.name)}', or choose another name."
         )
     check_catalog_size(read_published_datasets().values(), (card, *(model.card for model in models.values())))

@@ -42,7 +42,7 @@ from p2pfl.errors import DataError
 from p2pfl.grid.catalog.column_advice import ColumnAdvice, analyze_column
 from p2pfl.grid.catalog.schemas import DATES, MAX_LABEL_LENGTH, MIN_CLASS_ROWS, ColumnSchema, Schema, sort_labels
 from p2pfl.grid.catalog.source import DatasetSource
-from p2pfl.printable import format_names, shell_quote
+from p2pfl.printable import format_names, shell_join, shell_quote
 from p2pfl.recipe.size_limits import parse_image_size
 from p2pfl.specs import did_you_mean_suffix, is_function_reference
 from p2pfl.specs.matching import find_name, respell
@@ -276,7 +276,7 @@ def _check_task(target: str, cells: "pd.Series[Any]") -> None:
 
 def _no_inputs_message(file: str, columns: Iterable[ColumnAdvice]) -> str:
     """Return the error message for a table that has only text columns and therefore no training inputs."""
-    flags = [f"--column {column.column_argument}" for column in columns if column.proposed and column.column_argument]
+    flags = [shell_join(column.arguments) for column in columns if column.proposed and column.arguments]
     if not flags:
         return (
             f"{file} has no columns usable for training: they contain only names, IDs or text with too many distinct "

@@ -16,6 +16,7 @@ import msgspec
 from msgspec import Meta
 
 from p2pfl.budget.log import open_release_log
+from p2pfl.command_lines import command_line
 from p2pfl.errors import ProtocolError, UsageError
 from p2pfl.grid.policy.decision import Decision, RequestTerms
 from p2pfl.grid.policy.policy import DatasetPolicy
@@ -291,8 +292,8 @@ class RequestQueue:
         def with_denial(old: TrainingRequest) -> TrainingRequest:
             if old.approval is not None and not old.approval.revoked:
                 raise UsageError(
-                    f"request {old.id[:8]} is already approved. To revoke the approval, run: p2pfl requests revoke "
-                    f"{old.id[:8]}"
+                    f"request {old.id[:8]} is already approved. To revoke the approval, run: "
+                    f"{command_line('requests revoke', old.id[:8])}"
                 )
             return msgspec.structs.replace(old, denied=note)
 

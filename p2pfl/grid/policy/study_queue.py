@@ -6,6 +6,7 @@ from typing import Literal
 
 import msgspec
 
+from p2pfl.command_lines import command_line
 from p2pfl.errors import Denied, UsageError
 from p2pfl.fits.requests.plan import StudyPlan
 from p2pfl.grid.policy.policy import DatasetPolicy
@@ -69,7 +70,7 @@ def require_approval(request: StudyRequest) -> None:
     if stored is not None and state == "denied":
         raise Denied("not allowed", f"the owner denied the plan: {stored.denied}")
     if state != "approved":
-        raise Denied("not approved", f"p2pfl requests approve {request.id[:8]}")
+        raise Denied("not approved", command_line("requests approve", request.id[:8]))
 
 
 def approve_study(request: StudyRequest, now: datetime, expires: datetime | None = None) -> StudyRequest:

@@ -19,6 +19,7 @@ from p2pfl.budget.model_files import model_privacy, provenance_to_check, resolve
 from p2pfl.budget.refusals import model_refusal_reason, provenance_refusal_reason
 from p2pfl.budget.row_hashes import store_row_hashes
 from p2pfl.budget.source import ReleaseSource
+from p2pfl.command_lines import command_line
 from p2pfl.data.sources.load import NAMES, load_data
 from p2pfl.errors import ModelError, UsageError
 from p2pfl.grid.catalog.cards import MAX_LABELS, MAX_MODEL_BYTES, MAX_NAME_LENGTH, MAX_SETTING_LENGTH, ModelCard
@@ -170,8 +171,8 @@ def _load_from_run(id: str) -> _TrainedModel:
         raise UsageError(f"{id} is neither a model file nor the ID of a training run: {error}") from error
     if not run.model_path.exists():
         raise UsageError(
-            f"the model of run {run.id[:8]} has not been downloaded yet. To download it, run: p2pfl runs show "
-            f"{run.id[:8]} --wait"
+            f"the model of run {run.id[:8]} has not been downloaded yet. To download it, run: "
+            f"{command_line('runs show', run.id[:8], '--wait')}"
         )
     if reason := proposer_publish_refusal(run.answers):
         raise UsageError(reason)

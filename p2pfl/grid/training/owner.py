@@ -7,6 +7,7 @@ from datetime import UTC, datetime
 
 import msgspec
 
+from p2pfl.command_lines import command_line
 from p2pfl.errors import Denied, NetworkError, UsageError
 from p2pfl.events import Finished, Listening, RoundFinished, RunEvent, Started, Warned
 from p2pfl.grid.catalog.published_datasets import CatalogWatcher
@@ -121,8 +122,8 @@ class _TrainingService:
                 "no question", "the owner has since asked a different question, or has already decided on the proposal"
             )
         self._node.info(
-            f"{self._node.peer_name(peer)} has answered your question. To read the answer, run: p2pfl requests show "
-            f"{request.id[:8]}"
+            f"{self._node.peer_name(peer)} has answered your question. To read the answer, run: "
+            f"{command_line('requests show', request.id[:8])}"
         )
         return await asyncio.to_thread(self._proposal_status, peer, request.id)
 

@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING
 
 import msgspec
 
+from p2pfl.command_lines import command_line
 from p2pfl.data.scales import scale_from_range
 from p2pfl.data.tables.declarations.column import Range
 from p2pfl.data.tables.encoding.preprocessing import decode_table_preprocessing
@@ -100,7 +101,7 @@ async def measure_moments(
             f"query for the overall mean and standard deviation failed:\n{refusal.summary}",
             refusal.reasons,
             f"Specify the ranges with {range_spec} (ranges= in Python). Alternatively, the owners can declare the "
-            f"ranges with p2pfl dataset update NAME --column {shell_quote(f'{to_query[0]}=LOW:HIGH')}, or allow "
+            f"ranges with {command_line('dataset update', 'NAME', '--column', to_query[0] + '=LOW:HIGH')}, or allow "
             "statistics in their policies.",
         ) from error
     return moments | {name: (statistics.mean, statistics.std or 1.0) for name, statistics in answer.columns.items()}

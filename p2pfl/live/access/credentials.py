@@ -14,11 +14,11 @@ from dataclasses import replace
 from functools import lru_cache
 from pathlib import Path
 
+from p2pfl.command_lines import command_line
 from p2pfl.errors import ProtocolError, UsageError
 from p2pfl.network.addresses.origins import AddressOrigins
 from p2pfl.network.discovery.candidates import Announcement
 from p2pfl.network.http.tls import TlsCredentials
-from p2pfl.printable import shell_quote
 from p2pfl.protocol.membership.key_rotation import apply_key_change, create_key_change
 from p2pfl.protocol.membership.membership import MemberConfig
 from p2pfl.protocol.messages import PROTOCOL_VERSIONS, KeyChange, MemberRecord, SignedLedgerHead
@@ -68,7 +68,7 @@ def require_key_ring(network: str) -> KeyRing:
     if ring is None:
         raise UsageError(
             f"this machine has no key for network {network!r}.{other_networks_hint(network)} To create network "
-            f"{network!r}, run  p2pfl network create {shell_quote(network)}\n"
+            f"{network!r}, run  {command_line('network create', network)}\n"
             "To join an existing network, run  p2pfl network join  with a code from a member (p2pfl network invite)."
         )
     return ring

@@ -5,8 +5,8 @@ import time
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 
+from p2pfl.command_lines import command_line
 from p2pfl.errors import UsageError
-from p2pfl.printable import shell_quote
 from p2pfl.protocol.membership.key_rotation import MAX_BANNED
 from p2pfl.storage.keys.admissions import load_admissions
 from p2pfl.storage.keys.identities import RunningLocalPeer, local_peer_ids, running_peers
@@ -88,8 +88,8 @@ def peer_to_ban(ring: KeyRing, peer: str) -> PeerId:
         matches = {peer_id for peer_id in names if peer_id.startswith(peer.lower())}
     if not matches:
         raise UsageError(
-            f"no peer {peer!r} is known in network {ring.name!r}. Run  p2pfl peers --network {shell_quote(ring.name)} "
-            "--json  to find the peer's full id, and pass that id."
+            f"no peer {peer!r} is known in network {ring.name!r}. Run  "
+            f"{command_line('peers', '--network', ring.name, '--json')}  to find the peer's full id, and pass that id."
         )
     if len(matches) > 1:
         candidates = ", ".join(f"{peer_id[:12]} ({names[peer_id]})" for peer_id in sorted(matches))

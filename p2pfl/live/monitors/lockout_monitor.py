@@ -8,8 +8,8 @@ report the ban.
 import asyncio
 from collections.abc import Callable, Iterable
 
+from p2pfl.command_lines import command_line
 from p2pfl.events import PeerGone, PeerJoined, Refusal, RunEvent, Started
-from p2pfl.printable import shell_quote
 from p2pfl.storage.keys.network_keys import other_networks_hint
 from p2pfl.types import PeerId
 
@@ -79,10 +79,10 @@ class LockoutDetector:
             return f"this peer was banned from network {self._network!r} by one of its members"
         if self._has_key_mismatch:
             return (
-                f"former members of network {self._network!r} now use another key. The key was probably changed while "
-                "this machine was offline, or this peer was banned. Run  p2pfl network token "
-                f"{shell_quote(self._network)}  on a member's machine, then enter that token into  p2pfl network join "
-                f"--replace -  on this machine.{other_networks_hint(self._network)}"
+                f"former members of network {self._network!r} now use another key. The key was probably "
+                "changed while this machine was offline, or this peer was banned. Run  "
+                f"{command_line('network token', self._network)}  on a member's machine, then enter that token into  "
+                f"p2pfl network join --replace -  on this machine.{other_networks_hint(self._network)}"
             )
         return ""
 

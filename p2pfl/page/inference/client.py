@@ -27,8 +27,9 @@ from typing import Any
 
 import msgspec
 
+from p2pfl.command_lines import command_line
 from p2pfl.errors import ModelError, UsageError
-from p2pfl.printable import printable, shell_quote
+from p2pfl.printable import printable
 from p2pfl.runtime.processes import ChildProcess, nice, start_child, stop_children, wait_for_children
 from p2pfl.runtime.worker_thread import run_in_daemon_thread
 from p2pfl.specs import is_function_reference
@@ -258,7 +259,7 @@ def _describe_inputs(model: _ModelEntry) -> dict[str, Any]:
         return {
             "kind": "other",
             "how": "This model is defined by custom code, which the page does not load. To get predictions, run:",
-            "command": f"p2pfl predict {shell_quote(file)} {example} --model {shell_quote(spec)}",
+            "command": command_line("predict", file, example, "--model", spec),
         }
     from p2pfl.learning.inference.drawings import STYLES  # imports NumPy, which is only needed once there is a model
 
@@ -295,7 +296,7 @@ def _describe_inputs(model: _ModelEntry) -> dict[str, Any]:
         instructions = (
             f"This model has more than {_MAX_FORM_COLUMNS} input columns, too many for a form. To get predictions, run:"
         )
-        return {"kind": "other", "how": instructions, "command": f"p2pfl predict {shell_quote(file)} TABLE.csv"}
+        return {"kind": "other", "how": instructions, "command": command_line("predict", file, "TABLE.csv")}
     if "next word" in (kind, metadata.preparation.get("predicts")):
         return {"kind": "next word", "labels": []}  # the labels would be the entire vocabulary
     if kind == "text":

@@ -9,6 +9,7 @@ from typing import Any
 
 import msgspec
 
+from p2pfl.command_lines import command_line
 from p2pfl.errors import DataError, P2pflError
 from p2pfl.events import RunEvent, Started, Told, Warned, from_json
 from p2pfl.page.runs.event_feed import EventFeed
@@ -24,7 +25,7 @@ from p2pfl.page.runs.path_settings import strip_directories
 from p2pfl.page.runs.run_status import RunStatus, StatusReader
 from p2pfl.page.runs.run_tables import EdgesTableReader, MetricsTableReader
 from p2pfl.page.runs.run_view import RunView, RunViewUpdate
-from p2pfl.printable import printable, shell_quote
+from p2pfl.printable import printable
 from p2pfl.runtime.poller import Poller
 from p2pfl.storage.run_layout import BASELINES_DIR, EDGES_FILE, EVENTS_FILE, METRICS_FILE, PARTITION_FILE
 from p2pfl.telemetry.run_folder.folder import SIMULATION, RunFolder
@@ -168,7 +169,7 @@ class _RunReader:
                 for name, value in status.settings.items()
                 if not isinstance(value, str) or len(value) <= _MAX_SETTING_LENGTH
             },
-            "next": [f"p2pfl analyze {shell_quote(self._folder)}"],
+            "next": [command_line("analyze", self._folder)],
         }
         if status.accuracy is not None or status.loss is not None:
             metadata["measure"] = "loss" if status.accuracy is None else "accuracy"

@@ -14,6 +14,7 @@ from torch import nn
 
 from p2pfl.averaging.algorithms.named import ALGORITHMS
 from p2pfl.averaging.compression.named import make_compressor
+from p2pfl.command_lines import command_line, setting_arguments
 from p2pfl.data.heterogeneity import Heterogeneity, measure_heterogeneity
 from p2pfl.data.lazy_examples import stop_loader_workers
 from p2pfl.errors import RecipeError, UsageError
@@ -21,7 +22,6 @@ from p2pfl.learning.devices import explain_device_errors
 from p2pfl.learning.learner import DatasetLike, Loss
 from p2pfl.learning.models.named import Builder
 from p2pfl.optimization.named import DEFAULT_LR_BY_OPTIMIZER
-from p2pfl.printable import shell_join
 from p2pfl.recipe.from_settings import dependent_defaults
 from p2pfl.recipe.protocol_rules import build_slice_sizes
 from p2pfl.recipe.recipe import NetworkRecipe, Recipe
@@ -462,20 +462,17 @@ def _suggested_commands(recipe: Recipe) -> tuple[str, ...]:
     effective_defaults = {**defaults, **dependent_defaults(msgspec.structs.asdict(recipe))}
     for command in ("simulate", "start"):
         peers = str(recipe.peers)
-        words = ["p2pfl", command, "--data", recipe.data]
+        words = ["--data", recipe.data]
         words += ["--peers", peers] if command == "simulate" else ["--part", f"1/{peers}", "--min-peers", peers]
         for name, entry in SETTINGS.items():
-            value, flag = getattr(recipe, name), f"--{name.replace('_', '-')}"
+            value = getattr(recipe, name)
             is_redundant = name in ("peers", "min_peers", "data") or (
                 value == effective_defaults[name] and name != "lr"
             )
             if is_redundant or command not in entry.about.commands:
                 continue
-            if isinstance(value, bool):
-                words.append(flag if value else f"--no-{flag[2:]}")
-            elif entry.about.listed:
-                words += [word for item in split_names(str(value)) for word in (flag, item)]
-            else:
-                words += [flag, f"{value:g}" if isinstance(value, float) else str(value)]
-        commands.append(shell_join(words))
+            if entry.about.listed:
+                value = split_names(str(value))
+            words += setting_arguments({name: f"{value:g}" if isinstance(value, float) else value})
+        commands.append(command_line(command, *words))
     return tuple(commands)

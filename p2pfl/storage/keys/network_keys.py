@@ -8,6 +8,7 @@ from typing import Annotated
 import msgspec
 from msgspec import Meta
 
+from p2pfl.command_lines import command_line
 from p2pfl.errors import UsageError
 from p2pfl.printable import format_names, shell_quote, without_period
 from p2pfl.storage.files import atomic_files
@@ -91,7 +92,7 @@ def create_network(name: str, *, exist_ok: bool = False) -> KeyRing:
         if ring is not None:
             raise UsageError(
                 f"network {name!r} already exists on this machine. Use it, choose another name, or remove it with: "
-                f"p2pfl network remove {shell_quote(name)}"
+                f"{command_line('network remove', name)}"
             )
         ring = KeyRing(NetworkKey(name, secrets.token_bytes(KEY_BYTES)))
         _write_ring(ring)
@@ -126,7 +127,7 @@ def join_network(token: str, *, replace: bool = False) -> KeyRing:
             raise UsageError(
                 f"the token contains key version {provided.epoch} of network {key.name!r}, but this machine already "
                 f"has version {ring.epoch}. Copy the current `key` file from a member. To return to the older key "
-                f"permanently, first run: p2pfl network remove {shell_quote(key.name)}"
+                f"permanently, first run: {command_line('network remove', key.name)}"
             )
         new_ring = KeyRing(key, provided.epoch, banned=ring.banned if ring is not None else frozenset())
         new_ring = new_ring.after(ring) if ring is not None else new_ring
