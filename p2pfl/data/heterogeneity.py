@@ -74,7 +74,7 @@ def gini(sizes: npt.NDArray[Any]) -> float:
 
     The result is 0 if all sizes are equal, and 1 − 1/n if one partition contains all samples.
 
-    TextSource: Gini, "Measurement of inequality of incomes", 1921.
+    Source: Gini, "Measurement of inequality of incomes", 1921.
     """
     ordered = np.sort(np.asarray(sizes, dtype=np.float64))
     n = len(ordered)

@@ -62,7 +62,7 @@ def split_dirichlet(
     Raises:
         DataError: If `alpha`, `parts` or `labels` is invalid, or there are too few samples.
 
-    TextSource: Hsu, Qi and Brown, "Measuring the effects of non-identical data distribution for federated visual
+    Source: Hsu, Qi and Brown, "Measuring the effects of non-identical data distribution for federated visual
     classification", 2019, section 3, with the per-class split of Yurochkin et al., "Bayesian nonparametric federated
     learning of neural networks", 2019, section 4.
     """
@@ -147,7 +147,7 @@ def split_by_shards(labels: npt.NDArray[Any], parts: int, each: int, key: int, s
     Raises:
         DataError: If there are fewer samples than shards.
 
-    TextSource: McMahan et al., "Communication-efficient learning of deep networks from decentralized data", 2017,
+    Source: McMahan et al., "Communication-efficient learning of deep networks from decentralized data", 2017,
     section 3.
     """
     n = len(labels)
@@ -201,7 +201,7 @@ def split_by_quantity(n: int, parts: int, alpha: float, key: int, samples: int =
     Raises:
         DataError: If `alpha` is out of range, or there are fewer samples than partitions.
 
-    TextSource: Li et al., "Federated learning on non-IID data silos: an experimental study", 2022, section 4.3.
+    Source: Li et al., "Federated learning on non-IID data silos: an experimental study", 2022, section 4.3.
     """
     if not _ALPHA_RANGE[0] <= alpha <= _ALPHA_RANGE[1]:
         raise DataError(
@@ -285,7 +285,7 @@ def sample_dirichlet(labels: npt.NDArray[Any], parts: int, alpha: float, samples
     Raises:
         DataError: If `alpha` or `parts` is out of range.
 
-    TextSource: Hsu, Qi and Brown, "Measuring the effects of non-identical data distribution for federated visual
+    Source: Hsu, Qi and Brown, "Measuring the effects of non-identical data distribution for federated visual
     classification", 2019, section 3.
     """
     if labels.ndim != 1 or labels.dtype.kind == "f":

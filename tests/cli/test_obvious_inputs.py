@@ -54,6 +54,17 @@ def test_auto_reads_a_table_as_the_explicit_options_would(tmp_path):
     assert line_mentions("\n".join(automatic.notes), "ignored", "record", "remark", "unused")
 
 
+def test_auto_ignores_names_that_seldom_repeat_unless_they_are_people(tmp_path):
+    table = patients()[["age", "ill"]].assign(car=[f"make {row % 90}x" for row in range(120)])
+    table.to_csv(file := tmp_path / "rows.csv", index=False)
+    assert p2pfl.load_data(file, target="ill", auto_encoding=True).train.rows.schema.names("ignored") == ("car",)
+    table.rename(columns={"car": "patient"}).to_csv(file, index=False)
+    rows = p2pfl.load_data(file, target="ill", auto_encoding=True)
+    assert set(rows.train.rows.table["patient"][rows.train.rows.positions]).isdisjoint(
+        rows.test.rows.table["patient"][rows.test.rows.positions]
+    )
+
+
 def test_auto_takes_many_repeated_texts_for_classes(tmp_path):
     table = pd.DataFrame({"x": np.arange(260) % 7, "letter": [chr(ord("A") + row % 26) for row in range(260)]})
     table.to_csv(file := tmp_path / "rows.csv", index=False)
@@ -86,6 +97,7 @@ def test_peer_without_a_model_follows_the_choices_of_auto(live, tmp_path):
     for peer in (alice, bob):
         assert peer.wait_for_exit() == 0, peer.output_tail()
         assert peer.logged("the same at 2 of 2")
+        assert not peer.output_contains("Fill it in")
 
 
 @pytest.mark.parametrize(
@@ -134,6 +146,9 @@ def test_model_file_with_batch_norm_trains_and_its_folder_predicts(run, tmp_path
         for source in ("default", "explicit/models/mean.safetensors")
     ]
     assert answers[0] == answers[1]
+    evaluate = ("evaluate", "default", "--model", "model.py", "--json")
+    assert run(*evaluate, "rows.csv") == run(*evaluate, "--data", "rows.csv")
+    assert [run(*evaluate, *data)[0] for data in ((), ("rows.csv",), ("rows.csv", "--data", "mnist10k"))] == [2, 0, 2]
     for refused in (("--buffers", "refuse"), ("--noise", "1")):
         status, _, err = run(*command, "--model", "model.py", *refused)
         assert (status, "BatchNorm" in err) == (2, True)

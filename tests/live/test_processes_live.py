@@ -279,7 +279,7 @@ def test_peers_with_identical_data_are_warned(live: Live) -> None:
     for process, other in zip(both, ("bob", "alice"), strict=True):
         (line,) = [line for line in process.out if "same data" in line]
         assert line.startswith(f"{process.name}: {other} trains on the same data")
-        assert mentions(line, "--data")
+        assert mentions(line, "--part I/N", "--data")
 
 
 @pytest.mark.parametrize(("first", "second"), [("1/2", "2/2"), ("2/2", "1/2")])

@@ -249,7 +249,7 @@ def test_peers_with_same_data_are_warned() -> None:
         net.add(index, data="the same")
     net.run()
     for node, other in zip(net.nodes, ("n1", "n0"), strict=True):
-        assert mentions(node.find_events(Warned)[0].text, other, "same data", "--data")
+        assert mentions(node.find_events(Warned)[0].text, other, "same data", "--part I/N", "--data")
 
 
 def test_network_resumes_from_latest_checkpoint() -> None:

@@ -57,14 +57,16 @@ CustomModelOption = Annotated[
 def command(
     *,
     file: ModelFile,
-    data: Annotated[
-        str,
-        typer.Option(
+    source: Annotated[
+        str | None,
+        typer.Argument(
+            metavar="[DATA]",
             help="Dataset to evaluate on: mnist10k, a torchvision dataset name, a folder of images or texts, a .csv "
             "or .npz file, or module:function.",
             show_default=False,
         ),
-    ],
+    ] = None,
+    data: Annotated[str | None, typer.Option(help="The same as the argument DATA.", show_default=False)] = None,
     read_settings: Settings,
     model: CustomModelOption = None,
     case: Annotated[
@@ -88,6 +90,7 @@ def command(
     from p2pfl.learning.verdict.difference import sample_groups
     from p2pfl.storage.models.model_files import read_model_metadata
 
+    data = _only_dataset(source, data)
     file = select_model_file(file)
     metadata = read_model_metadata(file)
     reading = _reading_options(file, metadata, data, read_settings)
@@ -189,6 +192,15 @@ def confusion_matrix(predicted: "torch.Tensor", true: "torch.Tensor", classes: i
 
 def _print_note(name: str, note: str) -> None:
     typer.echo(f"p2pfl: {name}: {printable(note)}", err=True)
+
+
+def _only_dataset(argument: str | None, option: str | None) -> str:
+    """Return the dataset that the user has named, either as an argument or with --data."""
+    if argument and option and argument != option:
+        raise UsageError(f"two datasets were passed, {argument} and --data {option}. Remove one.")
+    if not (name := argument or option):
+        raise UsageError("no dataset was passed. Name it after the model, or with --data.")
+    return name
 
 
 def _reading_options(file: Path, metadata: "ModelMetadata", name: str, settings: Settings) -> ReadOptions:

@@ -30,6 +30,7 @@ from p2pfl.data.schema.schema import (
     without_guesses,
 )
 from p2pfl.data.tables.declarations.specification import (
+    MISSING,
     CategoricalColumn,
     NumericColumn,
     TablePreprocessing,
@@ -252,7 +253,8 @@ def _convert_table(data: Data, common: TablePreprocessing) -> ConvertedData:
     }
     for column in local.columns:
         if isinstance(column, CategoricalColumn) and column.name in agreed_categories:
-            unknown = [value for value in column.categories if value not in agreed_categories[column.name]]
+            known = {*agreed_categories[column.name], MISSING}  # an unknown category is encoded like an empty cell
+            unknown = [value for value in column.categories if value not in known]
             if unknown:
                 pairs = pair_values(column.categories, agreed_categories[column.name])
                 advice = recode_advice(column.name, pairs, "this peer")

@@ -152,9 +152,8 @@ class LearnerBuilder:
         self._request = request
         self._is_network_auto = decode_network_facts(agreed_schema).is_auto if agreed_schema else None
         if self._refusal and not self._is_automatic:
-            raise DataError(f"{self._refusal}\nThe table needs no options in a run with --model auto.").fixed_by(
-                "model"
-            )
+            error = DataError(f"the table is read as shown only with --model auto.\nOtherwise: {self._refusal}")
+            raise error.fixed_by("model")
         kind = self._full_dataset and self._full_dataset.preparation.get("kind")
         if before != self.read_options and kind in ("table", "text"):
             self._full_dataset = None

@@ -369,9 +369,8 @@ class Lobby:
         if deferred.settings == self.target_settings and self.running is None:
             self._deferred = deferred
             if len(self._present) < deferred.min_peers:
-                self._pending_warnings.append(
-                    f"{deferred.error} Waiting {SETTINGS_WAIT_S:g} s for a peer that sets this."
-                )
+                summary = str(deferred.error).partition("\n")[0]  # the details follow if no such peer arrives
+                self._pending_warnings.append(f"{summary} Waiting {SETTINGS_WAIT_S:g} s for a peer that sets this.")
 
     def pop_warnings(self) -> list[Warned]:
         """Return and clear the pending warnings about the waiting peers."""

@@ -15,6 +15,7 @@ from p2pfl.data.tables.interpreting.column_types import (
     is_free_text,
     is_id_name,
 )
+from p2pfl.data.tables.interpreting.personal import is_person_id
 from p2pfl.data.tables.interpreting.reading import Table
 from p2pfl.data.tables.parsing.rows import MAX_COLUMNS_LISTED
 from p2pfl.printable import format_names
@@ -62,8 +63,8 @@ def _reason_to_ignore(table: Table, column: Column, keeps_empty: bool) -> str:
     if is_free_text(cells):
         return "free text"
     is_measurement = not is_id_name(column.name) and cells.astype(str).str.fullmatch(_MEASUREMENT).all()
-    is_unique = cells.nunique() >= _MIN_UNIQUE * len(cells)  # repeated names may be groups
-    return "names or IDs" if is_unique and not is_measurement else ""
+    may_be_groups = is_person_id(column.name) and cells.nunique() < _MIN_UNIQUE * len(cells)
+    return "" if is_measurement or may_be_groups else "names or IDs"
 
 
 def _has_text_classes(table: Table) -> bool:
