@@ -182,6 +182,12 @@ def html_table(title: str, headings: Sequence[str], rows: Iterable[Sequence[str]
     return f"<table>{caption}{head}<tbody>{body}</tbody></table>"
 
 
+def format_digits(value: float, digits: int, *, signed: bool = False) -> str:
+    """Round a number to significant digits. A large amount, such as a price, is written without an exponent."""
+    rounded = float(f"{value:.{digits}g}")
+    return f"{rounded:+.12g}" if signed else f"{rounded:.12g}"
+
+
 def format_percent(fraction: float | None, decimals: int = 1) -> str:
     """Format a fraction as a percentage, with more decimals if it would otherwise be rounded up to 100 %."""
     while fraction is not None and round(fraction, 7) < 1 and round(100 * fraction, decimals) == 100:

@@ -8,10 +8,12 @@ from rich.console import Console
 
 from p2pfl.cli.peer.start_run import _copy_previous_results, exit_status, print_summary
 from p2pfl.events import RoundFinished
+from p2pfl.learning.verdict.record import MAE, format_metric
 from p2pfl.live.result import Result
 from p2pfl.printable import format_percent
 from p2pfl.recipe.saved_rounds import BestRound
 from p2pfl.storage.models.model_files import RunTotals
+from p2pfl.telemetry.run_folder.outcome import format_score
 from p2pfl.types import Setting
 from tests.support.messages import mentions
 
@@ -118,3 +120,10 @@ def test_resumed_peer_keeps_its_results_if_its_checkpoint_only_skipped_rounds(ro
     summary = {"rounds": 20, "rounds_trained": rounds_trained, "wall_s": 1.0, "accuracy": None}
     _copy_previous_results(summary, previous, is_at_checkpoint=True)
     assert (summary["rounds"], summary["accuracy"]) == expected
+
+
+@pytest.mark.parametrize(
+    ("value", "text"), [(37441.2, "37440"), (2089.4, "2089"), (0.50513, "0.5051"), (2e-7, "2e-07")]
+)
+def test_error_in_large_units_has_no_exponent(value, text):
+    assert format_metric(MAE, value) == format_score("mae", value) == text

@@ -1,6 +1,7 @@
 """Tests for warnings about columns whose values differ from the training data."""
 
 import numpy as np
+import pandas as pd
 import pytest
 
 from p2pfl.data.schema.drift_check import drift_warnings
@@ -53,3 +54,11 @@ def test_unknown_categories_are_reported() -> None:
     rows[0, 1] = 1
     [warning] = drift_warnings(rows, PREPROCESSING)
     assert mentions(warning, "'sex'", "f, m", "2 of 3")
+
+
+def test_values_that_equal_the_training_mean_are_not_taken_for_empty_cells() -> None:
+    table = TablePreprocessing((NumericColumn("tolls", 0.0, 1.0),), "tip", "regression", ())
+    mostly_zero, mostly_empty = (pd.DataFrame({"tolls": [usual] * 95 + [5.76] * 5}) for usual in (0.0, np.nan))
+    inputs = mostly_zero.to_numpy(np.float32)
+    assert drift_warnings(inputs, table, mostly_zero) == ()
+    assert len(drift_warnings(inputs, table, mostly_empty)) == 1

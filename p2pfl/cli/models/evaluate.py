@@ -296,8 +296,13 @@ def _load_evaluation_data(
         )
     notes = data.notes
     if table_preprocessing is not None:
-        rows = data.test.inputs if whole else torch.cat([data.train.inputs, data.test.inputs])
-        notes += drift_warnings(rows.numpy(), decode_table_preprocessing(table_preprocessing))
+        import pandas as pd
+
+        parts = [data.test] if whole else [data.train, data.test]
+        frames = [part.rows.frame for part in parts if part.rows is not None]
+        inputs = torch.cat([part.inputs for part in parts]).numpy()
+        table = decode_table_preprocessing(table_preprocessing)
+        notes += drift_warnings(inputs, table, pd.concat(frames) if frames else None)
     for note in notes:
         _print_note(name, note)
     return data

@@ -13,7 +13,7 @@ from rich.text import Text
 from p2pfl.cli.output import printing
 from p2pfl.cli.output.tables import number_column, print_table, text_column
 from p2pfl.learning.verdict.record import format_metric
-from p2pfl.printable import format_percent, pluralize, printable
+from p2pfl.printable import format_digits, format_percent, pluralize, printable
 
 _MAX_MATRIX_CLASSES = 20  # a confusion matrix with more classes is unreadable
 _MAX_MISCLASSIFICATIONS = 10
@@ -25,14 +25,14 @@ _HIGHLIGHT_FRACTION = 0.1  # a confusion matrix cell is red if it holds at least
 def print_report(report: Mapping[str, Any], unit_name: str, console: Console) -> None:
     if report["accuracy"] is None:
         unit = f" {printable(report['target'])}" if report["target"] else ""
-        headline = f"MAE {report['mae']:.4g}{unit}   MSE {report['mse']:.4g}{unit and f'{unit}²'}"
+        headline = f"MAE {format_digits(report['mae'], 4)}{unit}   MSE {report['mse']:.4g}{unit and f'{unit}²'}"
     else:
         headline = f"accuracy {format_percent(report['accuracy'])}   test loss {report['loss']:.4f}"
     line = Text(headline, style="bold")
     line.append(f"   {pluralize(report['examples'], unit_name)} from {printable(report['data'])}", style="not bold")
     console.print(line)
     if report["confusion"] is None:
-        console.print(Text(f"Always predicting the median gives MAE {report['trivial']:.4g}{unit}."))
+        console.print(Text(f"Always predicting the median gives MAE {format_digits(report['trivial'], 4)}{unit}."))
         if report["r2"] is not None:
             console.print(
                 Text(

@@ -1,5 +1,7 @@
 """Detects table columns that differ from a model's training data in unit or in categories."""
 
+from typing import TYPE_CHECKING
+
 import numpy as np
 import numpy.typing as npt
 
@@ -7,16 +9,22 @@ from p2pfl.data.scales import Scale, scale_mismatch, units_may_differ
 from p2pfl.data.tables.declarations.specification import NumericColumn, TablePreprocessing
 from p2pfl.printable import format_names
 
+if TYPE_CHECKING:
+    import pandas as pd
+
 _MIN_ROWS_FOR_STD = 20  # minimum number of rows for a meaningful standard deviation
 _MAX_MEAN_RATIO = 5.0  # ratio of two means that indicates a different unit, if the standard deviations differ as well
 
 
-def drift_warnings(inputs: npt.NDArray[np.float32], table: TablePreprocessing) -> tuple[str, ...]:
+def drift_warnings(
+    inputs: npt.NDArray[np.float32], table: TablePreprocessing, frame: "pd.DataFrame | None" = None
+) -> tuple[str, ...]:
     """Return a warning for each column that has unknown categories or values far from the training data.
 
     Args:
         inputs: The encoded rows, shape [rows, table.width], as returned by `encode_inputs`. Missing values are 0.
         table: The preprocessing specification stored in the model file.
+        frame: The same rows before encoding. They tell an empty cell from a value that equals the training mean.
     """
     messages = []
     for column, offset in table.offsets():
@@ -35,7 +43,8 @@ def drift_warnings(inputs: npt.NDArray[np.float32], table: TablePreprocessing) -
                 messages.append(message)
             continue
         cells = inputs[:, offset].astype(np.float64)
-        values = cells[cells != 0] * column.std + column.mean
+        is_filled = frame[column.name].notna().to_numpy() if frame is not None and column.name in frame else cells != 0
+        values = cells[is_filled] * column.std + column.mean
         if not len(values) or np.isin(values.round(4), (0, 1)).all():
             continue  # binary columns have no unit
         observed = (float(values.mean()), float(values.std()))

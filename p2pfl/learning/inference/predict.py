@@ -133,7 +133,7 @@ def preprocess_rows(
         DataError: A column is missing or contains text instead of numbers.
     """
     rows = preprocessing.encode_inputs(frame, table, missing)
-    for warning in drift_warnings(rows, table) if check_drift else ():
+    for warning in drift_warnings(rows, table, frame) if check_drift else ():
         warn(printable(warning))
     num_empty = int(frame.isna().sum().sum())
     if num_empty:

@@ -4,7 +4,7 @@ from typing import Literal, TypeAlias
 
 import msgspec
 
-from p2pfl.printable import pluralize
+from p2pfl.printable import format_digits, pluralize
 
 Outcome: TypeAlias = Literal["better", "worse", "no clear difference", "too few rows"]
 MAE = "mean absolute error"
@@ -82,8 +82,16 @@ def format_metric(metric: str, value: float | None) -> str:
     """Format a value of a metric in `Verdict.scores`."""
     if value is None:
         return "–"
-    style = {MAE: ".4g", "AUC": ".3f", "R²": ".3f", "Brier score": ".3f", "O/E ratio": ".2f"}.get(metric)
+    if metric == MAE:
+        return format_digits(value, 4)
+    style = {"AUC": ".3f", "R²": ".3f", "Brier score": ".3f", "O/E ratio": ".2f"}.get(metric)
     return format(value, style) if style else f"{100 * value:.1f} %"
+
+
+def _format_difference(metric: str, value: float) -> str:
+    if metric == MAE:
+        return format_digits(value, 3, signed=True)
+    return f"{value:+.3f}" if metric == "AUC" else f"{100 * value:+.1f}"
 
 
 def conclude(verdict: Verdict) -> Verdict:
@@ -101,10 +109,11 @@ def conclusion_of(verdict: Verdict) -> Conclusion:
     finding = (_VERSUS_ALONE if verdict.versus_alone else _VERSUS_TRIVIAL)[difference.outcome]
     ours, theirs = (format_metric(metric, verdict.scores[name][metric]) for name in (first, other))
     groups = f" in {pluralize(verdict.groups, 'group')}" if verdict.groups < verdict.rows else ""
-    scale, style, unit = {MAE: (1, "+.3g", ""), "AUC": (1, "+.3f", "")}.get(metric, (100, "+.1f", " points"))
-    estimate = f"difference {scale * difference.value:{style}}{unit}"
+    unit = "" if metric in (MAE, "AUC") else " points"
+    estimate = f"difference {_format_difference(metric, difference.value)}{unit}"
     if difference.low is not None and difference.high is not None:
-        estimate += f", 95 % confidence interval {scale * difference.low:{style}} to {scale * difference.high:{style}}"
+        low, high = (_format_difference(metric, end) for end in (difference.low, difference.high))
+        estimate += f", 95 % confidence interval {low} to {high}"
     details = f"{metric} {ours} against {theirs}"
     if other == "alone":
         details += " alone"

@@ -6,7 +6,7 @@ from typing import Any, Literal, TypeAlias, get_args
 
 import msgspec
 
-from p2pfl.printable import format_percent
+from p2pfl.printable import format_digits, format_percent
 
 End: TypeAlias = Literal["completed", "converged", "stopped", "diverged", "failed", "unfinished"]
 ModelKind: TypeAlias = Literal["own", "common", "average", "fine-tuned", "personalized"]
@@ -125,7 +125,7 @@ def format_score(name: str, value: float | None) -> str:
         return "–"
     if name.endswith(_FRACTIONS) and 0 <= value <= 1:  # a loop may log a percentage
         return format_percent(value)
-    return f"{value:.{_DECIMALS[name]}f}" if name in _DECIMALS else f"{value:.4g}"
+    return f"{value:.{_DECIMALS[name]}f}" if name in _DECIMALS else format_digits(value, 4)
 
 
 def combine_scores(models: Iterable[Mapping[str, float | None]]) -> dict[str, Score]:
