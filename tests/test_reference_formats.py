@@ -24,9 +24,11 @@ TINY_SIMULATION = {"data": "quadratic", "peers": 3, "rounds": 1}
 def undocumented(names: Iterable[str], page: str | Path, heading: str = "") -> set[str]:
     """Return the names that do not appear as inline code on a page, or in the section with this heading."""
     text = (REFERENCE / page).read_text(encoding="utf-8")
+    if page == "run_files.md":  # its second half has the same headings
+        names = undocumented(names, IMPLEMENTERS / "run_folder.md", heading)
     if heading:
         level = heading.count("#")
-        text = re.split(rf"^#{{1,{level}}} ", text.split(f"\n{heading}\n")[1], flags=re.MULTILINE)[0]
+        text = re.split(rf"^#{{1,{level}}} ", text.partition(f"\n{heading}\n")[2], flags=re.MULTILINE)[0]
     return {name for name in names if f"`{name}`" not in text}
 
 

@@ -1,4 +1,4 @@
-"""Tests that a healthy `p2pfl start` prints little, and that the commands that it prints work when pasted."""
+"""Tests that a healthy `p2pfl start` prints little, and that the commands that p2pfl prints work when pasted."""
 
 import re
 import shlex
@@ -9,6 +9,8 @@ import pandas as pd
 import pytest
 from PIL import Image
 
+from p2pfl.cli.commands import RootGroup
+from tests.support.commands import run_command
 from tests.support.live import TIMEOUT_S
 
 MODEL = """from torch import nn
@@ -83,3 +85,24 @@ def test_printed_commands_work_and_the_output_is_short(live, tmp_path, kind):
     for label in ("to make predictions", "to compare with training alone"):
         process = live.command("pasted", *printed_command(alice, label, inputs))
         assert process.wait_for_exit(TIMEOUT_S) == 0, process.output_tail()
+
+
+@pytest.mark.exhaustive
+@pytest.mark.parametrize("kind", KINDS)
+@pytest.mark.parametrize("command", ["simulate --rounds 2", "sweep --rounds 2 --grid lr=0.01,0.1 --at-once 1"])
+def test_commands_printed_by_experiments_work(monkeypatch, capsys, tmp_path, kind, command):
+    monkeypatch.chdir(tmp_path)
+    write, suffix, flags = KINDS[kind]
+    (tmp_path / "model.py").write_text(MODEL)
+    data = ("--data", f"{write(tmp_path, 1)}{suffix}", *flags.split())
+    pending, pasted = [[*command.split(), *data, "--peers", "2", "--out", "my runs"]], []
+    while pending and len(pasted) < 4:  # an analysis suggests a simulation, which suggests an analysis
+        name, *arguments = words = pending.pop(0)
+        if name == "page":  # it serves until it is interrupted, so only its arguments are checked
+            RootGroup().commands[name].make_context(name, arguments)
+            continue
+        status, out, err = run_command(monkeypatch, capsys, *words)
+        assert status == 0, (words, err)
+        pasted.append(name)
+        pending += map(shlex.split, re.findall(r"(?:^ +|: +)p2pfl (.+)$", out, re.MULTILINE))
+    assert pasted[1] == "analyze"
