@@ -141,10 +141,7 @@ def simulate(
     (FUNCTION | STRING | COLLECTION).check(metrics=metrics)
     (STRING | with_method("an Engine", "objection")).check(engine=engine)
     (PATH | with_method("a dict", "keys") | instance_of("a Recipe", Recipe)).check(recipe=recipe)
-    references = list(dict.fromkeys(STRING.to_tuple("references", references)))
-    unknown = [name for name in references if name not in BASELINE_NAMES]
-    if unknown:
-        raise UsageError(f"unknown baseline {unknown[0]!r} in references. Choose from: {', '.join(BASELINE_NAMES)}.")
+    references = _baseline_names(references)
     folder = Path(out) if out is not None else None
     watch([model, train, test, clients, loss, topology, metrics, schedule, settings])
     watch(recipe if isinstance(recipe, Mapping) else None)
@@ -194,34 +191,50 @@ def simulate(
         typed = {*settings, *(recipe if isinstance(recipe, Mapping) else ())}
         facts = simulation_facts(problem, has_module=isinstance(model, nn.Module), baselines=references)
         options = replace(options, given=given_settings(msgspec.structs.asdict(full_recipe), typed), facts=facts)
-        records: list[SimulationRecorder] = []
-        # A caller that passes `stopped` handles Ctrl-C itself. Without a folder, Ctrl-C must raise, or a script would
-        # mistake a partial run for a complete one.
-        interrupt_handler = (
-            nullcontext()
-            if stopped is not None or folder is None
-            else handle_interrupts(partial(_stop_runs, records), say, _STOPPING_MESSAGE)
-        )
-        with lock_run_folder(folder), limit_threads(), ExitStack() as on_exit:
-            on_exit.callback(stop_loader_workers, problem.data.train, problem.data.test)
-            if folder is not None and not resume and (folder / EVENTS_FILE).exists():
-                raise UsageError(
-                    f"{folder} already contains a run. Choose another output folder with --out, or add --resume to "
-                    "continue that run."
-                )
-            options = replace(options, warnings=warnings, tracker=None if track is None else resolve_tracker(track))
-            with interrupt_handler, _progress_callback(progress, problem.peers) as on_round:
-                options = replace(options, progress=on_round)
-                after_setup = StateMark()
-                run = load_run_missing_baselines(problem, options, records, references) or run_problem(
-                    problem, options, records
-                )
-                baselines = (
-                    {}
-                    if records[0].stopped
-                    else _run_baselines(problem, references, options, records, run.summary, after_setup)
-                )
-            return attach_baselines(run, baselines)
+        return _run_with_baselines(problem, replace(options, warnings=warnings), references, progress, track)
+
+
+def _baseline_names(references: Sequence[str]) -> list[str]:
+    names = list(dict.fromkeys(STRING.to_tuple("references", references)))
+    if unknown := [name for name in names if name not in BASELINE_NAMES]:
+        raise UsageError(f"unknown baseline {unknown[0]!r} in references. Choose from: {', '.join(BASELINE_NAMES)}.")
+    return names
+
+
+def _run_with_baselines(
+    problem: Problem,
+    options: SimulationOptions,
+    references: list[str],
+    progress: Callable[[SimulationProgress], None] | bool | None,
+    track: str | Tracker | None,
+) -> SimulatedRun:
+    """Lock the output folder, and run the problem and then its baselines."""
+    folder = options.folder
+    records: list[SimulationRecorder] = []
+    # A caller that passes `stopped` handles Ctrl-C itself. Without a folder, Ctrl-C must raise, or a script would
+    # mistake a partial run for a complete one.
+    interrupt_handler = (
+        nullcontext()
+        if options.stopped is not None or folder is None
+        else handle_interrupts(partial(_stop_runs, records), options.log, _STOPPING_MESSAGE)
+    )
+    with lock_run_folder(folder), limit_threads(), ExitStack() as on_exit:
+        on_exit.callback(stop_loader_workers, problem.data.train, problem.data.test)
+        if folder is not None and not options.resume and (folder / EVENTS_FILE).exists():
+            raise UsageError(
+                f"{folder} already contains a run. Choose another output folder with --out, or add --resume to "
+                "continue that run."
+            )
+        options = replace(options, tracker=None if track is None else resolve_tracker(track))
+        with interrupt_handler, _progress_callback(progress, problem.peers) as on_round:
+            options = replace(options, progress=on_round)
+            after_setup = StateMark()
+            run = load_run_missing_baselines(problem, options, records, references)
+            run = run or run_problem(problem, options, records)
+            baselines = {}
+            if not records[0].stopped:
+                baselines = _run_baselines(problem, references, options, records, run.summary, after_setup)
+        return attach_baselines(run, baselines)
 
 
 def with_clients(recipe: object, settings: Mapping[str, Any], clients: Any) -> tuple[dict[str, Any], Any]:

@@ -237,8 +237,8 @@ def publication_hints(published: "PublishedDataset", columns: Iterable[ColumnAdv
             "scientist must then specify the ranges. Training without it requests the exact mean and standard "
             "deviation over all owners."
         )
-    declared = [*with_values, *(advice_by_name[name] for name in without_range if name in advice_by_name)]
-    flags = [word for column in declared for word in column.arguments]
+    to_declare = [*with_values, *(advice_by_name[name] for name in without_range if name in advice_by_name)]
+    flags = [word for column in to_declare for word in column.arguments]
     if with_gaps or (source.missing in ("refuse", "mean") and any(column.empty for column in with_values)):
         flags += ["--missing", "category"]
     if identifying:

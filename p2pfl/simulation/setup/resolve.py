@@ -2,7 +2,7 @@
 
 import copy
 import warnings
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from functools import partial
@@ -76,6 +76,7 @@ from p2pfl.simulation.setup.topology import topology_spec, unweighted_schedule
 from p2pfl.specs import is_function_reference
 from p2pfl.specs.matching import respell
 from p2pfl.torch_fallbacks import is_batch_norm
+from p2pfl.vectors.layout import ModelLayout
 
 __getattr__ = lazy_getattr(
     __name__,
@@ -146,9 +147,7 @@ def resolve(
     schedule = apply_mixing_method(graph, recipe.mixing)
     recipe = msgspec.structs.replace(recipe, topology=topology_spec(recipe, graph, is_given=topology is not None))
     check_rounds_can_differ(recipe)
-    incompatibility = topology_incompatibility(recipe.method, schedule) if recipe.averages_models else ""
-    if incompatibility:
-        raise RecipeError(incompatibility)
+    _check_topology(recipe, schedule)
     is_pooled = recipe.algorithm == "pooled"
     trained_parts = (partition.union_of_partitions(parts),) if is_pooled else parts
     recipe = _with_resolved_model(recipe, data, model)
@@ -162,13 +161,7 @@ def resolve(
     if lazy_tensor_names(module):
         build = partial(_build_initialized, build, data.train, recipe.seed)
         module = build()
-    try:
-        layout = recipe.model_layout(module)  # fail early if the model cannot be built or averaged
-    except UnsharedStatistics:
-        if not may_average_statistics(recipe):
-            raise
-        recipe = msgspec.structs.replace(recipe, buffers="mix")
-        layout = recipe.model_layout(module)
+    recipe, layout = _with_layout(recipe, module)  # fail early if the model cannot be built or averaged
     check_mixed_precision(recipe.mixed_precision, layout.torch_dtype)
     of_object = isinstance(data.train, LazyExamples) or is_sequences(data.train.targets)
     if is_custom:
@@ -177,11 +170,7 @@ def resolve(
         step = BatchLoss(module.to(device), loss, recipe.mixed_precision)
         data, dry_run = _adapt_data_to_model(recipe, data, step)
         _check_single_samples(recipe, data, step, dict(zip(names, trained_parts, strict=False)))
-        if isinstance(model, nn.Module) and not dry_run.loss_parameters.isdisjoint(map(id, model.parameters())):
-            raise ModelError(
-                "the loss function uses the parameters of the module that was passed, but simulated peers train copies "
-                "of it. Compute that term in forward(), and return it with the outputs."
-            )
+        _check_loss_parameters(model, dry_run.loss_parameters)
         build = build if step.conversion is None else partial(_build_with_conversion, build, step.conversion)
         of_object = of_object or not dry_run.maps_tensor_to_tensor
         if layout.frozen and dry_run.modifies_frozen:
@@ -211,6 +200,31 @@ def resolve(
         model_device=str(model_device),
     )
     return pool_peers(problem) if is_pooled else problem
+
+
+def _check_topology(recipe: Recipe, schedule: Schedule) -> None:
+    if recipe.averages_models and (incompatibility := topology_incompatibility(recipe.method, schedule)):
+        raise RecipeError(incompatibility)
+
+
+def _with_layout(recipe: Recipe, module: nn.Module) -> tuple[Recipe, ModelLayout]:
+    """Return the recipe, which now averages the module's running statistics if it may, and the module's layout."""
+    try:
+        return recipe, recipe.model_layout(module)
+    except UnsharedStatistics:
+        if not may_average_statistics(recipe):
+            raise
+    recipe = msgspec.structs.replace(recipe, buffers="mix")
+    return recipe, recipe.model_layout(module)
+
+
+def _check_loss_parameters(model: nn.Module | Builder | None, used: Collection[int]) -> None:
+    """Refuse a loss that uses parameters of the user's module. `used` has the `id` of each one that the loss uses."""
+    if isinstance(model, nn.Module) and any(id(parameter) in used for parameter in model.parameters()):
+        raise ModelError(
+            "the loss function uses the parameters of the module that was passed, but simulated peers train copies "
+            "of it. Compute that term in forward(), and return it with the outputs."
+        )
 
 
 def split_dataset(recipe: Recipe, data: Data, topology: Schedule | str | None) -> tuple[Recipe, ClientData]:
