@@ -11,6 +11,7 @@ from collections.abc import Iterable, Sequence
 CONTROL_CHARACTERS = re.compile(
     r"[\x00-\x08\x0b-\x1f\x7f-\x9f\u061c\u200e\u200f\u2028-\u202e\u2066-\u2069\udc80-\udc9f]"
 )
+_MAX_PLAIN_NUMBER = 1e12  # larger numbers keep their exponent
 MAX_LISTED = 6  # default maximum number of names in one message
 
 # PowerShell reads a leading @ as a variable, and splits an argument such as -a.b at the period.
@@ -183,9 +184,10 @@ def html_table(title: str, headings: Sequence[str], rows: Iterable[Sequence[str]
 
 
 def format_digits(value: float, digits: int, *, signed: bool = False) -> str:
-    """Round a number to significant digits. A large amount, such as a price, is written without an exponent."""
-    rounded = float(f"{value:.{digits}g}")
-    return f"{rounded:+.12g}" if signed else f"{rounded:.12g}"
+    """Round a number to significant digits. A large amount, such as a price, keeps all digits before the point."""
+    sign = "+" if signed else ""
+    text = f"{value:{sign}.{digits}g}"
+    return f"{value:{sign}.0f}" if "e+" in text and abs(value) < _MAX_PLAIN_NUMBER else text
 
 
 def format_percent(fraction: float | None, decimals: int = 1) -> str:

@@ -313,7 +313,7 @@ def test_piped_output_is_plain_text(tmp_path: Path) -> None:
     assert mentions(f"{first} {second}", "2 peers", "mnist10k", "topology ring")
     assert [line[:9] for line in process.stdout.splitlines() if line.startswith("round")] == ["round 1/2", "round 2/2"]
     assert f"  p2pfl evaluate {folder}/models/alice.safetensors --data mnist10k\n" in process.stdout
-    assert f"  p2pfl analyze {folder} " in process.stdout
+    assert f"  p2pfl analyze {folder}\n" in process.stdout
     assert p2pfl.load_run(folder).recipe.steps == 5
     assert set(p2pfl.load_run(folder).metrics["steps"]) == {5}
 

@@ -80,7 +80,7 @@ def test_long_examples_wrap_before_an_option(output_of: OutputOf) -> None:
 @pytest.mark.parametrize(
     ("command", "usage"),
     [
-        ("evaluate", "p2pfl evaluate [OPTIONS] MODEL"),
+        ("evaluate", "p2pfl evaluate [OPTIONS] MODEL [DATA]"),
         ("predict", "p2pfl predict [OPTIONS] MODEL INPUT..."),
         ("sweep", "p2pfl sweep [OPTIONS] [SWEEP]"),
         ("simulate", "p2pfl simulate [OPTIONS] [RECIPE]"),

@@ -15,6 +15,7 @@ import pytest
 
 from p2pfl.cli.experiments.project_templates import render_recipe
 from tests.support.messages import line_mentions, mentions
+from tests.support.shell import native_quotes
 
 Run = Callable[..., tuple[int, str, str]]
 
@@ -117,7 +118,7 @@ def test_vocabulary_is_copied_into_project(run: Run, monkeypatch: pytest.MonkeyP
     )
     readme = Path("study/README.md").read_text(encoding="utf-8")
     assert "| `words.txt` |" in readme
-    assert 'NAME.safetensors "A TEXT"\n' in readme
+    assert native_quotes("runs/RUN-FOLDER 'A TEXT'\n") in readme
     Path("liste.txt").unlink()
     monkeypatch.chdir("study")
     status, out, err = run("simulate", ".", "--rounds", "1", "--epochs", "1", "--workers", "1", "--json")

@@ -54,15 +54,16 @@ def test_auto_reads_a_table_as_the_explicit_options_would(tmp_path):
     assert line_mentions("\n".join(automatic.notes), "ignored", "record", "remark", "unused")
 
 
-def test_auto_ignores_names_that_seldom_repeat_unless_they_are_people(tmp_path):
-    table = patients()[["age", "ill"]].assign(car=[f"make {row % 90}x" for row in range(120)])
+def test_auto_ignores_texts_that_seldom_repeat_only_if_they_are_called_names(tmp_path):
+    table = patients()[["age", "ill"]].assign(Name=[f"make {row % 90}x" for row in range(120)])
     table.to_csv(file := tmp_path / "rows.csv", index=False)
-    assert p2pfl.load_data(file, target="ill", auto_encoding=True).train.rows.schema.names("ignored") == ("car",)
-    table.rename(columns={"car": "patient"}).to_csv(file, index=False)
-    rows = p2pfl.load_data(file, target="ill", auto_encoding=True)
-    assert set(rows.train.rows.table["patient"][rows.train.rows.positions]).isdisjoint(
-        rows.test.rows.table["patient"][rows.test.rows.positions]
-    )
+    data = p2pfl.load_data(file, target="ill", auto_encoding=True)
+    assert data.train.rows.schema.names("ignored") == ("Name",)
+    assert line_mentions("\n".join(data.notes), "ignored", "--group Name")
+    for heading in ("speaker", "occupation"):  # groups, or an input that a larger site hashes
+        table.rename(columns={"Name": heading}).to_csv(file, index=False)
+        with pytest.raises(DataError, match=heading):
+            p2pfl.load_data(file, target="ill", auto_encoding=True)
 
 
 def test_auto_takes_many_repeated_texts_for_classes(tmp_path):

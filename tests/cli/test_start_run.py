@@ -123,7 +123,7 @@ def test_resumed_peer_keeps_its_results_if_its_checkpoint_only_skipped_rounds(ro
 
 
 @pytest.mark.parametrize(
-    ("value", "text"), [(37441.2, "37440"), (2089.4, "2089"), (0.50513, "0.5051"), (2e-7, "2e-07")]
+    ("value", "text"), [(37441.2, "37441"), (2089.4, "2089"), (0.50513, "0.5051"), (2e-7, "2e-07")]
 )
 def test_error_in_large_units_has_no_exponent(value, text):
     assert format_metric(MAE, value) == format_score("mae", value) == text

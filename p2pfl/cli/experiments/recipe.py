@@ -17,7 +17,7 @@ from p2pfl.cli.output.printing import print_json, print_line
 from p2pfl.cli.output.tables import print_column_summary
 from p2pfl.command_lines import command_line
 from p2pfl.errors import P2pflError, UsageError
-from p2pfl.printable import pluralize, shell_join
+from p2pfl.printable import pluralize
 from p2pfl.recipe.read_options import read_arguments
 
 if TYPE_CHECKING:
@@ -89,7 +89,7 @@ def new(
         raise UsageError(f"cannot write {file}: {error.strerror}") from error
     console = printing.console(False)
     console.print(Text(f"Wrote {file}. Next:"))
-    print_line(console, f"  {shell_join(['p2pfl', 'sweep' if sweep else 'simulate', file])}")
+    print_line(console, f"  {command_line('sweep' if sweep else 'simulate', file)}")
     if not path.suffix:
         console.print(
             Text(f"To create a project folder with a model and data, run:  {command_line('recipe new', file + '/')}")
@@ -126,7 +126,7 @@ def _create_project(folder: Path, data: str | None, read_settings: Settings, for
     if data is not None and is_local_path(data):
         print_line(console, "The project refers to your data at its current location. The data was not copied.")
     console.print(Text("Next:", style="bold"))
-    print_line(console, f"  {shell_join(['p2pfl', 'simulate', f'{folder}/'])}")
+    print_line(console, f"  {command_line('simulate', f'{folder}/')}")
 
 
 @app.command(epilog="Example:\n\np2pfl recipe check recipe.toml")

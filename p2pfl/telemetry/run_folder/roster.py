@@ -10,7 +10,8 @@ from itertools import combinations, takewhile
 from pathlib import Path, PureWindowsPath
 from typing import Any, Literal, TypeAlias
 
-from p2pfl.printable import format_names, pluralize, printable, shell_join, shell_quote, without_period
+from p2pfl.command_lines import command_line
+from p2pfl.printable import format_names, pluralize, printable, shell_quote, without_period
 from p2pfl.storage.run_layout import BASELINES_DIR, SWEEP_RESULTS_FILE
 from p2pfl.storage.run_lock import is_run_folder_locked
 from p2pfl.telemetry.csv_text import read_records
@@ -108,7 +109,7 @@ class Roster:
             return ["To complete the sweep, start it again with the same arguments, but without a shard."]
         is_here = Path(command.directory) == Path.cwd()
         place = "" if is_here else f" in {shell_quote(command.directory)}"
-        return [f"To complete the sweep, run{place}: {shell_join(['p2pfl', 'sweep', *command.arguments])}"]
+        return [f"To complete the sweep, run{place}: {command_line('sweep', *command.arguments)}"]
 
     def to_json(self) -> list[dict[str, Any]]:
         """Return one entry of the JSON output for each run without a result."""

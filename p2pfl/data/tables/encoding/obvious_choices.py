@@ -15,10 +15,10 @@ from p2pfl.data.tables.interpreting.column_types import (
     is_free_text,
     is_id_name,
 )
-from p2pfl.data.tables.interpreting.personal import is_person_id
+from p2pfl.data.tables.interpreting.personal import is_name_heading
 from p2pfl.data.tables.interpreting.reading import Table
 from p2pfl.data.tables.parsing.rows import MAX_COLUMNS_LISTED
-from p2pfl.printable import format_names
+from p2pfl.printable import format_names, shell_quote
 
 _MIN_ROWS_PER_CLASS = 10
 _MIN_UNIQUE = 0.95  # the fraction of distinct values in a column of names or IDs, some of which are equal by chance
@@ -63,8 +63,14 @@ def _reason_to_ignore(table: Table, column: Column, keeps_empty: bool) -> str:
     if is_free_text(cells):
         return "free text"
     is_measurement = not is_id_name(column.name) and cells.astype(str).str.fullmatch(_MEASUREMENT).all()
-    may_be_groups = is_person_id(column.name) and cells.nunique() < _MIN_UNIQUE * len(cells)
-    return "" if is_measurement or may_be_groups else "names or IDs"
+    if is_measurement:
+        return ""
+    if cells.nunique() >= _MIN_UNIQUE * len(cells):
+        return "names or IDs"
+    # Other repeated texts may be groups, or codes that a larger site uses as an input.
+    if is_name_heading(column.name):
+        return f"names; if rows with equal names belong together, add --group {shell_quote(column.name)}"
+    return ""
 
 
 def _has_text_classes(table: Table) -> bool:

@@ -111,6 +111,12 @@ def is_person_id(name: str) -> bool:
     return is_person and bool(subject or words & _ID_KEYWORDS)
 
 
+def is_name_heading(name: str) -> bool:
+    """Return whether a column is called "name", without a word that says whose names it holds."""
+    words = split_column_name(name)
+    return bool(words) and words <= _GENERIC_NAME_KEYWORDS
+
+
 def has_id_word(name: str) -> bool:
     """Return whether a column name contains a word such as "id" or "mrn", or joins "id" to a unit of care."""
     return any(word in _ID_KEYWORDS or _JOINED_UNIT_ID.fullmatch(word) for word in split_column_name(name))
