@@ -19,7 +19,7 @@ from tests.support.snippets import (
 # These guides build on each other, so they run in this order on the same machines.
 GRID_GUIDES = ("grid", "grid_owners", "statistics")
 # Approximate durations of the slowest pages, which start first so that none of them is left for the end.
-DURATIONS_S = {"README.md": 120, "docs/guides/grid.md": 100, "docs/guides/fits.md": 60, "docs/guides/sweeps.md": 45}
+DURATIONS_S = {"README.md": 100, "docs/guides/grid.md": 100, "docs/guides/fits.md": 60, "docs/guides/sweeps.md": 45}
 # These guides take long, and mostly repeat what the tests of their commands cover.
 EXHAUSTIVE_GUIDES = (
     "algorithms",

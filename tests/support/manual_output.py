@@ -20,15 +20,19 @@ from tests.support.snippets import ROOT, SnippetRunner, open_runner, read_blocks
 
 OUTPUT = re.compile(r"(<!-- output: (.+) \| (.+) \| (.+) -->\n```text\n)(?s:.*?)(?=```)")
 FIGURE = re.compile(r"<!-- figure: (\S+) -->\n!\[.*\]\((\S+)\)")
-WIDTH = 100
+
+
+def wrapped(line: str) -> str:
+    """Wrap a sentence that is too long for a page as a terminal would. A command stays on one line."""
+    return line if len(line) <= 120 or "p2pfl " in line else textwrap.fill(line, 100)
 
 
 def excerpt(runner: SnippetRunner, command: str, first: str, last: str) -> str:
-    """Return a part of a command's output, with long sentences wrapped as in a terminal."""
+    """Return a part of a command's output."""
     lines = [line.rstrip() for line in next(each for each in reversed(runner.processes) if command in each.name).out]
     start = next(number for number, line in enumerate(lines) if line.lstrip().startswith(first))
     end = next(number for number, line in enumerate(lines) if number >= start and line.lstrip().startswith(last))
-    return "".join(f"{line if 'p2pfl ' in line else textwrap.fill(line, WIDTH)}\n" for line in lines[start : end + 1])
+    return "".join(f"{wrapped(line)}\n" for line in lines[start : end + 1])
 
 
 def regenerate(page: Path) -> None:

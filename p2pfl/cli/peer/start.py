@@ -483,7 +483,7 @@ def _print_dataset_summary(console: Console, builder: "LearnerBuilder") -> None:
         else pluralize(len(data.train), "training sample")
     )
     part, parts = builder.part or (0, 0)
-    partition_note = f" (this peer uses partition {part}/{parts})" if part else ""
+    partition_note = f" (this peer uses part {part}/{parts})" if part else ""
     sample_counts = f"{training}{partition_note}, {pluralize(len(data.test), 'test sample')}"
     console.print(Text(f"{data.name}: {sample_counts}, {_describe_targets(data)} to predict"))
     print_column_summary(console, data)
