@@ -96,6 +96,7 @@ class RunState:
     required_settings: dict[str, Setting] = field(default_factory=dict)  # those that the user has stated
     saved_early: ModelSaveResult | None = None  # see `final_model.save_before_leaving`
     save_lock: threading.Lock = field(default_factory=threading.Lock)
+    threads: int = 0  # this peer's share of the machine's cores, or 0 for PyTorch's default
     model_file: Path | None = None  # the file of the final model, once it is saved
     result: Result | None = None
 

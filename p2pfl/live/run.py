@@ -118,7 +118,7 @@ class LivePeerRun:
         self._other_runs: dict[str, str] = {}  # a description of one peer of each run, by the run's name
         threads = min(torch.get_num_threads(), default_thread_limit() or torch.get_num_threads())
         self._available_threads = threads if config.share_cores else 0
-        self._threads = threads if threads < torch.get_num_threads() else 0  # compute threads, 0 for PyTorch's default
+        state.threads = threads if threads < torch.get_num_threads() else 0
         self._earlier_addresses = self._load_known_addresses()
         builder = self._builder = RunBuilder(state, self._exchange, required_settings)
         self.checkpoints = RunCheckpoints(state)
@@ -131,7 +131,7 @@ class LivePeerRun:
                 builder.build,
                 builder.mask_scales,
                 lambda: state.gate,
-                lambda: self._threads,
+                lambda: state.threads,
                 builder.defer_error,
                 builder.release_weights,
             ),
@@ -339,7 +339,7 @@ class LivePeerRun:
         elif isinstance(event, StateChanged):
             self._activity = event.state
         elif isinstance(event, ViewTaken) and self._available_threads:
-            self._threads = threads_per_peer(self._access.peer, self.state.members, self._available_threads)
+            self.state.threads = threads_per_peer(self._access.peer, self.state.members, self._available_threads)
         elif isinstance(event, PeerJoined) and self._discovery is not None:
             self._discovery.mark_verified(event.other)
         elif isinstance(event, Refusal) and event.reason == "other run":

@@ -61,6 +61,20 @@ def test_saved_run_is_compared_later(tmp_path):
     assert comparison.verdict() == during
 
 
+@pytest.mark.slow
+def test_training_alone_keeps_to_the_peers_share_of_the_cores(monkeypatch):
+    monkeypatch.setattr("p2pfl.live.run.threads_per_peer", lambda *_: 1)
+    network, counts, available = LocalNetwork(), set(), torch.get_num_threads()
+    peers = [network.add(name, "logistic", samples(0, 1), samples(0, 1), share_cores=True) for name in "ab"]
+    network.run(2)
+    torch.set_num_threads(4)
+    try:
+        peers[0].comparison().add_alone(lambda: False, lambda _: counts.add(torch.get_num_threads()))
+        assert (counts, torch.get_num_threads()) == ({1}, 4)
+    finally:
+        torch.set_num_threads(available)
+
+
 def test_baseline_of_custom_learner_is_rejected():
     with pytest.raises(UsageError, match="alone"):
         Peer("a", lambda recipe: None, alone=True)

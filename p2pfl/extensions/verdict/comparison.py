@@ -2,7 +2,7 @@
 
 import copy
 from collections.abc import Callable, Iterator, Mapping
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager, nullcontext, suppress
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import TYPE_CHECKING
@@ -29,6 +29,7 @@ from p2pfl.live.state.config import PeerConfig
 from p2pfl.live.state.run_record import RunRecorder
 from p2pfl.recipe.auto import VALIDATION_FRACTION
 from p2pfl.recipe.from_settings import build_network_recipe
+from p2pfl.runtime.thread_limits import limit_threads
 from p2pfl.storage.models.model_files import ModelMetadata, read_model_metadata, read_vector
 from p2pfl.telemetry.run_folder.folder import RunFolder
 from p2pfl.types import Setting
@@ -52,6 +53,7 @@ class Comparison:
     rounds: int
     has_averaged: bool
     warn: Callable[[str], None]
+    threads: int = 0  # as in the run, because its other peers on this machine train alone at the same time
     _board: Scoreboard | None = field(default=None, init=False)
     _has_trained_alone: bool = field(default=False, init=False)
 
@@ -139,8 +141,9 @@ class Comparison:
         if self._board is None or not self.has_averaged or self._has_trained_alone:
             return
         try:
-            learner = self._train_recipe(stopped, on_round)
-            linear = None if stopped() else self._better_linear_model(learner, stopped, on_round)
+            with limit_threads(self.threads) if self.threads else nullcontext():
+                learner = self._train_recipe(stopped, on_round)
+                linear = None if stopped() else self._better_linear_model(learner, stopped, on_round)
         except TrainingError as error:
             self._board.findings.append(f"Training alone failed: {error}")
             return

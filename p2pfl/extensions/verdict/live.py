@@ -53,7 +53,7 @@ class VerdictExtension(LiveExtension):
         has_fetched_result = run.config.checkpoint is not None and run.saved_early is not None
         is_trained = bool(run.history) or has_fetched_result
         has_averaged = run.counters.totals(run.isolation.mixed_rounds).mixed > 0
-        self.comparison = Comparison(run.config, run.settings, outcome.round, has_averaged, run.warn)
+        self.comparison = Comparison(run.config, run.settings, outcome.round, has_averaged, run.warn, run.threads)
         if vector is None or not is_trained:
             return
         if run.recipe and run.recipe.personalize and may_fine_tune(run, outcome):
