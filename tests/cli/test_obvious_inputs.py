@@ -13,6 +13,7 @@ from p2pfl.errors import DataError, ModelError, SuspectData, UsageError
 from p2pfl.recipe.user_code.model_definitions import name_only_model
 from tests.support.commands import run_command
 from tests.support.messages import line_mentions, naming
+from tests.support.shell import split_command
 
 NET = "class Net(nn.Module):\n    def __init__(self):\n        self.block = Block()\n"
 BLOCK = "class Block(nn.Module):\n    pass\n"
@@ -64,6 +65,18 @@ def test_auto_ignores_texts_that_seldom_repeat_only_if_they_are_called_names(tmp
         table.rename(columns={"Name": heading}).to_csv(file, index=False)
         with pytest.raises(DataError, match=heading):
             p2pfl.load_data(file, target="ill", auto_encoding=True)
+
+
+@pytest.mark.slow
+def test_correction_for_auto_also_suits_a_site_with_other_empty_cells(run):
+    table = patients().assign(cabin=[f"C{row % 90}x" for row in range(120)])
+    table.dropna(subset="ward").to_csv("a.csv", index=False)
+    table.to_csv("b.csv", index=False)
+    flags = ("--target", "ill", "--model", "auto")
+    status, _, err = run("start", "--insecure", "--no-page", "--data", "a.csv", *flags)
+    correction = split_command(err.partition("use:  ")[2].splitlines()[0])
+    assert status == 2
+    assert run("simulate", "--data", "b.csv", *flags, *correction, "--peers", "2", "--rounds", "1")[0] == 0
 
 
 def test_auto_takes_many_repeated_texts_for_classes(tmp_path):

@@ -38,8 +38,9 @@ _DEFAULT_PARAMETERS = 101_770  # parameter count of the default model, a 784-128
 
 # Definitions of the technical terms that appear in result tables.
 _LEGEND = {
-    "consensus distance": "Mean squared distance of the peers' models from the average model. 0 means that all models "
-    "are identical. The neighbor distance shown by demo and start compares only neighbors, before averaging.",
+    "consensus distance": "Mean squared distance of the peers' models from the average model, over the last tenth of "
+    "the rounds. 0 means that all models are identical. The neighbor distance shown by demo and start compares only "
+    "neighbors, before averaging.",
     "excess training loss": "f − f*, where f is the loss of the averaged model on all training data, with weight "
     "decay. The plain training loss covers only each peer's own model and last batches, so it can be below f*.",
     "degree": "Number of neighbors that send to a peer per round.",

@@ -199,7 +199,7 @@ def _only_dataset(argument: str | None, option: str | None) -> str:
     if argument and option and argument != option:
         raise UsageError(f"two datasets were passed, {argument} and --data {option}. Remove one.")
     if not (name := argument or option):
-        raise UsageError("no dataset was passed. Name it after the model, or with --data.")
+        raise UsageError("no dataset was passed. Add its path or name to the command.")
     return name
 
 

@@ -91,6 +91,8 @@ def select_model_file(path: Path) -> Path:
     files = [file for file in files if file.stem == MEAN_MODEL] or files
     if len(files) != 1:
         found = format_names([*map(str, files)]) or "none"
-        raise UsageError(f"{path} does not contain exactly one final model (found: {found}). Pass a model file.")
+        raise UsageError(
+            f"{path} does not contain exactly one final model (found: {found}). Pass one run's folder or a model file."
+        )
     typer.echo(printable(f"using {files[0]}"), err=True)
     return files[0]

@@ -46,7 +46,9 @@ def infer_table_options(path: Path, current: ReadOptions, notes: list[str] | Non
     incomplete = [column for name, column in inputs.items() if name not in excluded and column.hasnans]
     options = ReadOptions()
     if incomplete and table.schema.missing != "drop":
-        options["missing"] = "mean" if all(column_kind(column) == "number" for column in incomplete) else "category"
+        # The choice of `auto` also suits another site, whose empty cells may be in other columns.
+        is_numeric = not current.get("auto_encoding") and all(column_kind(column) == "number" for column in incomplete)
+        options["missing"] = "mean" if is_numeric else "category"
     elif any(table.frame[name].hasnans for name in table.schema.names("target")):
         options["missing"] = "drop"
     if ignore := (*current.get("ignore", ()), *excluded):

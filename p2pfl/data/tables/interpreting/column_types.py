@@ -127,8 +127,8 @@ def unusable_column_message(name: str, column: "pd.Series[Any]") -> str:
     sample = next((cell for cell in cells.unique() if not is_number(str(cell))), cells.iloc[0])
     return (
         f"column {name!r} has {cells.nunique()} distinct text values, such as {sample!r}, but a categorical column "
-        f"can have at most {MAX_CATEGORIES}. Either {ignore_column_hint(name)}, merge its values into fewer "
-        "categories, or use --model auto, which hashes codes that repeat."
+        f"can have at most {MAX_CATEGORIES}. Either {ignore_column_hint(name)}, or merge its values into fewer "
+        "categories. With --model auto, more are allowed if they occur at least twice on average."
     )
 
 
