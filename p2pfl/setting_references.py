@@ -60,7 +60,7 @@ class Interface:
         assignment: The format of a name with its value.
         booleans: The spellings of false and true.
         renamed: The names that differ from the flags.
-        described: What to write instead of the settings that this interface lacks.
+        described: What to write instead of the settings that this interface lacks, by name, or by name and value.
     """
 
     assignment: str
@@ -109,8 +109,9 @@ class Interface:
         return ", ".join(map(self._render_reference, references)) + rest
 
     def _render_reference(self, reference: SettingReference) -> str:
-        if reference.name in self.described:
-            return self.described[reference.name]
+        for key in (" ".join([reference.name, *map(str, reference.values)]), reference.name):
+            if key in self.described:
+                return self.described[key]
         name = self.renamed.get(reference.name, reference.name)
         if not reference.values:
             return f"`{name}`"
@@ -155,7 +156,7 @@ def _unquote(word: str) -> str:
 
 TOML = Interface("{} = {}", ("false", "true"))
 PYTHON = Interface("{}={}", ("False", "True"), renamed={"peer": "peers", "run": "run_name", "wait": "wait_s"})
-PEER = replace(PYTHON, described={"part": "`seat`", "data": "data"})
+PEER = replace(PYTHON, described={"part": "`seat`", "part I/N": "partitions", "data": "data"})
 LOOP = replace(  # `p2pfl.gossip`, whose user owns the model and the optimizer
     PEER,
     described={

@@ -14,7 +14,6 @@ _OWN_DATA_NOTE = (
     "the model has learned from all sites. Tested only on this site's own mix of data, it may score below a model "
     "trained here alone. To specialize a copy, train it for one epoch at a tenth of the initial learning rate."
 )
-_COPY_NOTE = "a copy from the end of an epoch has that epoch's average. An EMA of all steps favors this site's data."
 _SAVE_ADVICE = (
     "save the model itself, once the block or the trainer has ended. An earlier file or copy, such as the best weights "
     "or an EMA, is not the common model, even if it is loaded or saved later."
@@ -69,7 +68,8 @@ def report_other_weights(result: Result, output: LoopOutput, finding: str, cause
 def report_saved_files(files: SavedFiles, output: LoopOutput, state: RunState, *, is_prepared: bool) -> None:
     """Say which weights the files have that the script has saved inside the block, or give advice if none is known."""
     if not files.writes:
-        output.tell(_COPY_NOTE if is_prepared and state.is_complete else _SAVE_ADVICE)
+        if not (is_prepared and state.is_complete):  # otherwise, every epoch ends with shared weights
+            output.tell(_SAVE_ADVICE)
     elif not all(files.epochs.values()):
         paths = [path for path in files.paths if not files.epochs[path]]  # the script may have renamed them
         names = f" ({format_names(paths, _MAX_PATHS)})" if paths else ""

@@ -201,7 +201,7 @@ def test_nodes_that_could_be_names_or_positions_are_rejected_if_that_matters():
 def test_test_file_is_a_client_only_if_it_is_listed(tmp_path, name):
     folder = write_site_files(tmp_path / "sites")
     (folder / "dent.csv").rename(folder / name)
-    with pytest.raises(DataError, match=naming(name, "clients=")):
+    with pytest.raises(DataError, match=naming(name, 'clients=["a.csv", "b.csv"]')):
         p2pfl.simulate(clients=folder, **TABLE)
     assert len(p2pfl.simulate(clients=[folder / "ashby.csv", folder / name], **TABLE).peers) == 2
 

@@ -171,6 +171,8 @@ class SnippetRunner:
             requests = [*home.glob("requests/*.json"), *home.glob("proposals/*")]
             newest = max(requests, key=lambda path: path.stat().st_mtime)
             line = ID_PLACEHOLDER.sub(newest.stem[:8], line)
+        if line.startswith("p2pfl start") and any(home.glob("networks/*/key")):  # the pages say to omit --join then
+            line = line.replace(f"--join {CODE_PLACEHOLDER} ", "")
         if CODE_PLACEHOLDER in line:
             line = line.replace(CODE_PLACEHOLDER, self._invitation_code(location))
         child = subprocess.Popen(

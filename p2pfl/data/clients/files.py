@@ -49,7 +49,7 @@ def find_clients(entries: Sequence[str]) -> list[Client]:
         raise DataError(
             f"every entry of {folder} becomes a client, so the run would train on {format_names(unpaired)}. Name a "
             "client's test file after it, as in a.csv and a_test.csv, move it out of the folder, or list the clients "
-            "that should train with --clients."
+            "that should train, as in --clients a.csv --clients b.csv."
         )
     return _pair_by_name(train_files, held_out)
 

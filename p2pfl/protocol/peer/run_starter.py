@@ -216,7 +216,7 @@ class RunStarter:
             return []
         text = (
             f"{self._layer.disseminator.display_name(peer)} trains on the same data as this peer. "
-            "Give each peer different --data. To divide one dataset, use p2pfl start --part I/N."
+            "Give each peer different --data or --part I/N."
         )
         return [Emit(Warned(peer=self._id, text=text))]
 
