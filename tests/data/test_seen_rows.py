@@ -1,5 +1,7 @@
 """Tests for recognizing the rows of a training record in later exports."""
 
+from pathlib import Path
+
 import numpy as np
 import pandas as pd
 import pytest
@@ -9,6 +11,8 @@ from p2pfl.data.sources.seen_rows import keep_sides, match_rows, record_split
 from p2pfl.storage.models.training_records import TrainingRecord
 from tests.support.patients import patients, write
 from tests.support.platforms import has_mode
+
+LETTERS = Path(__file__).parents[2] / "examples" / "lan" / "letters.csv"
 
 
 def recorded(tmp_path, frame, **options):
@@ -64,6 +68,32 @@ def test_repeated_rows_are_counted_and_new_ones_are_ambiguous(tmp_path):
     assert keep_sides(record, old.train, old.test, "test", True)[:2] == (old.train, old.test)
     new = match_rows(record, load_data(write(tmp_path / "new.csv", coarse(50, 1)), target="ill", whole=True).test)
     assert new.ambiguous.sum() == new.trained.sum() > 40
+
+
+def rows_left_out(record, file, **options):
+    matches = match_rows(record, load_data(file, whole=True, **options).test)
+    return np.flatnonzero(matches.trained & ~matches.ambiguous).tolist()
+
+
+@pytest.mark.slow
+def test_new_rows_with_correlated_columns_match_by_chance(tmp_path):
+    letters, options = pd.read_csv(LETTERS), {"target": "letter", "task": "classification"}
+    old = load_data(write(tmp_path / "old.csv", letters[:1500]), **options)
+    record_split(record := TrainingRecord(pytest.fail), old.train, old.test)
+    assert len(letters[1500:].merge(letters.iloc[old.train.rows.positions])) > 5  # equal, although they are new
+    assert rows_left_out(record, write(tmp_path / "new.csv", letters[1500:]), **options) == []
+    reused = rows_left_out(record, write(tmp_path / "mixed.csv", letters[1450:1600]), **options)
+    assert {position - 1450 for position in old.train.rows.positions if position >= 1450} <= set(reused)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("years_later", [0, 1], ids=["duplicated records", "repeated visits"])
+def test_repeats_among_the_trained_rows_do_not_hide_a_few_reused_rows(tmp_path, years_later):
+    first = patients(200)
+    record, old = recorded(tmp_path, pd.concat([first, first[:60].assign(age=first.age + years_later)]))
+    reused = first.iloc[[position for position in old.train.rows.positions if 60 <= position < 200][:3]]
+    file = write(tmp_path / "new.csv", pd.concat([reused, patients(100, seed=1)]))
+    assert rows_left_out(record, file, target="ill") == [0, 1, 2]
 
 
 @pytest.mark.slow

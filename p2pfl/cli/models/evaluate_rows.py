@@ -53,8 +53,8 @@ def select_evaluation_rows(
         _warn(warning)
     if count := int((matches.ambiguous & ~is_seen).sum()):
         _warn(
-            f"{count} of {len(data.test)} rows equal a training row. They are used, because the data has so few "
-            "distinct rows that this is expected of new rows. If they were trained on, the scores may be too high."
+            f"{count} of {len(data.test)} rows equal a training row. They are used, because as many new rows can "
+            "match by chance in this data. If they were trained on, the scores may be too high."
         )
     noun = row_noun(data)
     by_group = int(matches.same_group.sum())
@@ -65,9 +65,8 @@ def select_evaluation_rows(
             f"{pluralize(len(is_seen), noun)}{detail}. Use new data, or add --all to evaluate on them anyway."
         )
     entries = {"selection": "unseen" if record.ids else "all", "left_out": int(is_seen.sum())}
-    if record.ids:
-        _warn(f"left out {entries['left_out']} of {len(is_seen)} {noun}s that the model was trained on{detail}")
     if is_seen.any():
+        _warn(f"left out {entries['left_out']} of {len(is_seen)} {noun}s that the model was trained on{detail}")
         data = replace(data, test=select(data.test, ~is_seen))
     groups = None if data.test.rows is None else data.test.rows.groups
     if groups is not None and len({*groups}) < len(groups):

@@ -209,13 +209,15 @@ def _match_split(split: HashedSplit, examples: Examples, hasher: CellHasher, per
     similar = np.isin(new_inputs, old_inputs[:n][is_distinctive])
     log_fractions = np.log(counts / n)
     log_twins = np.log(n) + log_fractions.sum(axis=0)
+    repeats, near_twins = _count(old_inputs[:n], old_inputs[:n]), []
     for (old_cells, new_cells), log_fraction in zip(pairs, log_fractions, strict=True):
         old_rest, new_rest = (old_inputs - old_cells)[:n], new_inputs - new_cells
         is_rare = log_twins - log_fraction < np.log(_MAX_NEAR_TWINS)
-        is_alone = _count(old_rest, old_rest) == 1
+        rest_repeats = _count(old_rest, old_rest)
+        near_twins.append(is_rare & (rest_repeats > repeats))
         if (
             not per_row
-            and is_alone.mean() > 1 - _MAX_TWINS
+            and (rest_repeats == 1).mean() > 1 - _MAX_TWINS
             and np.isin(old_rest, new_rest).mean() > 0.5 > trained.sum() / n
         ):
             is_rare[:] = True  # the column has changed in most rows, as an age does from year to year
@@ -223,7 +225,7 @@ def _match_split(split: HashedSplit, examples: Examples, hasher: CellHasher, per
     has_most_rows = trained.sum() >= 0.9 * n
     matches = int((np.isin(new_inputs, old_inputs[:n]) | similar).sum())
     may_be_chance = split.excludes_chance and len(pairs) > 1 and not (per_row or has_most_rows)
-    by_chance = _max_chance_matches(old_inputs[:n], twins, len(new)) if may_be_chance else -1
+    by_chance = _max_chance_matches(repeats > 1, near_twins, twins, len(new)) if may_be_chance else -1
     is_chance = matches <= by_chance
     if is_chance:
         similar[:] = False
@@ -238,18 +240,30 @@ def _match_split(split: HashedSplit, examples: Examples, hasher: CellHasher, per
     return masks
 
 
-def _max_chance_matches(trained_inputs: Words, twins: npt.NDArray[np.float64], new_rows: int) -> int:
-    """Return how many of a file's rows may have the inputs of a trained row although all of them are new.
+def _max_chance_matches(
+    is_repeated: Mask, near_twins: list[Mask], twins: npt.NDArray[np.float64], new_rows: int
+) -> int:
+    """Return how many of a file's rows may match a trained row although all of them are new.
 
-    New rows match as often as the trained rows match each other. That rate is capped by the number of `twins` that
-    independent columns would give each trained row, since duplicated records would raise it.
+    New rows match as often as the trained rows match each other. Duplicated records and repeated visits would raise
+    that rate. Equal rows therefore count only as far as independent columns or nearly equal rows explain them.
+
+    Args:
+        is_repeated: The trained rows that have the inputs of another one.
+        near_twins: For each column, the trained rows that differ from another one only in that column.
+        twins: For each trained row, the number of equal rows that independent columns would give it.
     """
     from scipy.stats import binom
 
-    repeated = int((_count(trained_inputs, trained_inputs) > 1).sum())
-    measured = (repeated + 3 * np.sqrt(2 * repeated) + 1) / len(trained_inputs)  # three standard errors above
-    rate = min(1.0, measured, _MAX_DEPENDENCE * float(twins.mean()))
-    return int(binom.isf(_CHANCE_LEVEL, new_rows, rate))
+    def upper_rate(rows: int) -> float:
+        return float(rows + 3 * np.sqrt(2 * rows) + 1) / len(twins)  # three standard errors above
+
+    repeated = int(is_repeated.sum())
+    rate = min(upper_rate(repeated), _MAX_DEPENDENCE * float(twins.mean()))
+    other_columns = sorted(near_twins, key=np.count_nonzero)[:-1]  # repeated visits differ in one column, such as age
+    if near := int(np.any(other_columns, axis=0).sum()):
+        rate = max(rate, upper_rate(near + min(repeated, near)))
+    return int(binom.isf(_CHANCE_LEVEL, new_rows, min(1.0, rate)))
 
 
 def _positions_by_id(
