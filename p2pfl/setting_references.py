@@ -18,7 +18,7 @@ from contextlib import AbstractContextManager, contextmanager, nullcontext
 from dataclasses import dataclass, field, replace
 from typing import Any, TypeVar, cast
 
-from p2pfl.errors import P2pflError
+from p2pfl.errors import P2pflError, RecipeError
 
 Function = TypeVar("Function", bound=Callable[..., Any])
 
@@ -61,12 +61,14 @@ class Interface:
         booleans: The spellings of false and true.
         renamed: The names that differ from the flags.
         described: What to write instead of the settings that this interface lacks, by name, or by name and value.
+        errors: The errors that concern this interface's settings.
     """
 
     assignment: str
     booleans: tuple[str, str]
     renamed: Mapping[str, str] = field(default_factory=dict)
     described: Mapping[str, str] = field(default_factory=dict)
+    errors: type[P2pflError] = P2pflError
 
     def render(self, message: str) -> str:
         """Return a message with each reference to a setting in the syntax of this interface."""
@@ -77,7 +79,7 @@ class Interface:
         """Render an error of p2pfl that leaves the `with` block. Its type, attributes and traceback are kept."""
         try:
             yield
-        except P2pflError as error:
+        except self.errors as error:
             error.args = tuple(self.render(part) if isinstance(part, str) else part for part in error.args)
             raise
 
@@ -156,6 +158,7 @@ def _unquote(word: str) -> str:
 
 TOML = Interface("{} = {}", ("false", "true"))
 PYTHON = Interface("{}={}", ("False", "True"), renamed={"peer": "peers", "run": "run_name", "wait": "wait_s"})
+PROPOSAL = replace(PYTHON, errors=RecipeError)  # its other errors name flags that the data owners must use
 PEER = replace(PYTHON, described={"part": "`seat`", "part I/N": "partitions", "data": "data"})
 LOOP = replace(  # `p2pfl.gossip`, whose user owns the model and the optimizer
     PEER,

@@ -10,6 +10,7 @@ from p2pfl.events import Sink
 from p2pfl.grid.node.node import GridNode
 from p2pfl.grid.node.session import Session
 from p2pfl.grid.questions.found_datasets import FoundDatasets, search
+from p2pfl.setting_references import PROPOSAL
 from p2pfl.trust.network_key import KeyRing, NetworkKey
 from p2pfl.types import PeerId, Setting
 
@@ -103,6 +104,7 @@ class Network(Session):
         names = [f"{entry.name} of {entry.owner_name} ({entry.owner[:8]})" for entry in matches]
         return FederatedDataset(dict(zip(workers(*names), map(get_mock_data, matches), strict=True)))
 
+    @PROPOSAL.entry_point
     def propose(
         self,
         model: "nn.Module | str",

@@ -9,7 +9,7 @@ import torch
 from torch import nn
 
 import p2pfl
-from p2pfl.errors import Denied, NetworkError, UsageError
+from p2pfl.errors import Denied, NetworkError, RecipeError, UsageError
 from p2pfl.grid.catalog.cards import DatasetCard
 from p2pfl.grid.catalog.schemas import Schema
 from p2pfl.grid.client import Network
@@ -65,6 +65,15 @@ def test_remote_training_accepts_mocks_and_rejects_private_data(north: Network) 
             ]
         with pytest.raises(UsageError, match=naming("'alice'", "worker")):
             net.send("alice")  # type: ignore[arg-type]
+
+
+@pytest.mark.exhaustive
+def test_invalid_proposal_advises_keywords(north: Network) -> None:
+    with (
+        p2pfl.connect(interface=LOOPBACK, peers=north.node.addresses) as network,
+        pytest.raises(RecipeError, match=naming('compressor="top-k', 'algorithm="gossip"')),
+    ):
+        network.propose(nn.Linear(2, 1), data="#health", algorithm="choco")
 
 
 @pytest.mark.exhaustive

@@ -272,7 +272,7 @@ def propose(
         else {**run_settings, SCHEMA_KEY: msgspec.json.encode(schema).decode()},
     )
     if clip := clip_to_recommend(schema, run_settings):
-        warnings.warn(_biased_risks_warning(clip, is_private=is_private), ProposalWarning, stacklevel=3)
+        warnings.warn(_biased_risks_warning(clip, is_private=is_private), ProposalWarning, stacklevel=4)
     run = ProposedRun(session, session.run_coroutine(lambda: ask_owners(node, proposal, weights, chosen)), model)
     if is_automatic:
         run.choices = {"model": default_name, "optimizer": optimizer, "rounds": rounds, **explicit_settings}
@@ -383,7 +383,7 @@ def _select_datasets(
         if entry.owner in matches.away and (merged := compatible_schema([*entries, entry])) is not None:
             entries, schema = [*entries, entry], merged
     for warning in coding_warnings(entries):
-        warnings.warn(warning, SuspectData, stacklevel=4)
+        warnings.warn(warning, SuspectData, stacklevel=5)
     return online, entries, schema
 
 
