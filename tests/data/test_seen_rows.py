@@ -86,14 +86,29 @@ def test_new_rows_with_correlated_columns_match_by_chance(tmp_path):
     assert {position - 1450 for position in old.train.rows.positions if position >= 1450} <= set(reused)
 
 
+def changed(rows, *columns):
+    """Return the rows with one cell of each changed, in the given columns by turns."""
+    turn = np.arange(len(rows)) % len(columns)
+    return rows.assign(**{name: rows[name] + (turn == index) for index, name in enumerate(columns)})
+
+
+REPEATS = {  # the repeated rows of a table, and the rows of a later file that are not new
+    "duplicated records": lambda rows: (rows[:60], rows[200:203]),
+    "a few second visits": lambda rows: (changed(rows[:12], "age"), changed(rows[200:203], "age")),
+    "many second visits": lambda rows: (changed(rows[:200], "age", "bp"), changed(rows[200:230], "age", "bp")),
+    "corrected records": lambda rows: (changed(rows[:12], "weight", "bp"), rows[200:210]),
+}
+
+
 @pytest.mark.slow
-@pytest.mark.parametrize("years_later", [0, 1], ids=["duplicated records", "repeated visits"])
-def test_repeats_among_the_trained_rows_do_not_hide_a_few_reused_rows(tmp_path, years_later):
-    first = patients(200)
-    record, old = recorded(tmp_path, pd.concat([first, first[:60].assign(age=first.age + years_later)]))
-    reused = first.iloc[[position for position in old.train.rows.positions if 60 <= position < 200][:3]]
+@pytest.mark.parametrize("repeats", REPEATS)
+def test_repeats_among_the_trained_rows_do_not_hide_reused_rows(tmp_path, repeats):
+    repeated, reused = REPEATS[repeats](patients(400))
+    record, old = recorded(tmp_path, pd.concat([patients(400), repeated]))
     file = write(tmp_path / "new.csv", pd.concat([reused, patients(100, seed=1)]))
-    assert rows_left_out(record, file, target="ill") == [0, 1, 2]
+    expected = np.flatnonzero(reused.index.isin(old.train.rows.positions)).tolist()
+    assert expected
+    assert rows_left_out(record, file, target="ill") == expected
 
 
 @pytest.mark.slow

@@ -43,6 +43,7 @@ _MAX_TWINS, _MAX_NEAR_TWINS = 0.2, 1e-4
 _MIN_KNOWN_IDS = 10
 _CHANCE_LEVEL = 1e-3  # the probability that a file of new rows has enough matches to count as reused
 _MAX_DEPENDENCE = 20  # the factor by which correlated columns may make equal inputs more frequent
+_MAX_NEAR_SHARE = 0.1  # a table with more nearly equal rows is taken to hold repeated visits
 
 
 @dataclass(frozen=True)
@@ -223,10 +224,11 @@ def _match_split(split: HashedSplit, examples: Examples, hasher: CellHasher, per
             is_rare[:] = True  # the column has changed in most rows, as an age does from year to year
         similar |= np.isin(new_rest, old_rest[is_rare])
     has_most_rows = trained.sum() >= 0.9 * n
-    matches = int((np.isin(new_inputs, old_inputs[:n]) | similar).sum())
+    is_equal = np.isin(new_inputs, old_inputs[:n])
     may_be_chance = split.excludes_chance and len(pairs) > 1 and not (per_row or has_most_rows)
-    by_chance = _max_chance_matches(repeats > 1, near_twins, twins, len(new)) if may_be_chance else -1
-    is_chance = matches <= by_chance
+    by_chance, near_by_chance = _chance_limits(repeats > 1, near_twins, twins, len(new)) if may_be_chance else (-1, 0)
+    unexplained_near = max(0, int((similar & ~is_equal).sum()) - near_by_chance)
+    is_chance = int(is_equal.sum()) + unexplained_near <= by_chance
     if is_chance:
         similar[:] = False
         held_out &= held_out.sum() > by_chance
@@ -240,13 +242,13 @@ def _match_split(split: HashedSplit, examples: Examples, hasher: CellHasher, per
     return masks
 
 
-def _max_chance_matches(
+def _chance_limits(
     is_repeated: Mask, near_twins: list[Mask], twins: npt.NDArray[np.float64], new_rows: int
-) -> int:
-    """Return how many of a file's rows may match a trained row although all of them are new.
+) -> tuple[int, int]:
+    """Return how many rows of a file may equal a trained row, and how many may nearly do so, although all are new.
 
-    New rows match as often as the trained rows match each other. Duplicated records and repeated visits would raise
-    that rate. Equal rows therefore count only as far as independent columns or nearly equal rows explain them.
+    New rows match as often as the trained rows match each other. Duplicated records would raise that rate, so it needs
+    other evidence: columns with few values, or some rows that are nearly equal.
 
     Args:
         is_repeated: The trained rows that have the inputs of another one.
@@ -258,12 +260,16 @@ def _max_chance_matches(
     def upper_rate(rows: int) -> float:
         return float(rows + 3 * np.sqrt(2 * rows) + 1) / len(twins)  # three standard errors above
 
+    def limit(rate: float) -> int:
+        return int(binom.isf(_CHANCE_LEVEL, new_rows, min(1.0, rate)))
+
     repeated = int(is_repeated.sum())
     rate = min(upper_rate(repeated), _MAX_DEPENDENCE * float(twins.mean()))
-    other_columns = sorted(near_twins, key=np.count_nonzero)[:-1]  # repeated visits differ in one column, such as age
-    if near := int(np.any(other_columns, axis=0).sum()):
-        rate = max(rate, upper_rate(near + min(repeated, near)))
-    return int(binom.isf(_CHANCE_LEVEL, new_rows, min(1.0, rate)))
+    other_columns = sorted(near_twins, key=np.count_nonzero)[:-1]  # second visits often differ only in the age
+    near = int(np.any(other_columns, axis=0).sum())
+    if not near or np.any(near_twins, axis=0).mean() > _MAX_NEAR_SHARE:
+        return limit(rate), 0
+    return limit(max(rate, upper_rate(min(repeated, near)))), limit(upper_rate(near))
 
 
 def _positions_by_id(
