@@ -158,7 +158,7 @@ def _unquote(word: str) -> str:
 
 TOML = Interface("{} = {}", ("false", "true"))
 PYTHON = Interface("{}={}", ("False", "True"), renamed={"peer": "peers", "run": "run_name", "wait": "wait_s"})
-PROPOSAL = replace(PYTHON, errors=RecipeError)  # its other errors name flags that the data owners must use
+PROPOSAL = replace(PYTHON, errors=RecipeError)  # its other errors may name flags for the data owners
 PEER = replace(PYTHON, described={"part": "`seat`", "part I/N": "partitions", "data": "data"})
 LOOP = replace(  # `p2pfl.gossip`, whose user owns the model and the optimizer
     PEER,

@@ -35,7 +35,7 @@ def describe_participation(run: RunRecord, *, is_brief: bool = False) -> str:
             if run.possible:
                 summary = (
                     f"the training needs {run.needed} of {count} owners to start, but only {run.possible} can take "
-                    f"part, so propose it again with --owners {run.possible} (min_peers= in Python)"
+                    f"part, so propose it again with --owners {run.possible} (min_peers={run.possible} in Python)"
                 )
         case "waiting" | "approved":
             ready = sum(reply.standing.state == "approved" and not reply.unheard for reply in run.answers)

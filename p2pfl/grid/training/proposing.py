@@ -400,7 +400,7 @@ def _too_few_owners_message(min_owners: int, data: str, owners: list[DatasetCard
     names = format_names([entry.owner_name or entry.owner[:8] for entry in owners])
     return (
         f"the training needs {min_owners} owners to start, but only {len(owners)} publish {data!r} ({names}). Use "
-        f"--owners {len(owners)} (min_peers in Python), or propose it again when there are more owners."
+        f"--owners {len(owners)} (min_peers={len(owners)} in Python), or propose it again when there are more owners."
     )
 
 

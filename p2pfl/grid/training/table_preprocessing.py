@@ -87,10 +87,11 @@ async def measure_moments(
     if not to_query:
         return moments
     range_spec = " ".join(f"--range {shell_quote(f'{name}=LOW:HIGH')}" for name in to_query)
+    range_spec += f" (ranges={{{to_query[0]!r}: (LOW, HIGH)}} in Python)"
     if is_private:
         raise UsageError(
             f"no range is declared for {format_names(to_query)}, and a training with differential privacy may not "
-            f"query the exact means instead. Add {range_spec} (ranges= in Python)."
+            f"query the exact means instead. Add {range_spec}."
         )
     try:
         answer = await request_statistics(node, entries, dict.fromkeys(to_query))
@@ -100,8 +101,8 @@ async def measure_moments(
             f"cannot scale {format_names(to_query)} consistently across owners, because no range is declared and the "
             f"query for the overall mean and standard deviation failed:\n{refusal.summary}",
             refusal.reasons,
-            f"Specify the ranges with {range_spec} (ranges= in Python). Alternatively, the owners can declare the "
-            f"ranges with {command_line('dataset update', 'NAME', '--column', to_query[0] + '=LOW:HIGH')}, or allow "
-            "statistics in their policies.",
+            f"Specify the ranges with {range_spec}. Alternatively, the owners can declare the ranges with "
+            f"{command_line('dataset update', 'NAME', '--column', to_query[0] + '=LOW:HIGH')}, or allow statistics in "
+            "their policies.",
         ) from error
     return moments | {name: (statistics.mean, statistics.std or 1.0) for name, statistics in answer.columns.items()}
