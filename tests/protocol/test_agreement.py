@@ -141,6 +141,19 @@ def test_outage_pauses_the_run(silent):
         assert sum(event.missing == event.neighbors for event in node.find_events(RoundFinished)) <= 3
 
 
+@pytest.mark.slow
+def test_first_peers_to_meet_after_an_outage_dial_the_third_at_once():
+    net = network(3, rounds=20, topology="complete", common_model=True)
+    net.run_to_round(1)
+    for node in net.nodes:
+        net.links.partition(node, silent=False)
+    wait(net, 20)
+    net.links.heal()
+    net.run(when=lambda: any(node.ends for node in net.nodes))
+    wait(net, 0.1)
+    assert all(node.ends for node in net.nodes)
+
+
 def test_survivor_of_two_keeps_its_own_model_after_the_limit():
     net = VirtualNetwork(min_peers=2, rounds=20, common_model=True)
     net.quorum_wait_s = 30

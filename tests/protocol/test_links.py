@@ -61,6 +61,17 @@ def test_abandoned_target_is_dialed_again_once_reported_as_member() -> None:
     assert [dial.key for dial in links.start_due_dials(60.0)] == [BOB]
 
 
+def test_retry_during_a_dial_skips_the_next_backoff_once() -> None:
+    links = LinkTable(ME, "home")
+    links.add_target(BOB, ("10.0.0.2:7470",), 0.0, is_member=True)
+    fail_all_dials(links, until=20.0)
+    assert links.start_due_dials(60.0)
+    links.retry(BOB, 61.0)
+    assert not links.start_due_dials(61.0)
+    links.record_dial_failure(BOB, 62.0)
+    assert fail_all_dials(links, until=72.0, now=62.0) == [(62.0, BOB)]
+
+
 def test_dead_member_is_forgotten_unless_user_specified() -> None:
     links = LinkTable(ME, "home")
     links.add_target(BOB, ("203.0.113.7:80",), 0.0, is_member=True)

@@ -42,6 +42,7 @@ _MIN_URGENT_REFUTATION_INTERVAL_S = 0.5  # must be well below half the suspicion
 # Delay of a refutation while other peers are considered dead. The report may come from the other side of a partition,
 # so this peer tries to reconnect first.
 PARTITION_GRACE_S = 7.0
+_SAME_OUTAGE_S = 10.0  # connections that are lost within this time of each other are taken to have one cause
 _MIN_NOTIFY_INTERVAL_S = 1.0  # minimum interval between notifying the same peer that it is reported dead
 
 
@@ -80,7 +81,7 @@ class Disseminator:
         self._contacts = contacts
         self._greeted_peers: dict[PeerId, None] = {}  # peers that sent a hello; the table retains them longer
         self._reporters: dict[PeerId, set[PeerId]] = {}  # members that reported each unconfirmed peer
-        self._disconnected: set[PeerId] = set()  # peers whose last connection was lost
+        self._disconnected_at: dict[PeerId, float] = {}  # peers whose last connection was lost
         self._presumed_dead: dict[PeerId, int | None] = {}  # first round of each peer declared dead and not seen since
         self._losing_side: dict[PeerId, int] = {}  # incarnations of the peers on this side of a lost partition
         self._losing_side_until = 0.0
@@ -336,7 +337,8 @@ class Disseminator:
         self._greeted_peers[peer] = None
         if len(self._greeted_peers) > MAX_MEMBERS:
             del self._greeted_peers[next(iter(self._greeted_peers))]
-        self._disconnected.discard(peer)
+        if (lost_at := self._disconnected_at.pop(peer, None)) is not None:
+            self._redial_after_outage(lost_at, now)
         self._reporters.pop(peer, None)
         local_record = self._table.me
         if peer not in self._presumed_dead:
@@ -359,6 +361,15 @@ class Disseminator:
         self._presumed_dead.pop(peer, None)
         return changes
 
+    def _redial_after_outage(self, began_at: float, now: float) -> None:
+        """Dial the peers that were lost together with one that has returned, since they are probably reachable too.
+
+        Otherwise the first peers to meet could finish a short run while the others wait for their next attempt.
+        """
+        for peer, lost_at in self._disconnected_at.items():
+            if abs(lost_at - began_at) <= _SAME_OUTAGE_S:
+                self._links.retry(peer, now)
+
     def must_rejoin(self, peer: PeerId, now: float) -> bool:
         """Return whether a peer was on this peer's losing side of a partition and has yet to rejoin the run."""
         member = self._table.get(peer)
@@ -374,7 +385,7 @@ class Disseminator:
     def handle_disconnect(self, peer: PeerId, now: float) -> None:
         """Schedule a reconnection attempt to a peer whose last connection was lost."""
         member = self._table.get(peer)
-        self._disconnected.add(peer)
+        self._disconnected_at[peer] = now
         if is_active(member) and self._is_dialed(peer):
             self._links.add_target(peer, member.addresses, now, is_member=True)
             self._links.retry(peer, now)
@@ -404,7 +415,8 @@ class Disseminator:
             return self._links.is_connected(peer)
         if member is None or member.state != "member" or member.since is None or member.since > round:
             return False
-        return self._links.is_connected(peer) or not (peer in self._disconnected or self._links.last_dial_failed(peer))
+        is_lost = peer in self._disconnected_at or self._links.last_dial_failed(peer)
+        return self._links.is_connected(peer) or not is_lost
 
     def display_name(self, peer: PeerId) -> str:
         return self._table.display_name(peer)

@@ -59,6 +59,7 @@ class _DialTarget:
     failures: int = 0
     was_refused: bool = False  # whether the last failed dial found no process listening
     is_dialing: bool = False
+    is_retry_pending: bool = False  # a retry was requested while the current dial was in progress
     is_dial_outdated: bool = False  # a newer incarnation was reported after the latest dial started
     is_member: bool = False  # the peer has sent a hello, or several members have reported it
     dial_once: bool = False  # reported by only one member, so a false report costs one dial
@@ -153,9 +154,13 @@ class LinkTable:
                 self._targets[peer].dial_once = True
 
     def retry(self, key: str, now: float) -> None:
-        """Dial a peer again immediately, unless its backoff was already skipped within the last few seconds."""
-        if key in self._targets:
-            self._expedite(self._targets[key], now)
+        """Dial a peer again immediately, unless its backoff was already skipped within the last few seconds.
+
+        If a dial is in progress, the new one starts when that fails. It may have begun before the peer was reachable.
+        """
+        if (target := self._targets.get(key)) is not None:
+            target.is_retry_pending = target.is_dialing
+            self._expedite(target, now)
 
     def _expedite(self, target: _DialTarget, now: float) -> None:
         if target.next_dial_at > now and now - target.expedited_at >= MIN_EXPEDITE_INTERVAL_S:
@@ -278,6 +283,7 @@ class LinkTable:
         if target is None:
             return
         self.change_count += 1
+        is_retry_pending = target.is_retry_pending
         self._finish_dial(target, now)
         target.was_refused = refused
         if target.failing_since is None:
@@ -295,10 +301,12 @@ class LinkTable:
         if target.is_spare_bridge and not target.is_member:
             target.next_dial_at += _SPARE_BRIDGE_DELAY_S
         target.failures += 1
+        if is_retry_pending:
+            self._expedite(target, now)
         self._schedule_scan(max(target.next_dial_at, self._budget_for(target).next_available_at(now)))
 
     def _finish_dial(self, target: _DialTarget, now: float = -inf) -> None:
-        target.is_dialing = False
+        target.is_dialing = target.is_retry_pending = False
         if target.budget is not None:
             if not target.budget.has_free_slot:
                 self._schedule_scan(now)  # other targets may be waiting for this slot
