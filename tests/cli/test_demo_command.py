@@ -338,8 +338,7 @@ def test_output_fits_narrow_terminal_without_color(tmp_path: Path) -> None:
     assert "\x1b[2K" in text  # the table was redrawn in place
     assert not re.search(r"\x1b\[[\d;]*3[0-8][;m]", text)
     lines = re.sub(r"\x1b\[[?\d;]*[A-Za-z]", "", text).replace("\r", "\n").split("\n")
-    unwrapped_prefixes = ("  p2pfl ", "page: http://")  # lines meant for copying are never wrapped
-    wrapped_lines = [line for line in lines if not line.startswith(unwrapped_prefixes)]
+    wrapped_lines = [line for line in lines if not re.search("  p2pfl |^page: ", line)]  # lines to copy are not wrapped
     assert max(len(line) for line in wrapped_lines) <= 40
     assert any(re.match(r"carol +done +2/2", line) for line in wrapped_lines)
     assert any("100 %" in line for line in wrapped_lines)

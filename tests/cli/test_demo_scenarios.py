@@ -150,9 +150,7 @@ def test_private_hospital_demo_shows_cost_and_prompts_for_patient(tmp_path):
         assert process.wait(60 * SLACK) == 0  # the process has closed the terminal
     assert line_mentions(output, "protecting each patient", "differential privacy")
     assert line_mentions(output, "Without noise", "can reconstruct")
-    assert re.search(
-        r"to make predictions:  p2pfl predict \S+models/cleveland.safetensors NEW.csv$", output, re.MULTILINE
-    )
+    assert re.search(r"to make predictions:  p2pfl predict \S+models/cleveland.safetensors NEW.csv\r\n", output)
     assert "not medical advice" in output
     assert "Traceback" not in output
 

@@ -102,4 +102,4 @@ def test_local_network_logs_warnings_without_flags(settings, fact, count, caplog
         network.add(name, torch.nn.Linear(2, 2), data)
     network.run(1)
     assert sum(mentions(message, fact) for message in caplog.messages) == count
-    assert "--" not in caplog.text
+    assert not any("--" in message for message in caplog.messages)
