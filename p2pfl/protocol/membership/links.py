@@ -156,7 +156,7 @@ class LinkTable:
     def retry(self, key: str, now: float) -> None:
         """Dial a peer again immediately, unless its backoff was already skipped within the last few seconds.
 
-        If a dial is in progress, the new one starts when that fails. It may have begun before the peer was reachable.
+        A dial in progress may have begun during an outage. If it gets no answer, the new one follows it.
         """
         if (target := self._targets.get(key)) is not None:
             target.is_retry_pending = target.is_dialing
@@ -301,7 +301,7 @@ class LinkTable:
         if target.is_spare_bridge and not target.is_member:
             target.next_dial_at += _SPARE_BRIDGE_DELAY_S
         target.failures += 1
-        if is_retry_pending:
+        if is_retry_pending and not refused:
             self._expedite(target, now)
         self._schedule_scan(max(target.next_dial_at, self._budget_for(target).next_available_at(now)))
 
