@@ -97,6 +97,10 @@ REPEATS = {  # the repeated rows of a table, and the rows of a later file that a
     "a few second visits": lambda rows: (changed(rows[:12], "age"), changed(rows[200:203], "age")),
     "many second visits": lambda rows: (changed(rows[:200], "age", "bp"), changed(rows[200:230], "age", "bp")),
     "corrected records": lambda rows: (changed(rows[:12], "weight", "bp"), rows[200:210]),
+    "corrected records and later visits": lambda rows: (
+        changed(rows[:12], "weight", "bp"),
+        changed(rows[200:215], "age"),
+    ),
 }
 
 

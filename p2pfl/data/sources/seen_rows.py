@@ -210,7 +210,8 @@ def _match_split(split: HashedSplit, examples: Examples, hasher: CellHasher, per
     similar = np.isin(new_inputs, old_inputs[:n][is_distinctive])
     log_fractions = np.log(counts / n)
     log_twins = np.log(n) + log_fractions.sum(axis=0)
-    repeats, near_twins = _count(old_inputs[:n], old_inputs[:n]), []
+    is_equal = np.isin(new_inputs, old_inputs[:n])
+    repeats, near_twins, near_matches = _count(old_inputs[:n], old_inputs[:n]), [], []
     for (old_cells, new_cells), log_fraction in zip(pairs, log_fractions, strict=True):
         old_rest, new_rest = (old_inputs - old_cells)[:n], new_inputs - new_cells
         is_rare = log_twins - log_fraction < np.log(_MAX_NEAR_TWINS)
@@ -222,11 +223,14 @@ def _match_split(split: HashedSplit, examples: Examples, hasher: CellHasher, per
             and np.isin(old_rest, new_rest).mean() > 0.5 > trained.sum() / n
         ):
             is_rare[:] = True  # the column has changed in most rows, as an age does from year to year
-        similar |= np.isin(new_rest, old_rest[is_rare])
+        is_near = np.isin(new_rest, old_rest[is_rare])
+        near_matches.append(is_near & ~is_equal)
+        similar |= is_near
     has_most_rows = trained.sum() >= 0.9 * n
-    is_equal = np.isin(new_inputs, old_inputs[:n])
     may_be_chance = split.excludes_chance and len(pairs) > 1 and not (per_row or has_most_rows)
-    by_chance, near_by_chance = _chance_limits(repeats > 1, near_twins, twins, len(new)) if may_be_chance else (-1, 0)
+    by_chance, near_by_chance = (
+        _chance_limits(repeats > 1, near_twins, twins, near_matches) if may_be_chance else (-1, 0)
+    )
     unexplained_near = max(0, int((similar & ~is_equal).sum()) - near_by_chance)
     is_chance = int(is_equal.sum()) + unexplained_near <= by_chance
     if is_chance:
@@ -243,7 +247,7 @@ def _match_split(split: HashedSplit, examples: Examples, hasher: CellHasher, per
 
 
 def _chance_limits(
-    is_repeated: Mask, near_twins: list[Mask], twins: npt.NDArray[np.float64], new_rows: int
+    is_repeated: Mask, near_twins: list[Mask], twins: npt.NDArray[np.float64], near_matches: list[Mask]
 ) -> tuple[int, int]:
     """Return how many rows of a file may equal a trained row, and how many may nearly do so, although all are new.
 
@@ -254,6 +258,7 @@ def _chance_limits(
         is_repeated: The trained rows that have the inputs of another one.
         near_twins: For each column, the trained rows that differ from another one only in that column.
         twins: For each trained row, the number of equal rows that independent columns would give it.
+        near_matches: For each column, the file's rows that differ from a trained row only in that column.
     """
     from scipy.stats import binom
 
@@ -261,7 +266,7 @@ def _chance_limits(
         return float(rows + 3 * np.sqrt(2 * rows) + 1) / len(twins)  # three standard errors above
 
     def limit(rate: float) -> int:
-        return int(binom.isf(_CHANCE_LEVEL, new_rows, min(1.0, rate)))
+        return int(binom.isf(_CHANCE_LEVEL, len(near_matches[0]), min(1.0, rate)))
 
     repeated = int(is_repeated.sum())
     rate = min(upper_rate(repeated), _MAX_DEPENDENCE * float(twins.mean()))
@@ -269,7 +274,11 @@ def _chance_limits(
     near = int(np.any(other_columns, axis=0).sum())
     if not near or np.any(near_twins, axis=0).mean() > _MAX_NEAR_SHARE:
         return limit(rate), 0
-    return limit(max(rate, upper_rate(min(repeated, near)))), limit(upper_rate(near))
+    explained_by_column = [  # chance affects the same columns as among the trained rows
+        min(int(matches.sum()), limit(upper_rate(int(trained.sum()))))
+        for matches, trained in zip(near_matches, near_twins, strict=True)
+    ]
+    return limit(max(rate, upper_rate(min(repeated, near)))), min(limit(upper_rate(near)), sum(explained_by_column))
 
 
 def _positions_by_id(
