@@ -61,15 +61,16 @@ def test_abandoned_target_is_dialed_again_once_reported_as_member() -> None:
     assert [dial.key for dial in links.start_due_dials(60.0)] == [BOB]
 
 
-def test_retry_during_a_dial_skips_the_next_backoff_once() -> None:
+@pytest.mark.parametrize(("refused", "dials"), [(False, [(62.0, BOB)]), (True, [])])
+def test_retry_during_an_unanswered_dial_skips_the_next_backoff_once(refused, dials) -> None:
     links = LinkTable(ME, "home")
     links.add_target(BOB, ("10.0.0.2:7470",), 0.0, is_member=True)
     fail_all_dials(links, until=20.0)
     assert links.start_due_dials(60.0)
     links.retry(BOB, 61.0)
     assert not links.start_due_dials(61.0)
-    links.record_dial_failure(BOB, 62.0)
-    assert fail_all_dials(links, until=72.0, now=62.0) == [(62.0, BOB)]
+    links.record_dial_failure(BOB, 62.0, refused=refused)
+    assert fail_all_dials(links, until=72.0, now=62.0) == dials
 
 
 def test_dead_member_is_forgotten_unless_user_specified() -> None:
