@@ -211,7 +211,9 @@ def _match_split(split: HashedSplit, examples: Examples, hasher: CellHasher, per
     log_fractions = np.log(counts / n)
     log_twins = np.log(n) + log_fractions.sum(axis=0)
     is_equal = np.isin(new_inputs, old_inputs[:n])
-    repeats, near_twins, near_matches = _count(old_inputs[:n], old_inputs[:n]), [], []
+    repeats = _count(old_inputs[:n], old_inputs[:n])
+    near_twins: list[Mask] = []
+    near_matches: list[Mask] = []
     for (old_cells, new_cells), log_fraction in zip(pairs, log_fractions, strict=True):
         old_rest, new_rest = (old_inputs - old_cells)[:n], new_inputs - new_cells
         is_rare = log_twins - log_fraction < np.log(_MAX_NEAR_TWINS)
