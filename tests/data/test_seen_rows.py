@@ -86,6 +86,38 @@ def test_new_rows_with_correlated_columns_match_by_chance(tmp_path):
     assert {position - 1450 for position in old.train.rows.positions if position >= 1450} <= set(reused)
 
 
+def correlated(count, columns, noise, scale, seed):
+    """Return independent rows whose integer inputs depend on two hidden factors."""
+    rng = np.random.default_rng(seed)
+    factors, loadings = rng.normal(size=(count, 2)), np.random.default_rng(columns).normal(size=(2, columns))
+    inputs = (scale * factors @ loadings + rng.normal(0, noise, (count, columns))).round().astype(int)
+    return pd.DataFrame(inputs).add_prefix("x").assign(ill=np.where(factors[:, 0] > 0, "yes", "no"))
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    "shape",
+    [(1, 0.3, 2), (1, 0.3, 50), (8, 0.15, 2), (12, 0.25, 2), (24, 0.15, 2)],
+    ids=["few values", "one column", "mostly equal rows", "mostly near rows", "wide"],
+)
+def test_independent_rows_are_all_used_and_the_training_file_is_caught(tmp_path, shape):
+    record, old = recorded(tmp_path, correlated(400, *shape, seed=0))
+    file = write(tmp_path / "new.csv", correlated(600, *shape, seed=1))
+    assert match_rows(record, load_data(file, target="ill", whole=True).test).ambiguous.any()
+    assert rows_left_out(record, file, target="ill") == []
+    assert len(rows_left_out(record, tmp_path / "old.csv", target="ill")) == len(old.train)
+
+
+@pytest.mark.slow
+def test_grown_export_loses_only_its_trained_rows(tmp_path):
+    letters, options = pd.read_csv(LETTERS), {"target": "letter", "task": "classification"}
+    old = load_data(write(tmp_path / "old.csv", letters[:1500]), **options)
+    record_split(record := TrainingRecord(pytest.fail), old.train, old.test)
+    left_out = rows_left_out(record, LETTERS, **options)
+    assert len(left_out) == len(old.train)
+    assert max(left_out) < 1500
+
+
 def changed(rows, *columns):
     """Return the rows with one cell of each changed, in the given columns by turns."""
     turn = np.arange(len(rows)) % len(columns)
@@ -97,6 +129,10 @@ REPEATS = {  # the repeated rows of a table, and the rows of a later file that a
     "a few second visits": lambda rows: (changed(rows[:12], "age"), changed(rows[200:203], "age")),
     "many second visits": lambda rows: (changed(rows[:200], "age", "bp"), changed(rows[200:230], "age", "bp")),
     "corrected records": lambda rows: (changed(rows[:12], "weight", "bp"), rows[200:210]),
+    "corrected records and further corrections": lambda rows: (
+        changed(rows[:12], "weight", "bp"),
+        changed(rows[200:205], "weight", "bp"),
+    ),
     "corrected records and later visits": lambda rows: (
         changed(rows[:12], "weight", "bp"),
         changed(rows[200:215], "age"),

@@ -53,8 +53,8 @@ def select_evaluation_rows(
         _warn(warning)
     if count := int((matches.ambiguous & ~is_seen).sum()):
         _warn(
-            f"{count} of {len(data.test)} rows equal a training row. They are used, because this many matches can "
-            "occur by chance. If they were trained on, remove them, because the scores may be too high."
+            f"{count} of {len(data.test)} rows equal a training row or differ from one in a single column. They are "
+            "used, because this many matches can occur by chance. If they were trained on, the scores may be too high."
         )
     noun = row_noun(data)
     by_group = int(matches.same_group.sum())

@@ -6,9 +6,8 @@ in another file format, and by its file, which is the same at another input size
 """
 
 from dataclasses import dataclass
-from functools import reduce
 from itertools import repeat
-from typing import TYPE_CHECKING, Any, TypeAlias
+from typing import TYPE_CHECKING, Any
 
 import msgspec
 import numpy as np
@@ -19,6 +18,7 @@ from p2pfl.data.examples import Examples, is_sequences
 from p2pfl.data.lazy_examples import LazyExamples
 from p2pfl.data.source_rows import SourceRows
 from p2pfl.data.sources.row_values import hash_column, round_at_precisions, round_half_up
+from p2pfl.data.sources.similar_rows import Mask, TrainedInputs, count_among, covers_beyond_chance
 from p2pfl.data.tables.interpreting.personal import find_group_column
 from p2pfl.data.tables.splitting.split import group_keys
 from p2pfl.printable import pluralize, shell_quote
@@ -29,8 +29,6 @@ from p2pfl.storage.models.training_records import HashedSplit, TrainingRecord
 if TYPE_CHECKING:
     import pandas as pd
 
-Mask: TypeAlias = npt.NDArray[np.bool_]
-
 _EXACT = -1000  # the precision level of cells that are not numbers
 # What identifies a sample. `_INPUTS` and `_FILE` also serve as column IDs.
 _CELLS = -1
@@ -38,12 +36,7 @@ _INPUTS = 0
 _FILE = 1
 _MAX_ROUNDED_CELLS = 1 << 18  # a larger table is recorded at its finest precision only
 _MAX_CELLS, _MIN_COLUMNS = 1 << 21, 8  # a larger table is recorded by the columns with the most distinct values
-# Limits for the expected number of other people with the same inputs, and with the same inputs except for one.
-_MAX_TWINS, _MAX_NEAR_TWINS = 0.2, 1e-4
 _MIN_KNOWN_IDS = 10
-_CHANCE_LEVEL = 1e-3  # the probability that a file of new rows has enough matches to count as reused
-_MAX_DEPENDENCE = 20  # the factor by which correlated columns may make equal inputs more frequent
-_MAX_NEAR_SHARE = 0.1  # a table with more nearly equal rows is taken to hold repeated visits
 
 
 @dataclass(frozen=True)
@@ -54,7 +47,7 @@ class RowMatches:
         trained: The rows that were trained on.
         held_out: The rows that were held out.
         same_group: The rows of a group that was trained on.
-        ambiguous: The rows that equal a trained row, if as many new rows could do so by chance.
+        ambiguous: The rows that equal or nearly equal a trained row, if as many new rows could do so by chance.
         warnings: Messages for the user about what could not be compared.
     """
 
@@ -193,94 +186,64 @@ def _match_split(split: HashedSplit, examples: Examples, hasher: CellHasher, per
         masks[2] = np.isin(groups, _words(split.groups)[:n])
     if not pairs:
         return masks
-    old_inputs, new_inputs = (reduce(np.add, side) for side in zip(*pairs, strict=True))
-    old, new = old_inputs + _words(split.targets), new_inputs + _hash_targets(examples, hasher)
+    old_cells, new_cells = (np.array(side) for side in zip(*pairs, strict=True))
+    old, new = old_cells.sum(axis=0) + _words(split.targets), new_cells.sum(axis=0) + _hash_targets(examples, hasher)
     if is_grouped := bool(len(groups) and split.groups):
         old, new = old + _words(split.groups), new + groups
-    in_trained, in_held_out = _count(new, old[:n]), _count(new, old[n:])
+    in_trained, in_held_out = count_among(new, old[:n]), count_among(new, old[n:])
     if per_row:  # a row that was on both sides stays where the split puts it
         trained, held_out = (in_trained > 0) & (in_held_out == 0), (in_held_out > 0) & (in_trained == 0)
     else:
         trained = _occurrence(new) < in_trained
         held_out = ~trained & (_occurrence(new[::-1])[::-1] < in_held_out)
-    # A changed row is recognized if chance would rarely give another row the same cells, taken as independent.
-    counts = np.array([_count(cells[:n], cells[:n]) for cells, _ in pairs])
-    twins = n * np.prod((counts - 1) / n, axis=0)
-    is_distinctive = twins < _MAX_TWINS
-    similar = np.isin(new_inputs, old_inputs[:n][is_distinctive])
-    log_fractions = np.log(counts / n)
-    log_twins = np.log(n) + log_fractions.sum(axis=0)
-    is_equal = np.isin(new_inputs, old_inputs[:n])
-    repeats = _count(old_inputs[:n], old_inputs[:n])
-    near_twins: list[Mask] = []
-    near_matches: list[Mask] = []
-    for (old_cells, new_cells), log_fraction in zip(pairs, log_fractions, strict=True):
-        old_rest, new_rest = (old_inputs - old_cells)[:n], new_inputs - new_cells
-        is_rare = log_twins - log_fraction < np.log(_MAX_NEAR_TWINS)
-        rest_repeats = _count(old_rest, old_rest)
-        near_twins.append(is_rare & (rest_repeats > repeats))
-        if (
-            not per_row
-            and (rest_repeats == 1).mean() > 1 - _MAX_TWINS
-            and np.isin(old_rest, new_rest).mean() > 0.5 > trained.sum() / n
-        ):
-            is_rare[:] = True  # the column has changed in most rows, as an age does from year to year
-        is_near = np.isin(new_rest, old_rest[is_rare])
-        near_matches.append(is_near & ~is_equal)
-        similar |= is_near
+    inputs = TrainedInputs(old_cells[:, :n])
+    is_equal = inputs.equal(new_cells)
+    near = inputs.equal_without_column(new_cells, detect_changed_column=not per_row and trained.sum() < n / 2)
+    similar = inputs.equal(new_cells, only_distinctive=True) | near.any(axis=0)
+    has_few_distinct_rows = inputs.is_distinctive.mean() < 0.5
     has_most_rows = trained.sum() >= 0.9 * n
-    may_be_chance = split.excludes_chance and len(pairs) > 1 and not (per_row or has_most_rows)
-    by_chance, near_by_chance = (
-        _chance_limits(repeats > 1, near_twins, twins, near_matches) if may_be_chance else (-1, 0)
-    )
-    unexplained_near = max(0, int((similar & ~is_equal).sum()) - near_by_chance)
-    is_chance = int(is_equal.sum()) + unexplained_near <= by_chance
-    if is_chance:
-        similar[:] = False
-        held_out &= held_out.sum() > by_chance
+    if has_most_rows and has_few_distinct_rows and split.excludes_chance:
+        has_most_rows = covers_beyond_chance(old, new)
+    is_corrected_export = has_most_rows and trained.sum() < n  # its missing rows explain the similar ones
+    by_chance = np.zeros_like(similar)
+    if split.excludes_chance and _can_match_by_chance(split, len(pairs)) and not (per_row or is_corrected_export):
+        # In an export that has grown, only the added rows are in question.
+        in_question = ~(trained | held_out) if has_most_rows else np.ones_like(similar)
+        by_chance, equal_limit = _chance_matches(inputs, is_equal, near & ~is_equal, in_question)
+        if not has_most_rows and held_out.sum() <= equal_limit:
+            held_out[:] = False
+    chance_similar, similar = similar & by_chance, similar & ~by_chance
     if not per_row and (positions := _positions_by_id(split, examples, pairs, hasher)) is not None:
         similar |= (positions >= 0) & (positions < n)
         held_out |= (positions >= n) & ~trained
     similar &= (in_held_out == 0) if per_row else ~held_out
-    has_few_distinct_rows = is_distinctive.mean() < 0.5 and not has_most_rows
+    chance_copies = trained & (by_chance | (has_few_distinct_rows and not has_most_rows)) & (not is_grouped)
     masks[0], masks[1] = trained | similar, held_out
-    masks[3] = trained & ~similar & ((has_few_distinct_rows or is_chance) and not is_grouped)
+    masks[3] = (chance_copies | (chance_similar & ~trained & ~held_out)) & ~similar
     return masks
 
 
-def _chance_limits(
-    is_repeated: Mask, near_twins: list[Mask], twins: npt.NDArray[np.float64], near_matches: list[Mask]
-) -> tuple[int, int]:
-    """Return how many rows of a file may equal a trained row, and how many may nearly do so, although all are new.
+def _can_match_by_chance(split: HashedSplit, common_columns: int) -> bool:
+    """Return whether the samples are table rows with several inputs or a number. Equal texts or images are copies."""
+    return common_columns > 1 or any(_EXACT not in levels for levels in split.columns.values())
 
-    New rows match as often as the trained rows match each other. Duplicated records would raise that rate, so it needs
-    other evidence: columns with few values, or some rows that are nearly equal.
+
+def _chance_matches(inputs: TrainedInputs, is_equal: Mask, near: Mask, in_question: Mask) -> tuple[Mask, int]:
+    """Return the matches that chance explains. Also return the limit for equal rows if it explains all, or else 0.
 
     Args:
-        is_repeated: The trained rows that have the inputs of another one.
-        near_twins: For each column, the trained rows that differ from another one only in that column.
-        twins: For each trained row, the number of equal rows that independent columns would give it.
-        near_matches: For each column, the file's rows that differ from a trained row only in that column.
+        is_equal: The rows with the inputs of a trained row.
+        near: For each column, the rows that differ from a trained row only in that column.
+        in_question: The rows that may be new.
     """
-    from scipy.stats import binom
-
-    def upper_rate(rows: int) -> float:
-        return float(rows + 3 * np.sqrt(2 * rows) + 1) / len(twins)  # three standard errors above
-
-    def limit(rate: float) -> int:
-        return int(binom.isf(_CHANCE_LEVEL, len(near_matches[0]), min(1.0, rate)))
-
-    repeated = int(is_repeated.sum())
-    rate = min(upper_rate(repeated), _MAX_DEPENDENCE * float(twins.mean()))
-    other_columns = sorted(near_twins, key=np.count_nonzero)[:-1]  # second visits often differ only in the age
-    near = int(np.any(other_columns, axis=0).sum())
-    if not near or np.any(near_twins, axis=0).mean() > _MAX_NEAR_SHARE:
-        return limit(rate), 0
-    explained_by_column = [  # chance affects the same columns as among the trained rows
-        min(int(matches.sum()), limit(upper_rate(int(trained.sum()))))
-        for matches, trained in zip(near_matches, near_twins, strict=True)
-    ]
-    return limit(max(rate, upper_rate(min(repeated, near)))), min(limit(upper_rate(near)), sum(explained_by_column))
+    is_equal, is_near = is_equal & in_question, near.any(axis=0) & in_question
+    if not in_question.any():
+        return is_equal, 0
+    limits = inputs.chance_limits(near[:, in_question])
+    unexplained_near = max(0, int(is_near.sum()) - limits.near)
+    if int(is_equal.sum()) + unexplained_near <= limits.equal:
+        return is_equal | is_near, limits.equal
+    return is_near & (unexplained_near == 0), 0
 
 
 def _positions_by_id(
@@ -296,7 +259,7 @@ def _positions_by_id(
             positions = np.array([by_id.get(key, -1) for key in _hash_ids(examples.rows, name, hasher).tolist()])
             known = np.flatnonzero(positions >= 0)
             for old, new in pairs if len(known) >= _MIN_KNOWN_IDS else ():
-                chance = _count(new[known], old).mean() / len(old)
+                chance = count_among(new[known], old).mean() / len(old)
                 if (old[positions[known]] == new[known]).mean() > 0.5 + chance:
                     return positions
     return None
@@ -403,12 +366,6 @@ def _lacks_groups(examples: Examples) -> bool:
 
 def _words(stored: bytes) -> Words:
     return np.frombuffer(stored, dtype=np.uint64)
-
-
-def _count(values: Words, among: Words) -> npt.NDArray[np.int64]:
-    """Return how often each value occurs in `among`."""
-    among = np.sort(among)
-    return np.searchsorted(among, values, "right") - np.searchsorted(among, values, "left")
 
 
 def _occurrence(values: Words) -> npt.NDArray[np.int64]:
