@@ -56,7 +56,7 @@ def create(name: Name, json: options.Json = False) -> None:
     console = printing.console(False)
     for line in (
         f"{state}. Anyone who has this file can join: {path}",
-        f"to start a peer:  {command_line('start', '--network', name, '--model', 'auto')}",
+        f"to start a peer:  {command_line('start', '--network', name, '--part', '1/2', '--model', 'auto')}",
         f"to add a machine:  {command_line('network invite', name)}",
     ):
         print_line(console, line)
