@@ -113,9 +113,30 @@ def test_grown_export_loses_only_its_trained_rows(tmp_path):
     letters, options = pd.read_csv(LETTERS), {"target": "letter", "task": "classification"}
     old = load_data(write(tmp_path / "old.csv", letters[:1500]), **options)
     record_split(record := TrainingRecord(pytest.fail), old.train, old.test)
-    left_out = rows_left_out(record, LETTERS, **options)
-    assert len(left_out) == len(old.train)
-    assert max(left_out) < 1500
+    deleted, corrected = old.train.rows.positions[:2]
+    letters.loc[corrected, "width"] += 1
+    left_out = rows_left_out(record, write(tmp_path / "new.csv", letters.drop(index=deleted)), **options)
+    assert len(left_out) == len(old.train) - 1
+    assert max(left_out) < 1499
+
+
+@pytest.mark.slow
+def test_new_test_rows_that_match_by_chance_are_reported(tmp_path):
+    record, _ = recorded(tmp_path, correlated(400, 12, 0.25, 2, seed=0))
+    new = load_data(write(tmp_path / "new.csv", correlated(400, 12, 0.25, 2, seed=1)), target="ill")
+    assert any("by chance" in note for note in keep_sides(record, new.train, new.test, "test", False)[2])
+
+
+@pytest.mark.slow
+def test_reused_rows_with_few_distinct_inputs_are_caught(tmp_path):
+    coarse = correlated(400, 3, 1, 1, seed=0)
+    record, old = recorded(tmp_path, coarse)
+    file = write(tmp_path / "new.csv", coarse.iloc[old.train.rows.positions])
+    assert len(rows_left_out(record, file, target="ill")) == len(old.train)
+    costs = coarse.assign(ill=patients(400).weight)  # the target tells the rows apart
+    record, old = recorded(tmp_path, costs)
+    expected = sorted(position for position in old.train.rows.positions if position < 50)
+    assert rows_left_out(record, write(tmp_path / "part.csv", costs[:50]), target="ill") == expected
 
 
 def changed(rows, *columns):
@@ -132,6 +153,10 @@ REPEATS = {  # the repeated rows of a table, and the rows of a later file that a
     "corrected records and further corrections": lambda rows: (
         changed(rows[:12], "weight", "bp"),
         changed(rows[200:205], "weight", "bp"),
+    ),
+    "duplicated records and visits that change two columns": lambda rows: (
+        pd.concat([rows[:20], changed(rows[20:40], "age"), changed(changed(rows[40:60], "age"), "weight")]),
+        rows[200:215],
     ),
     "corrected records and later visits": lambda rows: (
         changed(rows[:12], "weight", "bp"),

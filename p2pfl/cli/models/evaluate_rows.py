@@ -8,7 +8,7 @@ import typer
 
 from p2pfl.data.examples import Data
 from p2pfl.data.sources.load import BUNDLED, load_data
-from p2pfl.data.sources.seen_rows import match_rows, record_split, select
+from p2pfl.data.sources.seen_rows import chance_warning, match_rows, record_split, select
 from p2pfl.errors import DataError
 from p2pfl.printable import pluralize, printable
 from p2pfl.storage.models.model_metadata import ModelMetadata
@@ -52,10 +52,7 @@ def select_evaluation_rows(
     for warning in matches.warnings:
         _warn(warning)
     if count := int((matches.ambiguous & ~is_seen).sum()):
-        _warn(
-            f"{count} of {len(data.test)} rows equal a training row or differ from one in a single column. They are "
-            "used, because this many matches can occur by chance. If they were trained on, the scores may be too high."
-        )
+        _warn(chance_warning(count, int((~is_seen).sum())))
     noun = row_noun(data)
     by_group = int(matches.same_group.sum())
     detail = f", {by_group} of them through other rows of their group (see --group)" if by_group else ""

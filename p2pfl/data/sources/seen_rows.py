@@ -17,8 +17,9 @@ import torch
 from p2pfl.data.examples import Examples, is_sequences
 from p2pfl.data.lazy_examples import LazyExamples
 from p2pfl.data.source_rows import SourceRows
+from p2pfl.data.sources.chance_matches import covers_beyond_chance, find_chance_matches, has_copies_beyond_chance
 from p2pfl.data.sources.row_values import hash_column, round_at_precisions, round_half_up
-from p2pfl.data.sources.similar_rows import Mask, TrainedInputs, count_among, covers_beyond_chance
+from p2pfl.data.sources.similar_rows import Mask, TrainedInputs, count_among
 from p2pfl.data.tables.interpreting.personal import find_group_column
 from p2pfl.data.tables.splitting.split import group_keys
 from p2pfl.printable import pluralize, shell_quote
@@ -120,6 +121,8 @@ def keep_sides(
             f"{known} of {len(examples)} rows are known to have been trained on. If others were too, and their values "
             "have changed since, they may now be test rows.",
         )
+    if stage == "test" and (kept := int((matches.ambiguous & after).sum())):
+        notes += (chance_warning(kept, int(after.sum())),)
     if (before == after).all():
         return train, held_out, notes
     to_train, back = (pluralize(int(moved.sum()), "row") for moved in (before & ~after, after & ~before))
@@ -128,6 +131,14 @@ def keep_sides(
         f"{back} held out earlier moved back. The {stage} set now has {pluralize(int(after.sum()), 'row')}."
     )
     return select(examples, ~after), select(examples, after), (*notes, note)
+
+
+def chance_warning(count: int, rows: int) -> str:
+    """Return the message for ambiguous rows that are evaluated."""
+    return (
+        f"{count} of {rows} test rows equal a training row or differ from one in a single column. They are used, "
+        "because this many matches can occur by chance. If they were trained on, the scores may be too high."
+    )
 
 
 def select(examples: Examples, mask: Mask) -> Examples:
@@ -197,27 +208,29 @@ def _match_split(split: HashedSplit, examples: Examples, hasher: CellHasher, per
         trained = _occurrence(new) < in_trained
         held_out = ~trained & (_occurrence(new[::-1])[::-1] < in_held_out)
     inputs = TrainedInputs(old_cells[:, :n])
-    is_equal = inputs.equal(new_cells)
     near = inputs.equal_without_column(new_cells, detect_changed_column=not per_row and trained.sum() < n / 2)
-    similar = inputs.equal(new_cells, only_distinctive=True) | near.any(axis=0)
-    has_few_distinct_rows = inputs.is_distinctive.mean() < 0.5
-    has_most_rows = trained.sum() >= 0.9 * n
-    if has_most_rows and has_few_distinct_rows and split.excludes_chance:
-        has_most_rows = covers_beyond_chance(old, new)
-    is_corrected_export = has_most_rows and trained.sum() < n  # its missing rows explain the similar ones
+    similar = inputs.equal(new_cells, inputs.is_distinctive) | near.any(axis=0)
+    is_reused = bool(trained.sum() >= 0.9 * n)
     by_chance = np.zeros_like(similar)
-    if split.excludes_chance and _can_match_by_chance(split, len(pairs)) and not (per_row or is_corrected_export):
-        # In an export that has grown, only the added rows are in question.
-        in_question = ~(trained | held_out) if has_most_rows else np.ones_like(similar)
-        by_chance, equal_limit = _chance_matches(inputs, is_equal, near & ~is_equal, in_question)
-        if not has_most_rows and held_out.sum() <= equal_limit:
-            held_out[:] = False
+    if split.excludes_chance and _can_match_by_chance(split, len(pairs)) and not per_row:
+        is_export = is_reused and (
+            not inputs.has_few_distinct_rows or covers_beyond_chance(old, new) or covers_beyond_chance(old[:n], new)
+        )
+        is_reused = is_export or has_copies_beyond_chance(old[:n], new)
+        is_known = (trained | held_out) & is_reused
+        if is_export:  # a row that resembles a missing row is its correction
+            is_known |= inputs.resembles(new_cells, among=~np.isin(old[:n], new))
+        is_equal = inputs.equal(new_cells)
+        by_chance[~is_known] = find_chance_matches(inputs, is_equal[~is_known], (near & ~is_equal)[:, ~is_known])
+        if not is_reused and by_chance[is_equal].all():
+            held_out &= ~find_chance_matches(inputs, held_out, np.zeros_like(near))
     chance_similar, similar = similar & by_chance, similar & ~by_chance
     if not per_row and (positions := _positions_by_id(split, examples, pairs, hasher)) is not None:
         similar |= (positions >= 0) & (positions < n)
         held_out |= (positions >= n) & ~trained
     similar &= (in_held_out == 0) if per_row else ~held_out
-    chance_copies = trained & (by_chance | (has_few_distinct_rows and not has_most_rows)) & (not is_grouped)
+    may_be_new = by_chance | (inputs.has_few_distinct_rows and not is_reused)
+    chance_copies = trained & may_be_new & (not is_grouped)
     masks[0], masks[1] = trained | similar, held_out
     masks[3] = (chance_copies | (chance_similar & ~trained & ~held_out)) & ~similar
     return masks
@@ -226,24 +239,6 @@ def _match_split(split: HashedSplit, examples: Examples, hasher: CellHasher, per
 def _can_match_by_chance(split: HashedSplit, common_columns: int) -> bool:
     """Return whether the samples are table rows with several inputs or a number. Equal texts or images are copies."""
     return common_columns > 1 or any(_EXACT not in levels for levels in split.columns.values())
-
-
-def _chance_matches(inputs: TrainedInputs, is_equal: Mask, near: Mask, in_question: Mask) -> tuple[Mask, int]:
-    """Return the matches that chance explains. Also return the limit for equal rows if it explains all, or else 0.
-
-    Args:
-        is_equal: The rows with the inputs of a trained row.
-        near: For each column, the rows that differ from a trained row only in that column.
-        in_question: The rows that may be new.
-    """
-    is_equal, is_near = is_equal & in_question, near.any(axis=0) & in_question
-    if not in_question.any():
-        return is_equal, 0
-    limits = inputs.chance_limits(near[:, in_question])
-    unexplained_near = max(0, int(is_near.sum()) - limits.near)
-    if int(is_equal.sum()) + unexplained_near <= limits.equal:
-        return is_equal | is_near, limits.equal
-    return is_near & (unexplained_near == 0), 0
 
 
 def _positions_by_id(
