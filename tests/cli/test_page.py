@@ -18,7 +18,9 @@ from typing import Any, TextIO
 
 import pytest
 from rich.console import Console
+from typer.testing import CliRunner
 
+from p2pfl.cli.app import app
 from p2pfl.cli.options import page as page_options
 from p2pfl.cli.options.page import check_page_options, is_shared, open_browser, print_address, serve_page
 from p2pfl.errors import NetworkError, UsageError
@@ -66,6 +68,14 @@ def test_machine_page_lists_peer_pages_until_ctrl_c(tmp_path: Path) -> None:
         assert process.wait(TIMEOUT_S) == 0
         home.close()
     assert list_open_pages() == []
+
+
+@pytest.mark.slow
+def test_ctrl_c_right_after_the_prompt_is_a_normal_exit(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("p2pfl.cli.peer.page.open_browser", lambda *_: signal.raise_signal(signal.SIGINT))
+    result = CliRunner().invoke(app, ["page", "--interface", "127.0.0.1"])
+    assert (result.exit_code, list_open_pages()) == (0, [])
+    assert "Press Ctrl-C" in result.output
 
 
 def printed_lines(process: "subprocess.Popen[str]") -> list[str]:

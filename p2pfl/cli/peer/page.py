@@ -137,10 +137,10 @@ def command(
                 )
             _print_page(console, title, address, shared, has_desk=True)
         print_ssh_tunnel_hint(console, address)
-        console.print(Text("Press Ctrl-C to stop serving the page."))
-        if not no_open:
-            open_browser(console, address)
         with suppress(KeyboardInterrupt):
+            console.print(Text("Press Ctrl-C to stop serving the page."))
+            if not no_open:
+                open_browser(console, address)
             while True:
                 time.sleep(3600)  # a background thread serves the page until Ctrl-C
 
