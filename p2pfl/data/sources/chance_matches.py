@@ -67,6 +67,7 @@ def covers_beyond_chance(recorded: Words, rows: Words) -> bool:
     missing = np.maximum(counts - count_among(values, rows), 0).sum()
     if missing == 0 and len(rows) == len(recorded):
         return True
+    counts = np.sort(counts)  # the order of the hashes depends on the machine's key, and must not affect the draws
     rng = np.random.default_rng(0)
     samples = (rng.multinomial(len(rows), counts / len(recorded)) for _ in range(_SIMULATED_FILES))
     return all(np.maximum(counts - sample, 0).sum() > missing for sample in samples)
