@@ -99,6 +99,7 @@ def test_create_prints_key_path_and_commands_but_no_secret_to_pipe(run: Run, hom
     status, out, err = run("network", "create", "lab")
     assert (status, err) == (0, "")
     assert mentions(out, home / "networks" / "lab" / "key", "p2pfl start --network lab", "p2pfl network invite lab")
+    assert "--part 1/2" in out  # otherwise the next suggested command gives its peer the same rows
     assert len(out.splitlines()) == 3
     ring = load_key_ring("lab")
     assert ring is not None

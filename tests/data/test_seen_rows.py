@@ -97,7 +97,7 @@ def correlated(count, columns, noise, scale, seed):
 @pytest.mark.slow
 @pytest.mark.parametrize(
     "shape",
-    [(1, 0.3, 2), (1, 0.3, 50), (8, 0.15, 2), (12, 0.25, 2), (24, 0.15, 2)],
+    [(1, 0.3, 2), (1, 0.3, 50), (7, 0.15, 2), (12, 0.25, 2), (24, 0.15, 2)],
     ids=["few values", "one column", "mostly equal rows", "mostly near rows", "wide"],
 )
 def test_independent_rows_are_all_used_and_the_training_file_is_caught(tmp_path, shape):
@@ -129,7 +129,9 @@ def test_new_test_rows_that_match_by_chance_are_reported(tmp_path):
 
 @pytest.mark.slow
 def test_reused_rows_with_few_distinct_inputs_are_caught(tmp_path):
-    coarse = correlated(400, 3, 1, 1, seed=0)
+    record, old = recorded(tmp_path, correlated(16, 1, 0.1, 0.5, seed=0))
+    assert len(rows_left_out(record, tmp_path / "old.csv", target="ill")) == len(old.train)
+    coarse = correlated(400, 1, 1, 1, seed=0)
     record, old = recorded(tmp_path, coarse)
     file = write(tmp_path / "new.csv", coarse.iloc[old.train.rows.positions])
     assert len(rows_left_out(record, file, target="ill")) == len(old.train)
