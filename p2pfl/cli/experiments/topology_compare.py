@@ -107,7 +107,7 @@ def command(
         float,
         typer.Option(
             min=0,
-            help="Total upload bandwidth of each peer, in MB/s. 0 means unlimited.",
+            help="Total upload bandwidth of each peer in MB/s, not per link as in `p2pfl simulate`. 0 means unlimited.",
             rich_help_panel=RECOMMENDATION_PANEL,
         ),
     ] = 0.0,

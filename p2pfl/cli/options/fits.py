@@ -26,7 +26,10 @@ Fit = Annotated[
 ]
 Formula = Annotated[
     str | None,
-    typer.Option(help='Formula of the fit, such as "ill ~ age + sex" or "Surv(months, died) ~ arm".'),
+    typer.Option(
+        help='Formula of the fit, such as "ill ~ age + sex" or "Surv(months, died) ~ arm". Unlike a study plan, a '
+        "single fit has one intercept for all sites, and uses Breslow's method for ties."
+    ),
 ]
 Times = Annotated[
     str | None,

@@ -317,7 +317,7 @@ class RunSettings(NetworkSettings, frozen=True, kw_only=True, forbid_unknown_fie
         str,
         SettingInfo(
             "Simulated link bandwidth in MB/s: a number (0 is unlimited), a distribution sampled once per link, or a "
-            ".csv file.",
+            ".csv file. In p2pfl topology compare, the flag is a peer's total upload instead.",
             NETWORK,
         ),
     ] = "0"
@@ -375,7 +375,8 @@ class RunSettings(NetworkSettings, frozen=True, kw_only=True, forbid_unknown_fie
         str,
         SettingInfo(
             "Custom metric functions, such as mine.py:norm, each of which adds a column to the results. The name of "
-            "a function's first parameter selects its input: model, models (of all peers), average or outputs.",
+            "a function's first parameter selects its input: model, models (of all peers), average or outputs. In "
+            "p2pfl start and p2pfl serve, the flag takes a port for Prometheus.",
             SIMULATOR,
             since="0.2.0",
             listed=True,
