@@ -20,6 +20,7 @@ LAYERS = {
     "errors": 0,
     "events": 0,
     "lazy_torch": 0,
+    "limits": 0,
     "old_names": 0,
     "printable": 0,
     "private_names": 0,

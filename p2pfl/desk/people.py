@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any
 from p2pfl.desk.shared.console_tab import ConsoleContext, TabAction
 from p2pfl.errors import P2pflError, UsageError
 from p2pfl.grid.node.key_distribution import change_and_distribute_key
+from p2pfl.limits import DEFAULT_INVITATION_MINUTES
 from p2pfl.live.access.key_changes import BAN_CONSEQUENCES, all_peer_names, change_key, peer_to_ban
 from p2pfl.page.network_scanner import NetworkScanner
 from p2pfl.printable import printable
@@ -94,7 +95,7 @@ class PeopleTab:
 
         network = _requested_key_ring(payload).name
         self._cancel_invitation({})
-        machines, minutes = payload.get("machines", 1), payload.get("minutes", 10)
+        machines, minutes = payload.get("machines", 1), payload.get("minutes", DEFAULT_INVITATION_MINUTES)
         if not isinstance(minutes, int | float):
             raise UsageError("the field 'minutes' must be a number")
         invitation = invite(network, interface=self._context.interface, machines=machines, minutes=minutes)

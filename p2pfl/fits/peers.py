@@ -13,18 +13,15 @@ from p2pfl.fits.requests.formula import make_request, parse_request
 from p2pfl.fits.requests.plan import StudyPlan
 from p2pfl.fits.requests.request import StudyReport
 from p2pfl.fits.result import FitResult, to_result
+from p2pfl.limits import MIN_OWNERS, MIN_ROWS
 from p2pfl.live.statistics.peer_query import PeerQuery, QueryScope, run_query
 from p2pfl.live.statistics.secure_sum import ParticipantTracker, SumRun
 from p2pfl.live.statistics.sum_sequence import SequenceRun
 from p2pfl.printable import format_names, pluralize
-from p2pfl.privacy.aggregation.masks import MIN_SENDERS_FOR_TOTALS
-from p2pfl.privacy.aggregation.totals import MIN_ROWS
 from p2pfl.runtime.random_state import keep_python_rng
 from p2pfl.runtime.run_sync import make_sync
 from p2pfl.specs import did_you_mean_suffix
 from p2pfl.specs.matching import find_name
-
-_MIN_OWNERS = MIN_SENDERS_FOR_TOTALS + 1  # the other senders, and this peer
 
 
 async def secure_fit_async(
@@ -82,7 +79,7 @@ async def secure_fit_async(
         scope: QueryScope, tracker: ParticipantTracker, log_release: Callable[[], None], peer_options: dict[str, Any]
     ) -> SumRun[StudyReport]:
         """Create the sequence of secure sums for the fit, with the history of the dataset in `scope`."""
-        sums = FitSums(StudyPlan((request,)), table, open_history(*scope), owners=min_peers, min_owners=_MIN_OWNERS)
+        sums = FitSums(StudyPlan((request,)), table, open_history(*scope), owners=min_peers, min_owners=MIN_OWNERS)
         return SequenceRun(sums, tracker, log_release, **peer_options)
 
     query = PeerQuery(str(request), tuple(columns), f"the {request}", len(frame), make_run)

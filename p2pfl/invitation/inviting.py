@@ -23,6 +23,7 @@ from p2pfl.invitation.channel import EXCHANGE_TIMEOUT_S, INVITATION_PORTS, Invit
 from p2pfl.invitation.codes import InvitationCode, generate_code, generate_long_code
 from p2pfl.invitation.group import GroupAdmission
 from p2pfl.invitation.handover import send_network_key
+from p2pfl.limits import DEFAULT_INVITATION_MINUTES, MAX_INVITATION_MINUTES
 from p2pfl.live.access.entry_points import choose_address, is_public, local_members, remote_members
 from p2pfl.network.addresses.host_port import (
     join_address,
@@ -53,7 +54,6 @@ from p2pfl.types import PeerId
 
 InvitationState: TypeAlias = Literal["open", "used", "spent", "over"]
 
-MAX_LIFETIME_MINUTES = 60.0  # a longer lifetime gives others on the LAN more time to find a written-down code
 _POLL_INTERVAL_S = 1.0
 _NUMBER_SCAN_S = 1.0  # time spent discovering the numbers of other open invitations
 _SHUTDOWN_TIMEOUT_S = 5.0  # time allowed to withdraw the announcement
@@ -365,7 +365,7 @@ def invite(
     *,
     interface: str | None = None,
     machines: int = 1,
-    minutes: float = 10,
+    minutes: float = DEFAULT_INVITATION_MINUTES,
     peer: str = "",
     port: int | None = None,
     announce: str = "",
@@ -389,9 +389,9 @@ def invite(
     ring = load_key_ring(chosen) if chosen else None
     if ring is None:
         raise UsageError(_missing_network_message(chosen, [ring.name for ring in networks()]))
-    if not 0 < minutes <= MAX_LIFETIME_MINUTES:
+    if not 0 < minutes <= MAX_INVITATION_MINUTES:
         raise UsageError(
-            f"the lifetime of an invitation must be greater than 0 and at most {MAX_LIFETIME_MINUTES:g} minutes, got "
+            f"the lifetime of an invitation must be greater than 0 and at most {MAX_INVITATION_MINUTES} minutes, got "
             f"{minutes:g}"
         )
     if type(machines) is not int or not 1 <= machines <= MAX_ADMISSIONS_PER_MEMBER:

@@ -8,6 +8,7 @@ from functools import lru_cache
 from typing import TYPE_CHECKING, Any, TypeAlias, TypeVar
 
 from p2pfl.averaging.timetable import Timetable
+from p2pfl.limits import DEFAULT_MAX_WAIT_S
 from p2pfl.protocol.frozen_weights import NO_FROZEN_WEIGHTS, FrozenWeights
 from p2pfl.protocol.initial_weights import InitialWeights
 from p2pfl.protocol.messages import RunDescriptor, Settings
@@ -76,7 +77,7 @@ class ProtocolRules:
     min_peers: int
     patience: float = 3.0
     min_deadline_s: float = 2.0
-    max_wait_s: float = 600.0
+    max_wait_s: float = DEFAULT_MAX_WAIT_S
     schedule: Callable[[int], Schedule] | None = None
     healing: str = "catch-up"
     secure: bool = False

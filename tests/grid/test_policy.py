@@ -15,7 +15,7 @@ from p2pfl.grid.policy.explanations import explain_epsilon, explain_policy, list
 from p2pfl.grid.policy.policy import DatasetPolicy, parse_policy, read_policy
 from p2pfl.grid.policy.presets import PRESETS
 from p2pfl.grid.policy.terms import releases_known_to
-from p2pfl.grid.questions.grouping import MIN_OWNERS
+from p2pfl.limits import MIN_OWNERS
 from p2pfl.privacy.accounting import Spend, compute_epsilon
 from p2pfl.privacy.release_chain import Release, release_spends
 from tests.support.messages import mentions, naming

@@ -5,8 +5,9 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from p2pfl.limits import MAX_MEMBERS
 from p2pfl.protocol.membership.table import MemberTable, RoundView, display_names
-from p2pfl.protocol.messages import MAX_MEMBERS, MAX_MESSAGE_BYTES, MemberRecord, MembershipUpdate, encode
+from p2pfl.protocol.messages import MAX_MESSAGE_BYTES, MemberRecord, MembershipUpdate, encode
 
 ME = MemberRecord("mememememe", "0", "me", ("h:1",))
 OTHERS = ["aaaaaaaa", "bbbbbbbb", "cccccccc"]

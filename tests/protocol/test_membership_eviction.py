@@ -3,10 +3,11 @@
 import msgspec
 import pytest
 
+from p2pfl.limits import MAX_MEMBERS
 from p2pfl.protocol.membership import table as membership
 from p2pfl.protocol.membership.records import sign_record
 from p2pfl.protocol.membership.table import MemberTable, in_chunks
-from p2pfl.protocol.messages import MAX_MEMBERS, MemberRecord, MembershipUpdate
+from p2pfl.protocol.messages import MemberRecord, MembershipUpdate
 from tests.support.virtual import identity, network
 
 ME = MemberRecord("mememememe", "0", "me", ("h:1",))

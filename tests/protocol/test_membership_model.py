@@ -7,9 +7,10 @@ from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, rule
 
 from p2pfl.errors import ProtocolError
+from p2pfl.limits import MAX_MEMBERS
 from p2pfl.protocol.membership.records import RecordVerifier, sign_record
 from p2pfl.protocol.membership.table import MemberTable
-from p2pfl.protocol.messages import MAX_MEMBERS, MemberRecord
+from p2pfl.protocol.messages import MemberRecord
 from tests.support.virtual import identity
 
 NET = "home"

@@ -7,8 +7,8 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from p2pfl.errors import ProtocolError
+from p2pfl.limits import MAX_MEMBERS
 from p2pfl.protocol.messages import (
-    MAX_MEMBERS,
     MAX_MESSAGE_BYTES,
     MAX_ROUND,
     Ack,

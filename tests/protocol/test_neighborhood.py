@@ -7,8 +7,9 @@ from p2pfl.graphs.named import build
 from p2pfl.graphs.named import schedule as named
 from p2pfl.graphs.schedule import Schedule
 from p2pfl.graphs.topology import Topology
+from p2pfl.limits import MAX_MEMBERS
 from p2pfl.protocol.membership.table import RoundView
-from p2pfl.protocol.messages import MAX_MEMBERS, MemberRecord
+from p2pfl.protocol.messages import MemberRecord
 from p2pfl.protocol.prepared import ProtocolRules
 from p2pfl.protocol.rounds.neighborhood import (
     Neighborhood,

@@ -25,6 +25,7 @@ from p2pfl.cli.output.printing import print_json, print_line, print_prose
 from p2pfl.cli.output.tables import number_column, print_table, text_column
 from p2pfl.command_lines import command_line
 from p2pfl.errors import UsageError
+from p2pfl.limits import DEFAULT_INVITATION_MINUTES, MAX_INVITATION_MINUTES
 from p2pfl.printable import pluralize, printable, shell_quote
 
 if TYPE_CHECKING:
@@ -73,8 +74,11 @@ def invite(
     ] = None,
     machines: Annotated[int, typer.Option(metavar="N", help="Number of machines that can join with the code.")] = 1,
     minutes: Annotated[
-        float, typer.Option(metavar="N", help="Number of minutes for which the code is valid (at most 60).")
-    ] = 10.0,
+        float,
+        typer.Option(
+            metavar="N", help=f"Number of minutes for which the code is valid (at most {MAX_INVITATION_MINUTES})."
+        ),
+    ] = DEFAULT_INVITATION_MINUTES,
     peer: Annotated[str, typer.Option(metavar="HOST:PORT", help="A member that other sites can dial.")] = "",
     port: Annotated[int | None, typer.Option(min=1, max=65535, metavar="N", help="This machine's open port.")] = None,
     announce: Annotated[str, typer.Option(metavar="HOST[:PORT]", help="This machine's address for other sites.")] = "",

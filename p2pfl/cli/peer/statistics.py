@@ -18,6 +18,7 @@ from p2pfl.cli.output.tables import number_column, print_table
 from p2pfl.command_lines import command_line
 from p2pfl.errors import UsageError
 from p2pfl.events import Listening, PeerGone, PeerJoined, RunEvent, Started, Warned
+from p2pfl.limits import MIN_ROWS
 from p2pfl.printable import printable, shell_quote
 from p2pfl.recipe.read_options import ReadOptions, read_options
 from p2pfl.specs.matching import find_name
@@ -66,7 +67,7 @@ def command(
             min=1,
             help="Do not take part if this peer has fewer rows than this, because the totals would nearly reveal them.",
         ),
-    ] = 10,
+    ] = MIN_ROWS,
     name: options.Name = None,
     network: options.Network = None,
     join: options.Join = None,

@@ -18,7 +18,6 @@ from p2pfl.data.schema.numeral_codes import numeral_codes, with_codes_as_numbers
 from p2pfl.data.schema.own_schema import declared_units
 from p2pfl.data.schema.scale_check import check_scales
 from p2pfl.data.schema.schema import (
-    MIN_ROWS_TO_DISCLOSE,
     AgreedSchema,
     InputColumnSchema,
     PeerSchema,
@@ -39,6 +38,7 @@ from p2pfl.data.tables.declarations.specification import (
 from p2pfl.data.text.encoding import decode_text_preprocessing, is_text_preprocessing
 from p2pfl.data.text.vocabulary import PADDING, UNKNOWN
 from p2pfl.errors import DataError, SchemaMismatch
+from p2pfl.limits import MIN_ROWS
 from p2pfl.printable import format_names, pluralize
 from p2pfl.specs.matching import respell
 
@@ -170,7 +170,7 @@ def left_out_note(data: Data) -> str:
     return (
         f"The model lacks {len(data.left_out.labels) - len(data.labels)} of this site's classes, "
         f"so it is wrong on {pluralize(len(data.left_out.test), 'test row')}. A peer does not disclose a class with "
-        f"fewer than {MIN_ROWS_TO_DISCLOSE} rows. To keep such classes, list all classes with --classes (classes= in "
+        f"fewer than {MIN_ROWS} rows. To keep such classes, list all classes with --classes (classes= in "
         "Python)."
     )
 

@@ -15,7 +15,6 @@ from p2pfl.data.schema.code_check import summarize_codes
 from p2pfl.data.schema.numeral_codes import numeral_codes, with_codes_as_numbers
 from p2pfl.data.schema.schema import (
     MAX_SCHEMA_BYTES,
-    MIN_ROWS_TO_DISCLOSE,
     REVISION,
     SCARCE,
     CodeSummary,
@@ -30,6 +29,7 @@ from p2pfl.data.schema.schema import (
 )
 from p2pfl.data.tables.declarations.specification import NumericColumn, TablePreprocessing, decode_table_preprocessing
 from p2pfl.data.text.encoding import NEXT_WORD, decode_text_preprocessing
+from p2pfl.limits import MIN_ROWS
 from p2pfl.protocol.schema_types import CLASS_COUNT
 from p2pfl.specs.matching import respell
 
@@ -90,7 +90,7 @@ def _table_schema(
         own_scales = {name: scale for name, scale in own_scales.items() if name == table.target}
     requested, kept = respell([*columns], [*own_scales]), with_names(kept, [*own_scales])
     schemas = _disclosable_columns(data, table, disclose_all)
-    if len(data.train) >= MIN_ROWS_TO_DISCLOSE:  # the mean of a few cells would reveal them
+    if len(data.train) >= MIN_ROWS:  # the mean of a few cells would reveal them
         own_scales |= {each.name: _magnitude(own_scales[each.name]) for each in schemas if SCARCE in each.traits}
     return replace(
         base,
@@ -138,13 +138,13 @@ def _disclosable_columns(data: Data, table: TablePreprocessing, disclose_all: bo
         schema = InputColumnSchema.of(column)
         if isinstance(column, NumericColumn):
             own = values[column.name]
-            traits = (*schema.traits, SCARCE) if len(own) < MIN_ROWS_TO_DISCLOSE else schema.traits
+            traits = (*schema.traits, SCARCE) if len(own) < MIN_ROWS else schema.traits
             schemas.append(replace(schema, constant=bool((own == own[0]).all()), traits=traits))
         else:
             rows = sum(
                 part.inputs[:, offset : offset + column.width].sum(0).numpy() for part in (data.train, data.test)
             )
-            frequent = np.array(column.categories, dtype=object)[rows >= MIN_ROWS_TO_DISCLOSE]
+            frequent = np.array(column.categories, dtype=object)[rows >= MIN_ROWS]
             schemas.append(replace(schema, categories=tuple(frequent)))
     return schemas
 

@@ -24,9 +24,9 @@ from p2pfl.data.tables.declarations.specification import (
 )
 from p2pfl.data.text.encoding import TextPreprocessing
 from p2pfl.errors import DataError, ProtocolError
+from p2pfl.limits import MIN_ROWS
 from p2pfl.specs.matching import respell
 
-MIN_ROWS_TO_DISCLOSE = 10  # rarer categories and classes are not disclosed, because they could identify individuals
 MAX_SCHEMA_BYTES = 1 << 16  # maximum size of an encoded schema
 
 AUTO_TRAITS = ("is_date", "marks_gaps", "is_code")  # the fields of an encoded column that only `auto` sets
@@ -267,5 +267,5 @@ def disclosable_classes(data: Data) -> tuple[str, ...]:
         return ()
     targets = torch.cat([data.train.targets, data.test.targets])
     rows = torch.bincount(targets, minlength=len(data.labels)).tolist()
-    frequent = tuple(label for label, count in zip(data.labels, rows, strict=True) if count >= MIN_ROWS_TO_DISCLOSE)
+    frequent = tuple(label for label, count in zip(data.labels, rows, strict=True) if count >= MIN_ROWS)
     return frequent if len(frequent) > 1 else data.labels

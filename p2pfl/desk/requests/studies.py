@@ -5,8 +5,8 @@ from datetime import timedelta
 from p2pfl.desk.requests.summary import OwnerDecision, OwnerRecords, RequestSummary
 from p2pfl.grid.policy.queue import approval_expiry
 from p2pfl.grid.policy.study_queue import StudyRequest
+from p2pfl.limits import MIN_ROWS
 from p2pfl.printable import pluralize, printable
-from p2pfl.privacy.aggregation.totals import MIN_ROWS
 
 _DECISIONS: dict[str, tuple[OwnerDecision, ...]] = {"waiting": ("approve", "deny"), "approved": ("revoke",)}
 

@@ -8,7 +8,6 @@ import msgspec
 from p2pfl.desk.scientist.datasets import DatasetGroup, policy_permissions
 from p2pfl.errors import UsageError
 from p2pfl.grid.catalog.schemas import Schema
-from p2pfl.grid.questions.grouping import MIN_OWNERS
 from p2pfl.grid.training.auto_proposal import (
     BIASED_RISKS,
     DEFAULT_EPSILON,
@@ -16,6 +15,7 @@ from p2pfl.grid.training.auto_proposal import (
     choose_for_proposal,
     clip_to_recommend,
 )
+from p2pfl.limits import MIN_OWNERS
 from p2pfl.printable import format_names, pluralize
 from p2pfl.types import AUTO, Setting
 

@@ -1,5 +1,6 @@
 """Ends a run with one model that its members have agreed on, or else reports whether their models differ."""
 
+from p2pfl.limits import DEFAULT_QUORUM_WAIT_S
 from p2pfl.recipe.extensions import ExtensionOption
 
 ALWAYS_USED = ("live", "command")  # any member may request `common_model`
@@ -7,7 +8,7 @@ OPTIONS = (
     ExtensionOption(
         "quorum_wait",
         float,
-        600.0,
+        DEFAULT_QUORUM_WAIT_S,
         "In a run with a common model, how long to wait for a majority of the members before saving and exiting with "
         "status 3.",
         metavar="SECONDS",

@@ -14,10 +14,11 @@ from typing import Annotated
 import msgspec
 
 from p2pfl.events import Told
+from p2pfl.limits import MAX_MEMBERS
 from p2pfl.printable import format_names
 from p2pfl.protocol.extension.hooks import ProtocolExtension
 from p2pfl.protocol.membership.table import display_names
-from p2pfl.protocol.messages import ID_PREFIX_CHARS, MAX_MEMBERS, MemberRecord, Milliseconds, ModelReady, RunDescriptor
+from p2pfl.protocol.messages import ID_PREFIX_CHARS, MemberRecord, Milliseconds, ModelReady, RunDescriptor
 from p2pfl.protocol.participant import Effect, Emit, Mix, Prepare, Send, TrainRound
 from p2pfl.protocol.peer.components import PeerComponents
 from p2pfl.protocol.prepared import Prepared

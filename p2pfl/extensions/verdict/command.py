@@ -12,6 +12,7 @@ from p2pfl.cli.output.printing import print_json, print_line, print_prose
 from p2pfl.cli.output.tables import number_column, print_table, text_column
 from p2pfl.cli.peer.start_extension import CommandExtension
 from p2pfl.cli.peer.start_options import StartOptions
+from p2pfl.extensions.verdict import MAX_AUTO_ALONE_S
 from p2pfl.learning.verdict.record import MAE, MAJORITY_NOTE, Verdict
 from p2pfl.telemetry.run_folder.folder import RunFolder
 from p2pfl.telemetry.run_folder.outcome_from_summary import stored_outcome, with_verdict
@@ -20,8 +21,6 @@ from p2pfl.telemetry.run_folder.summary import PeerSummary, mean_and_worst
 if TYPE_CHECKING:
     from p2pfl.extensions.verdict.comparison import Comparison
     from p2pfl.live.result import Result
-
-_MAX_ALONE_S = 30.0  # a baseline that is expected to take longer is only trained on request
 
 
 def record_verdict(summary: PeerSummary, verdict: Verdict | None, command: str = "") -> None:
@@ -45,7 +44,7 @@ def wants_baseline(alone: str, result: "Result") -> bool:
     if result.history:
         estimate_s = (result.history[-1].train_s + result.history[-1].mix_s) * result.round
     is_missing = result.verdict is None or result.verdict.versus_alone is None  # --share-scores trains it earlier
-    return is_missing and (alone == "yes" or (alone == "auto" and estimate_s < _MAX_ALONE_S))
+    return is_missing and (alone == "yes" or (alone == "auto" and estimate_s < MAX_AUTO_ALONE_S))
 
 
 def add_baseline(console: Console, comparison: "Comparison", summary: Any, folder: Path) -> None:

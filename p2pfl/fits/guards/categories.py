@@ -14,8 +14,8 @@ from p2pfl.fits.pooling.sums import Program, add_arrays
 from p2pfl.fits.requests.formula import COMPARISONS, Formula, Term, Variable
 from p2pfl.fits.requests.plan import DerivedColumn
 from p2pfl.fits.requests.request import Deviation
+from p2pfl.limits import MIN_ROWS
 from p2pfl.printable import format_names
-from p2pfl.privacy.aggregation.totals import MIN_ROWS
 
 _MINOR_SHARE = 0.15  # of all patients
 _RARE = "rare values"  # those that no owner has declared or has in `MIN_ROWS` rows

@@ -17,8 +17,8 @@ from p2pfl.fits.pooling.sums import PAUSE_AFTER_CHECKS, Program, add_and_share, 
 from p2pfl.fits.requests.formula import Term, Variable, quote
 from p2pfl.fits.requests.plan import FALLBACK_SEPARATOR, DerivedColumn, source_columns
 from p2pfl.fits.requests.request import Deviation, FitError
+from p2pfl.limits import MIN_ROWS
 from p2pfl.printable import format_names
-from p2pfl.privacy.aggregation.totals import MIN_ROWS
 from p2pfl.specs.matching import match_key
 
 MAX_CELLS = 400  # per fit; a cell is a combination of values of discrete variables

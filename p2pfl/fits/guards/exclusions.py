@@ -11,8 +11,8 @@ from p2pfl.fits.pooling.sums import Program, add_over_owners
 from p2pfl.fits.requests.formula import Variable
 from p2pfl.fits.requests.plan import ParsedFit, needed_columns
 from p2pfl.fits.requests.request import Deviation, FitError
+from p2pfl.limits import MIN_ROWS
 from p2pfl.printable import format_names
-from p2pfl.privacy.aggregation.totals import MIN_ROWS
 
 # Differences between the shares that the patients with and without the event lose.
 _NOTED_DIFFERENCE = 0.05

@@ -16,7 +16,7 @@ from scipy import linalg
 from p2pfl.fits.guards.history import Answers, Subset
 from p2pfl.fits.pooling.columns import Mask
 from p2pfl.fits.pooling.sums import Floats, Program, add_arrays, add_over_owners, symmetric_matrix
-from p2pfl.privacy.aggregation.totals import MIN_ROWS
+from p2pfl.limits import MIN_ROWS
 
 MAX_LEVERAGE = 0.499  # a combination of terms that singles out one or two rows gives one a leverage of 0.5 or more
 _MAX_CONCENTRATION = 0.99  # the largest share of a combination's sum of squares in fewer than `MIN_ROWS` local patients

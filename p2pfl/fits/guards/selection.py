@@ -13,7 +13,7 @@ from p2pfl.fits.pooling.sums import Program, add_over_owners
 from p2pfl.fits.requests.formula import Term, Variable, nonempty_test
 from p2pfl.fits.requests.plan import ParsedFit, needed_columns
 from p2pfl.fits.requests.request import Deviation, Exclusion
-from p2pfl.privacy.aggregation.totals import MIN_ROWS
+from p2pfl.limits import MIN_ROWS
 from p2pfl.specs.matching import find_name, match_key
 
 _MAX_LOSS = 1 / 3  # of the usable patients; a fit that is only safe on fewer is refused

@@ -26,8 +26,8 @@ from p2pfl.fits.pooling.sums import (
 )
 from p2pfl.fits.requests.formula import Formula, Term, Variable
 from p2pfl.fits.requests.request import Cell, Deviation, FitError, FitReport, to_columns
+from p2pfl.limits import MIN_ROWS
 from p2pfl.printable import format_names
-from p2pfl.privacy.aggregation.totals import MIN_ROWS
 
 _COLUMNS = ("variable", "level", "group", "count", "percent", "mean", "std", *QUARTILES, "precision")
 

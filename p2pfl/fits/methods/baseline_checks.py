@@ -19,7 +19,7 @@ from p2pfl.fits.pooling.columns import Mask
 from p2pfl.fits.pooling.sums import Program, add_over_owners, run_together
 from p2pfl.fits.requests.formula import ALL_ROWS, Term, Variable, nonempty_test
 from p2pfl.fits.requests.plan import needed_columns
-from p2pfl.privacy.aggregation.totals import MIN_ROWS
+from p2pfl.limits import MIN_ROWS
 
 OTHERS: Final = None  # the level that combines the rare and the unknown categories
 ALL_GROUPS = -1  # in an array of counts by group, the index of their total

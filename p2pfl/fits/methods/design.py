@@ -22,8 +22,8 @@ from p2pfl.fits.pooling.sums import (
 )
 from p2pfl.fits.requests.formula import Formula, Term, Variable
 from p2pfl.fits.requests.request import FitError
+from p2pfl.limits import MIN_ROWS
 from p2pfl.printable import format_names
-from p2pfl.privacy.aggregation.totals import MIN_ROWS
 
 _MIN_UNEXPLAINED = 1e-11  # a term is collinear if the earlier terms leave a smaller fraction of its variance
 _MIN_RELATIVE_SCALE = 1e-13  # a term is constant if its standard deviation is a smaller fraction of its mean

@@ -18,7 +18,7 @@ from p2pfl.fits.methods.survival_curve import Counts, SurvivalCurve
 from p2pfl.fits.pooling.columns import Mask
 from p2pfl.fits.pooling.sums import Floats, Program, add_arrays, add_over_owners
 from p2pfl.fits.requests.request import Deviation, LogRankTest
-from p2pfl.privacy.aggregation.totals import MIN_ROWS
+from p2pfl.limits import MIN_ROWS
 
 _SIGNIFICANCE_LEVEL = 0.05
 _MAX_SHIFT = 0.25  # in standard deviations of a score; such a bias raises the false positives from 5% to 5.7%

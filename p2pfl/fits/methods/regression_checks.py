@@ -11,7 +11,7 @@ from p2pfl.fits.pooling.sums import (
 )
 from p2pfl.fits.requests.formula import COMPARISONS, MAX_PARAMETERS, Formula, Term, Variable
 from p2pfl.fits.requests.request import FitError, Method
-from p2pfl.privacy.aggregation.totals import MIN_ROWS
+from p2pfl.limits import MIN_ROWS
 
 _FEW_CENSORED = f"A Cox model needs {MIN_ROWS} censored rows or none, also in each category of an interaction. "
 

@@ -26,7 +26,8 @@ from p2pfl.fits.requests.request import (
     to_columns,
 )
 from p2pfl.fits.requests.times import Grid, interval_ending_at, round_times
-from p2pfl.privacy.aggregation.totals import MIN_ROWS, Bins
+from p2pfl.limits import MIN_ROWS
+from p2pfl.privacy.aggregation.totals import Bins
 
 MAX_GROUPS = 12
 _COARSE_GRID_REASON = (

@@ -22,7 +22,7 @@ from scipy.special import ndtri as normal_quantile
 from p2pfl.fits.methods.quartiles import largest_round_step, round_significant
 from p2pfl.fits.pooling.sums import Floats
 from p2pfl.fits.requests.request import Cell
-from p2pfl.privacy.aggregation.totals import MIN_ROWS
+from p2pfl.limits import MIN_ROWS
 
 Counts: TypeAlias = npt.NDArray[np.int64]
 

@@ -39,8 +39,8 @@ from p2pfl.fits.pooling.sums import (
 from p2pfl.fits.requests.formula import Variable, to_number
 from p2pfl.fits.requests.plan import ParsedPlan, needed_columns
 from p2pfl.fits.requests.request import REVISION, Deviation, FitError
+from p2pfl.limits import MIN_ROWS
 from p2pfl.printable import format_names, shell_quote
-from p2pfl.privacy.aggregation.totals import MIN_ROWS
 from p2pfl.specs.matching import find_name, match_key
 
 Notice: TypeAlias = tuple[str, str]  # a column, and a key of `_NOTICES`

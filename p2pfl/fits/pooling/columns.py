@@ -16,8 +16,8 @@ from p2pfl.fits.pooling.sums import Floats, is_summable
 from p2pfl.fits.requests.formula import COMPARISONS, Operation, Variable, quote, to_number
 from p2pfl.fits.requests.plan import FALLBACK_SEPARATOR, DerivedColumn
 from p2pfl.fits.requests.request import FitError
+from p2pfl.limits import MIN_ROWS
 from p2pfl.printable import format_names
-from p2pfl.privacy.aggregation.totals import MIN_ROWS
 from p2pfl.specs.matching import find_name, match_key
 
 Mask: TypeAlias = npt.NDArray[np.bool_]  # shape [rows]

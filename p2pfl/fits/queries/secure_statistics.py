@@ -16,6 +16,7 @@ from p2pfl.fits.pooling.agreement import LocalTable
 from p2pfl.fits.queries.migration import open_history
 from p2pfl.fits.queries.sums import LocalQuery, QuerySums, Totals
 from p2pfl.lazy_torch import on_cpu
+from p2pfl.limits import MIN_ROWS
 from p2pfl.live.access.discovery import DiscoveryFactory
 from p2pfl.live.statistics.peer_query import PeerQuery, QueryScope, run_query
 from p2pfl.live.statistics.secure_sum import (
@@ -37,7 +38,6 @@ __all__ = ["Binned", "Columns", "Statistics", "secure_statistics", "secure_stati
 Columns: TypeAlias = Mapping[str, npt.ArrayLike]  # values by column name, each of shape [rows]
 Binned: TypeAlias = tuple[float, float, int]  # lower bound, upper bound, number of equal-width bins
 
-MIN_ROWS = 10
 _MAX_EXACT_INTEGER = 1 << 53  # float64 represents every integer up to this value
 
 

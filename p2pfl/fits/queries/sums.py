@@ -23,9 +23,10 @@ from p2pfl.fits.pooling.sums import (
 )
 from p2pfl.fits.requests.formula import Term, Variable, quote
 from p2pfl.fits.requests.request import FitError, StudyReport
+from p2pfl.limits import MIN_ROWS
 from p2pfl.live.statistics.secure_sum import ParticipantTracker, SingleSum, SumRun, decode_totals
 from p2pfl.live.statistics.sum_sequence import SequenceRun
-from p2pfl.privacy.aggregation.totals import MIN_ROWS, ColumnStatisticsQuery, ExactColumnTotals, merge_small_bins
+from p2pfl.privacy.aggregation.totals import ColumnStatisticsQuery, ExactColumnTotals, merge_small_bins
 from p2pfl.specs.matching import match_key, unify_spellings
 
 Totals = dict[str, ExactColumnTotals]

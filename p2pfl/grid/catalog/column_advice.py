@@ -23,7 +23,8 @@ from p2pfl.data.tables.interpreting.reading import read_with_schema
 from p2pfl.data.tables.parsing.cleaning import MAX_CATEGORIES
 from p2pfl.data.tables.parsing.decoding import CELL_SEPARATOR
 from p2pfl.errors import DataError
-from p2pfl.grid.catalog.schemas import MAX_LABEL_LENGTH, MAX_VALUES, MIN_CLASS_ROWS, sort_labels
+from p2pfl.grid.catalog.schemas import MAX_LABEL_LENGTH, MAX_VALUES, sort_labels
+from p2pfl.limits import MIN_ROWS
 from p2pfl.printable import pluralize
 from p2pfl.recipe.read_options import ReadOptions
 from p2pfl.specs import join_names
@@ -185,7 +186,7 @@ def analyze_column(name: str, column: "pd.Series[Any]", parse_problem: str = "")
         return make_advice(
             "text", f"too many distinct values for training ({len(counts)}); merge them into fewer categories"
         )
-    common = counts[counts >= MIN_CLASS_ROWS].head(MAX_VALUES - 1)  # reserve one category for empty cells
+    common = counts[counts >= MIN_ROWS].head(MAX_VALUES - 1)  # reserve one category for empty cells
     if len(common) < 2 or common.sum() < _MIN_COVERAGE * len(cells):
         return make_advice("text", "many rare values, which could identify a person; merge them into fewer categories")
     if too_long := next((value for value in common.index if len(value) > MAX_LABEL_LENGTH), ""):

@@ -40,8 +40,9 @@ from p2pfl.data.tables.splitting.rows import split_rows
 from p2pfl.data.text.encoding import is_text_preprocessing
 from p2pfl.errors import DataError
 from p2pfl.grid.catalog.column_advice import ColumnAdvice, analyze_column
-from p2pfl.grid.catalog.schemas import DATES, MAX_LABEL_LENGTH, MIN_CLASS_ROWS, ColumnSchema, Schema, sort_labels
+from p2pfl.grid.catalog.schemas import DATES, MAX_LABEL_LENGTH, ColumnSchema, Schema, sort_labels
 from p2pfl.grid.catalog.source import DatasetSource
+from p2pfl.limits import MIN_ROWS
 from p2pfl.printable import format_names, shell_join, shell_quote
 from p2pfl.recipe.size_limits import parse_image_size
 from p2pfl.specs import did_you_mean_suffix, is_function_reference
@@ -63,12 +64,12 @@ class RareClassesError(DataError):
 
     Attributes:
         classes: The names of all classes.
-        rare: The names of the classes with fewer than `MIN_CLASS_ROWS` samples.
+        rare: The names of the classes with fewer than `MIN_ROWS` samples.
     """
 
     def __init__(self, classes: tuple[str, ...], rare: tuple[str, ...]) -> None:
         super().__init__(
-            f"class {rare[0]!r} has fewer than {MIN_CLASS_ROWS} samples, and publishing its name would reveal that "
+            f"class {rare[0]!r} has fewer than {MIN_ROWS} samples, and publishing its name would reveal that "
             f"the dataset contains such samples. If that is acceptable, add --classes {shell_quote(','.join(classes))}."
         )
         self.classes = classes
@@ -265,8 +266,8 @@ def _fixed_split(source: DatasetSource, table: Table, test_times: "npt.NDArray[n
 
 def _check_task(target: str, cells: "pd.Series[Any]") -> None:
     """Raise `DataError` if only a few rows make the target continuous, because the task would reveal them."""
-    common = cells[cells.map(cells.value_counts()) >= MIN_CLASS_ROWS]
-    if len(common) and len(cells) - len(common) < MIN_CLASS_ROWS and not is_continuous(common):
+    common = cells[cells.map(cells.value_counts()) >= MIN_ROWS]
+    if len(common) and len(cells) - len(common) < MIN_ROWS and not is_continuous(common):
         raise DataError(
             f"the target column {target!r} is treated as a regression target only because of "
             f"{len(cells) - len(common)} rows, and the published task would reveal that. Correct these rows, or add "
@@ -333,6 +334,6 @@ def _check_rare_classes(data: Data) -> None:
     counts = Counter(torch.cat([data.train.targets, data.test.targets]).tolist())
     if (rows := data.train.rows) is not None:  # a split by group and time leaves out some rows
         counts = Counter(category_indices(rows.table[rows.schema.target], data.labels).tolist())
-    rare = [label for index, label in enumerate(data.labels) if 0 < counts[index] < MIN_CLASS_ROWS]
+    rare = [label for index, label in enumerate(data.labels) if 0 < counts[index] < MIN_ROWS]
     if rare:
         raise RareClassesError(data.labels, tuple(rare))

@@ -19,7 +19,6 @@ MAX_COLUMNS = 512
 MAX_VALUES = 50
 MAX_LABEL_LENGTH = 64  # maximum length of a column, class or category name
 MAX_CLASSES = 1024
-MIN_CLASS_ROWS = 10  # the name of a rarer class or category could reveal that a specific person is in the data
 MAX_INPUT_VALUES = 1 << 22  # maximum number of values per sample, enough for a 1,180 × 1,180 color image
 
 Word: TypeAlias = Annotated[str, Meta(min_length=1, max_length=MAX_LABEL_LENGTH)]

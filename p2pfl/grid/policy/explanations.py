@@ -6,6 +6,7 @@ from typing import TYPE_CHECKING, NamedTuple
 
 from p2pfl.grid.policy.policy import MEMBERS, DatasetPolicy, parse_policy
 from p2pfl.grid.policy.presets import PRESETS
+from p2pfl.limits import MIN_OWNERS, MIN_ROWS
 from p2pfl.printable import pluralize
 
 if TYPE_CHECKING:  # NumPy is slow to import and is not needed for listing published datasets
@@ -15,7 +16,6 @@ _DEFAULT_DELTA = DatasetPolicy().delta
 
 RECOMMENDED_PRESET = "research"  # the preset that is suggested first
 
-_MIN_OWNERS = 3  # minimum for statistics under any policy, see `questions.grouping`
 _PRESET_DESCRIPTIONS = {
     "research": (
         "Private training and statistics",
@@ -103,8 +103,8 @@ def explain_policy(policy: DatasetPolicy) -> Iterator[str]:
     if "fits" in policy.kinds:
         yield (
             "Regressions, survival curves and baseline tables may be fitted over at least "
-            f"{max(_MIN_OWNERS, policy.secure)} owners, unless the dataset has a privacy budget. Formulas that single "
-            "out fewer than 10 rows are refused, but not every such formula can be detected."
+            f"{max(MIN_OWNERS, policy.secure)} owners, unless the dataset has a privacy budget. Formulas that single "
+            f"out fewer than {MIN_ROWS} rows are refused, but not every such formula can be detected."
         )
     yield from _explain_approval(policy)
     if allows_training:
@@ -184,7 +184,7 @@ def _explain_training(policy: DatasetPolicy) -> Iterator[str]:
 
 def _explain_statistics(policy: DatasetPolicy) -> str:
     min_owners, requesters = (
-        max(_MIN_OWNERS, policy.secure),
+        max(MIN_OWNERS, policy.secure),
         "Members" if policy.allows_all_members else "Only the peers listed in the policy",
     )
     return (

@@ -11,15 +11,9 @@ from msgspec.structs import replace
 from p2pfl.errors import UsageError
 from p2pfl.grid.catalog.schemas import Schema, sort_labels
 from p2pfl.grid.messages.questions import MAX_BINS, ColumnQuery, ColumnStatistics
+from p2pfl.limits import MIN_ROWS
 from p2pfl.printable import format_names
-from p2pfl.privacy.aggregation.totals import (
-    MIN_ROWS,
-    Bins,
-    ColumnStatisticsQuery,
-    ExactColumnTotals,
-    Values,
-    merge_small_bins,
-)
+from p2pfl.privacy.aggregation.totals import Bins, ColumnStatisticsQuery, ExactColumnTotals, Values, merge_small_bins
 from p2pfl.specs.matching import find_name, unify_spellings
 
 CLASS_COLUMN = "class"  # column name that selects the class labels of an image dataset

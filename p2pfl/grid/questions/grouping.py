@@ -3,12 +3,10 @@
 from collections.abc import Iterator, Mapping
 
 from p2pfl.grid.messages.questions import ParticipationOffer, QueryParticipant
+from p2pfl.limits import MIN_OWNERS
 from p2pfl.printable import format_names
 from p2pfl.privacy.aggregation.differencing import are_safe_to_compare
-from p2pfl.privacy.aggregation.masks import MIN_SENDERS_FOR_TOTALS
 from p2pfl.types import PeerId
-
-MIN_OWNERS = MIN_SENDERS_FOR_TOTALS + 1  # with two owners, each could derive the other's values from the total
 
 
 def largest_safe_group(ready: Mapping[QueryParticipant, ParticipationOffer]) -> tuple[QueryParticipant, ...]:

@@ -18,8 +18,8 @@ from p2pfl.grid.policy.policy import DatasetPolicy, RequestKind, parse_policy
 from p2pfl.grid.policy.release_counts import count_answers
 from p2pfl.grid.policy.study_queue import StudyRequest, require_approval
 from p2pfl.grid.questions.columns import local_column_name, schema_mismatch_reason
-from p2pfl.grid.questions.grouping import MIN_OWNERS
 from p2pfl.grid.questions.plan_check import plan_mismatch_reason
+from p2pfl.limits import MIN_OWNERS
 from p2pfl.trust.identity import Identity
 from p2pfl.trust.network_key import companion_network_name
 from p2pfl.types import PeerId

@@ -51,9 +51,10 @@ from p2pfl.grid.questions.review import (
     group_history_keys,
     required_owners,
 )
+from p2pfl.limits import MIN_ROWS
 from p2pfl.live.statistics.secure_sum import ParticipantTracker, SingleSum, SumRun, run_sum_peer
 from p2pfl.live.statistics.sum_sequence import SequenceRun
-from p2pfl.privacy.aggregation.totals import MIN_ROWS, Values
+from p2pfl.privacy.aggregation.totals import Values
 from p2pfl.specs.matching import match_key, respell
 from p2pfl.trust.identity import Identity
 

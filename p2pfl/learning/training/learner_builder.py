@@ -24,7 +24,6 @@ from p2pfl.data.schema.scale_check import fitting_scales
 from p2pfl.data.schema.schema import (
     AUTO_TRAITS,
     MAX_SCHEMA_BYTES,
-    MIN_ROWS_TO_DISCLOSE,
     PeerSchema,
     TensorSchema,
     column_scales,
@@ -49,6 +48,7 @@ from p2pfl.learning.training.earlier_model import EarlierModel
 from p2pfl.learning.training.peer_metrics import attach_metrics
 from p2pfl.learning.training.task_metrics import task_metrics
 from p2pfl.learning.training.torch_learner import TorchLearner
+from p2pfl.limits import MIN_ROWS
 from p2pfl.printable import shell_quote
 from p2pfl.privacy.differential import PrivacyPlan, PrivacySettings
 from p2pfl.protocol.schema_types import CLASS_COUNT, LocalSchema, Scales
@@ -338,7 +338,7 @@ class LearnerBuilder:
 
         request = self._request or NetworkRecipe()
         rows = len(full_dataset.train) if is_table else sum(class_counts(full_dataset.train))
-        has_counts = rows >= MIN_ROWS_TO_DISCLOSE and self.part is None
+        has_counts = rows >= MIN_ROWS and self.part is None
         counts = decode_network_facts(agreed_schema).class_counts if decided else ()
         known = {
             CLASS_COUNT + label: (float(count), 1.0) for label, count in zip(full_dataset.labels, counts, strict=False)

@@ -7,8 +7,8 @@ import numpy as np
 import numpy.typing as npt
 
 from p2pfl.budget import queried_groups
-from p2pfl.data.schema.schema import MIN_ROWS_TO_DISCLOSE
 from p2pfl.errors import UsageError
+from p2pfl.limits import MIN_ROWS
 from p2pfl.privacy.aggregation.additive import DIGIT_BITS, make_secret_share
 from p2pfl.privacy.aggregation.masks import KeyExchange, derive_masking
 from p2pfl.privacy.aggregation.totals import ColumnStatisticsQuery
@@ -38,7 +38,7 @@ def masked_column_sums(
     column_values = {
         name: values if me in effect.groups[name] else values[:0] for name, values in column_values.items()
     }
-    if any(0 < len(values) < MIN_ROWS_TO_DISCLOSE for values in column_values.values()):
+    if any(0 < len(values) < MIN_ROWS for values in column_values.values()):
         return empty_contribution(effect)
     try:
         for column, group in effect.groups.items():

@@ -9,6 +9,7 @@ import msgspec
 
 from p2pfl.errors import Unreachable
 from p2pfl.events import IsolationChanged, PeerJoined, RoundFinished, RunEvent
+from p2pfl.limits import MAX_MEMBERS
 from p2pfl.live.access.config import ConnectionConfig
 from p2pfl.live.access.credentials import NetworkAccess
 from p2pfl.live.driver.driver import PeerDriver
@@ -19,7 +20,6 @@ from p2pfl.network.http.transport import fetch_status
 from p2pfl.network.paths.finder import is_outdated
 from p2pfl.network.transport import Transport
 from p2pfl.protocol.membership.table import display_names
-from p2pfl.protocol.messages import MAX_MEMBERS
 from p2pfl.protocol.peer.core import PeerCore
 from p2pfl.types import PeerId
 

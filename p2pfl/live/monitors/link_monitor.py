@@ -8,6 +8,7 @@ from functools import lru_cache
 from itertools import accumulate, count
 
 from p2pfl.events import LinkChanged, Sink, Told, Warned
+from p2pfl.limits import MAX_MEMBERS
 from p2pfl.live.access.reported_status import ReportedLink
 from p2pfl.network.addresses.sockets import resolve_host
 from p2pfl.network.addresses.source_binding import is_lan_host
@@ -15,7 +16,7 @@ from p2pfl.network.paths.finder import paths_of
 from p2pfl.network.transport import Transport
 from p2pfl.printable import format_names, format_path
 from p2pfl.protocol.membership.table import display_names
-from p2pfl.protocol.messages import MAX_MEMBERS, MemberRecord
+from p2pfl.protocol.messages import MemberRecord
 from p2pfl.types import PeerId
 
 OPEN_PORT_ADVICE = (

@@ -26,6 +26,7 @@ from cryptography.hazmat.primitives.ciphers.modes import CTR
 from cryptography.hazmat.primitives.hashes import SHA256
 from cryptography.hazmat.primitives.kdf.hkdf import HKDF
 
+from p2pfl.limits import MIN_OWNERS
 from p2pfl.privacy.aggregation import fixed_point
 from p2pfl.privacy.aggregation.fixed_point import WORD_BYTES, Words
 from p2pfl.types import PeerId
@@ -33,7 +34,7 @@ from p2pfl.types import PeerId
 KEY_BYTES = 32
 SEED_BYTES = 16  # length of an AES-128 key, each of which generates only one mask
 MIN_SENDERS = 3  # with two senders, each could subtract its model from the sum; more senders are safer
-MIN_SENDERS_FOR_TOTALS = 2  # for one-time sums sent to all senders, two senders hide each other from the receiver
+MIN_SENDERS_FOR_TOTALS = MIN_OWNERS - 1  # in a one-time sum sent to all senders, the receiver is the remaining owner
 _DOMAIN = b"p2pfl mask 1"
 _PRIVATE_DOMAIN = b"p2pfl own 1"
 _CHUNK_WORDS = 1 << 16  # words masked at a time, chosen so that the data and the mask fit in a core's cache

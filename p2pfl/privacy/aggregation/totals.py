@@ -17,6 +17,7 @@ import numpy as np
 import numpy.typing as npt
 
 from p2pfl.errors import UsageError
+from p2pfl.limits import MIN_ROWS
 
 Values: TypeAlias = npt.NDArray[np.float64]  # finite values, shape [rows]
 
@@ -26,7 +27,6 @@ FRACTION_BITS = (
 MAX_MAGNITUDE = 2.0**64  # largest supported magnitude of a value
 MAX_ROWS = 1 << 40  # maximum number of rows per peer
 MAX_BINS = 10_000
-MIN_ROWS = 10  # the smallest set of rows that a result may describe, so that individual rows stay hidden
 _COUNT_BYTES = 8
 _SUM_BYTES = 24  # 64 integer bits, 64 fractional bits, 40 bits for the rows, and 23 for the peers and the sign
 _SQUARES_BYTES = 40

@@ -22,18 +22,11 @@ from dataclasses import dataclass
 import msgspec
 
 from p2pfl.events import PeerGone
+from p2pfl.limits import MAX_MEMBERS
 from p2pfl.protocol.membership.handshake import PeerMessenger
 from p2pfl.protocol.membership.links import LinkTable
 from p2pfl.protocol.membership.table import DEPARTED_STATES, MemberTable, is_active
-from p2pfl.protocol.messages import (
-    MAX_MEMBERS,
-    MAX_ROUND,
-    MAX_UNLINKED_PER_MEMBER,
-    Hello,
-    MemberRecord,
-    MembershipUpdate,
-    Suspicion,
-)
+from p2pfl.protocol.messages import MAX_ROUND, MAX_UNLINKED_PER_MEMBER, Hello, MemberRecord, MembershipUpdate, Suspicion
 from p2pfl.protocol.participant import Close, Effect, Emit
 from p2pfl.types import PeerId, seat_order
 

@@ -18,7 +18,7 @@ from p2pfl.trust.identity import Identity, is_valid_signature
 from p2pfl.types import PeerId
 
 REPLAY_WINDOW_SIZE = 64  # number of offers from one sender that may arrive out of order, for example on two connections
-MAX_TRACKED_PEERS = 4096  # peers whose sequence numbers are tracked: eight times the maximum network size
+MAX_TRACKED_PEERS = 4096  # peers whose sequence numbers are tracked
 _DOMAIN = "p2pfl offer 2"
 _REFUTATION_BITS = 16  # low bits of an incarnation, which count refutations; the high bits count process starts
 

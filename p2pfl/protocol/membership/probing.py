@@ -9,6 +9,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from math import inf
 
+from p2pfl.limits import MAX_MEMBERS
 from p2pfl.protocol.membership.detector import (
     AnnounceSuspicion,
     DeclareDead,
@@ -22,7 +23,7 @@ from p2pfl.protocol.membership.load import LoadEstimate
 from p2pfl.protocol.membership.membership import MembershipLayer
 from p2pfl.protocol.membership.table import DEPARTED_STATES, is_active
 from p2pfl.protocol.membership.verdicts import Verdicts
-from p2pfl.protocol.messages import MAX_MEMBERS, Ack, Message, Ping, Probe, Suspicion
+from p2pfl.protocol.messages import Ack, Message, Ping, Probe, Suspicion
 from p2pfl.protocol.participant import Close, Effect
 from p2pfl.types import PeerId
 

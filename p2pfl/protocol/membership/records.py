@@ -12,7 +12,8 @@ from collections import OrderedDict
 import msgspec
 
 from p2pfl.errors import ProtocolError
-from p2pfl.protocol.messages import MAX_MEMBERS, MemberRecord
+from p2pfl.limits import MAX_MEMBERS
+from p2pfl.protocol.messages import MemberRecord
 from p2pfl.trust.identity import Identity, is_valid_signature, peer_id
 from p2pfl.types import PeerId
 

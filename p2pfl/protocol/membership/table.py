@@ -23,7 +23,8 @@ from typing import TypeAlias, TypeGuard, TypeVar
 
 import msgspec
 
-from p2pfl.protocol.messages import MAX_MEMBERS, MAX_MESH_MEMBERS, MAX_MESSAGE_BYTES, MemberRecord, MemberState
+from p2pfl.limits import MAX_MEMBERS
+from p2pfl.protocol.messages import MAX_MESH_MEMBERS, MAX_MESSAGE_BYTES, MemberRecord, MemberState
 from p2pfl.types import PeerId, seat_order
 
 MAX_CHUNK_BYTES = MAX_MESSAGE_BYTES // 2  # size limit for the records in one message; the rest is for settings

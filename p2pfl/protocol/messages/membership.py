@@ -5,12 +5,12 @@ from typing import Annotated, Literal, TypeAlias
 import msgspec
 from msgspec import Meta
 
+from p2pfl.limits import MAX_MEMBERS
 from p2pfl.protocol.messages.fields import (
     GOSSIP_KEY_BYTES,
     MAX_EXTENSION_BYTES,
     MAX_GOSSIP_KEYS,
     MAX_LEDGER_DIGESTS,
-    MAX_MEMBERS,
     MAX_REFUSAL_CHARS,
     MAX_UNLINKED_PER_MEMBER,
     Addresses,

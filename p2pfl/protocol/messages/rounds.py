@@ -5,17 +5,8 @@ from typing import Annotated, Literal
 import msgspec
 from msgspec import Meta
 
-from p2pfl.protocol.messages.fields import (
-    MAX_MEMBERS,
-    BytesByPeer,
-    Ciphertext,
-    Count,
-    Digest,
-    Seconds,
-    ShortText,
-    Signature,
-    Size,
-)
+from p2pfl.limits import MAX_MEMBERS
+from p2pfl.protocol.messages.fields import BytesByPeer, Ciphertext, Count, Digest, Seconds, ShortText, Signature, Size
 
 
 class ProgressUpdate(msgspec.Struct, frozen=True, tag=7):

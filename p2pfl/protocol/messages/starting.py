@@ -5,9 +5,9 @@ from typing import Annotated, Literal, TypeAlias
 import msgspec
 from msgspec import Meta
 
+from p2pfl.limits import MAX_MEMBERS
 from p2pfl.protocol.messages.fields import (
     ID_PREFIX_CHARS,
-    MAX_MEMBERS,
     MAX_UNLINKED_PAIRS,
     CodeDigests,
     Count,

@@ -13,10 +13,11 @@ from p2pfl.graphs.named import schedule as named
 from p2pfl.graphs.schedule import Schedule
 from p2pfl.graphs.topology import Topology
 from p2pfl.graphs.weighting import apply_mixing_method, drift_warning
+from p2pfl.limits import MAX_MEMBERS
 from p2pfl.printable import pluralize, without_period
 from p2pfl.privacy.aggregation.masks import MIN_SENDERS, MIN_SENDERS_FOR_TOTALS
 from p2pfl.protocol.membership.table import RoundView
-from p2pfl.protocol.messages import MAX_MEMBERS, MAX_MESH_MEMBERS
+from p2pfl.protocol.messages import MAX_MESH_MEMBERS
 from p2pfl.protocol.prepared import ProtocolRules, Seats
 from p2pfl.protocol.rounds.placement import order_from_placement, relabel_nodes, seats_by_position, without_edges
 from p2pfl.protocol.rounds.served_shares import MAX_ROUNDS_AHEAD

@@ -17,8 +17,9 @@ from __future__ import annotations
 from collections.abc import Collection, Mapping, Sequence
 from math import sqrt
 
+from p2pfl.limits import MIN_ROWS
 from p2pfl.privacy.aggregation.masks import SecureSumSender, SecureSumSpec
-from p2pfl.privacy.aggregation.totals import MIN_ROWS, ColumnStatisticsQuery, ExactColumnTotals
+from p2pfl.privacy.aggregation.totals import ColumnStatisticsQuery, ExactColumnTotals
 from p2pfl.protocol.messages import MemberRecord, ModelReady
 from p2pfl.protocol.schema_types import CLASS_COUNT, MaskScales, Scales, ScalesMasked
 from p2pfl.types import PeerId

@@ -5,6 +5,7 @@ from typing import Annotated, Literal
 import msgspec
 from msgspec import Meta
 
+from p2pfl.limits import DEFAULT_MAX_WAIT_S, MAX_MEMBERS
 from p2pfl.recipe.settings.conditions import (
     CLASSES_FROM_DATA,
     EXACT_AVERAGE,
@@ -378,7 +379,8 @@ class NetworkSettings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_
     min_peers: Annotated[
         PositiveInt,
         SettingInfo(
-            "Number of peers required to start. Applies to live peers only, of which a network can have 4,096.",
+            "Number of peers required to start. Applies to live peers only, of which a network can have "
+            f"{MAX_MEMBERS:,}.",
             NETWORK,
             (*SIMULATION_COMMANDS, "start"),
             shown=("start",),
@@ -425,7 +427,7 @@ class NetworkSettings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_
             changeable=("live",),
             unused_if=(SYNCHRONOUS_ENGINE,),
         ),
-    ] = 600.0
+    ] = DEFAULT_MAX_WAIT_S
     wait_for_all: Annotated[
         bool,
         SettingInfo(

@@ -13,12 +13,12 @@ from p2pfl.data.clients.keys import OWNER
 from p2pfl.data.examples import Data
 from p2pfl.data.folds import Fold
 from p2pfl.data.partition import Indices
-from p2pfl.data.schema.schema import MIN_ROWS_TO_DISCLOSE
 from p2pfl.data.sources import quadratic
 from p2pfl.data.sources.load import parts_of
 from p2pfl.data.tables.parsing.decoding import is_table
 from p2pfl.data.validation import validation_mask
 from p2pfl.errors import DataError, RecipeError
+from p2pfl.limits import MIN_ROWS
 from p2pfl.printable import format_names, pluralize, shell_quote
 from p2pfl.recipe.folds import parse_fold
 from p2pfl.recipe.recipe import Recipe
@@ -166,9 +166,7 @@ def has_split_classes(data: Data, parts: Sequence[Indices]) -> bool:
     from p2pfl.data.schema.common_schema import are_classes_split
 
     names, counts = count_classes(data, parts)
-    return are_classes_split(
-        [{names[index] for index in np.flatnonzero(row >= MIN_ROWS_TO_DISCLOSE).tolist()} for row in counts]
-    )
+    return are_classes_split([{names[index] for index in np.flatnonzero(row >= MIN_ROWS).tolist()} for row in counts])
 
 
 def labels_of(data: Data) -> npt.NDArray[np.int64] | None:

@@ -5,7 +5,8 @@ from collections.abc import Iterable, Mapping
 import msgspec
 
 from p2pfl.errors import UsageError
-from p2pfl.protocol.messages import MAX_MEMBERS, SignedLedgerHead
+from p2pfl.limits import MAX_MEMBERS
+from p2pfl.protocol.messages import SignedLedgerHead
 from p2pfl.storage.files.home import create_and_lock_folder, network_folder
 from p2pfl.storage.files.json_file import JsonFile
 from p2pfl.storage.keys.network_keys import networks

@@ -13,6 +13,7 @@ from p2pfl.grid.messages import questions, training
 from p2pfl.grid.node import catalog_exchange
 from p2pfl.grid.node.requests import MAX_INLINE_BYTES, Frame, Request, response_type
 from p2pfl.grid.publication import model_download
+from p2pfl.limits import MAX_MEMBERS
 from p2pfl.live.driver.control_links import ControlLinkLimits
 from p2pfl.network.limits import TransportLimits
 from p2pfl.network.paths.signals import Signal
@@ -96,7 +97,7 @@ def _limit_rows() -> str:
     transport, control = TransportLimits(), ControlLinkLimits()
     limits = {
         "Size of a control message": _format_size(messages.MAX_MESSAGE_BYTES),
-        "Members of a network": f"{messages.MAX_MEMBERS:,}",
+        "Members of a network": f"{MAX_MEMBERS:,}",
         "Control messages from one training peer": (
             f"{control.messages_per_s:,.0f} per second, in bursts of up to {control.burst:,.0f}"
         ),

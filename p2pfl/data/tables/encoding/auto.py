@@ -14,8 +14,8 @@ from p2pfl.data.tables.interpreting.column_types import column_kind
 from p2pfl.data.tables.interpreting.personal import is_person_id, split_column_name
 from p2pfl.data.tables.interpreting.reading import Table
 from p2pfl.data.tables.parsing.notes import OptionHint
+from p2pfl.limits import MIN_ROWS
 from p2pfl.printable import format_names
-from p2pfl.privacy.aggregation.totals import MIN_ROWS
 
 if TYPE_CHECKING:
     import pandas as pd

@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING, Any
 from p2pfl.data.source_rows import SourceRows
 from p2pfl.data.tables.interpreting.personal import is_person_id, split_column_name
 from p2pfl.data.tables.parsing.cleaning import is_missing_marker
-from p2pfl.privacy.aggregation.totals import MIN_ROWS
+from p2pfl.limits import MIN_ROWS
 from p2pfl.specs.matching import match_key
 
 if TYPE_CHECKING:

@@ -6,6 +6,7 @@ from dataclasses import dataclass, field
 from p2pfl.extensions.agreement.consensus.notices import Record
 from p2pfl.extensions.agreement.runs.records import ResumedFolder, RunEnd, RunMemory
 from p2pfl.extensions.agreement.runs.weights import SharedWeights
+from p2pfl.limits import DEFAULT_QUORUM_WAIT_S
 from p2pfl.privacy.provenance import UNKNOWN_ORIGIN, Provenance
 from p2pfl.protocol.rounds.model_history import RoundModel
 from p2pfl.types import PeerId
@@ -27,7 +28,7 @@ class AgreementConfig:
 
     weights: SharedWeights
     requested: bool | None = None
-    quorum_wait_s: float = 600.0
+    quorum_wait_s: float = DEFAULT_QUORUM_WAIT_S
     memory: RunMemory = field(default_factory=RunMemory)
     resumed: ResumedFolder | None = None
     save_result: Callable[[RoundModel, RunEnd | None], bool] = lambda model, end: True

@@ -8,7 +8,8 @@ import msgspec
 from msgspec.structs import replace
 
 from p2pfl.extensions.agreement.consensus.notices import Record, SavedVote, State, Tag, tag_of
-from p2pfl.protocol.messages.fields import MAX_MEMBERS, Count, Key, ShortText, Signature
+from p2pfl.limits import MAX_MEMBERS
+from p2pfl.protocol.messages.fields import Count, Key, ShortText, Signature
 from p2pfl.protocol.messages.starting import RunIds
 from p2pfl.protocol.rounds.model_history import SumGroup, SumOrigin
 from p2pfl.trust.identity import Identity, is_valid_signature, peer_id
