@@ -47,7 +47,7 @@ async def secure_fit_async(
             occur in 10 local rows, and all categories of a column with a categorical dtype.
         method: "linear", "logistic", "poisson", "cox", "kaplan-meier" or "baseline".
         formula: The outcome and the terms, such as "ill ~ age + sex". The manual page "Fits" describes the syntax.
-            Unlike a study plan, a single fit has one intercept for all sites, and uses Breslow's method for ties.
+            Only plans default to site intercepts and Efron's ties.
         min_peers: The number of peers to wait for, at least 3. All peers must use the same value.
         times: The time grid of a Kaplan-Meier estimate, as (start, end, number of intervals).
         min_rows: The minimum number of local rows. With fewer rows, this peer refuses to take part.

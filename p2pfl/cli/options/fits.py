@@ -27,8 +27,8 @@ Fit = Annotated[
 Formula = Annotated[
     str | None,
     typer.Option(
-        help='Formula of the fit, such as "ill ~ age + sex" or "Surv(months, died) ~ arm". Unlike a study plan, a '
-        "single fit has one intercept for all sites, and uses Breslow's method for ties."
+        help='Formula of the fit, such as "ill ~ age + sex" or "Surv(months, died) ~ arm". '
+        "Only plans default to site intercepts and Efron's ties."
     ),
 ]
 Times = Annotated[

@@ -107,8 +107,8 @@ class FoundDatasets:
 
         Args:
             method: "linear", "logistic", "poisson", "cox", "kaplan-meier" or "baseline".
-            formula: The outcome and the terms. The manual page "Fits" describes the syntax. Unlike a study plan, a
-                single fit has one intercept for all sites, and uses Breslow's method for ties.
+            formula: The outcome and the terms. The manual page "Fits" describes the syntax. Only plans default to site
+                intercepts and Efron's ties.
             times: The time grid of a Kaplan-Meier estimate, as (start, end, number of intervals).
 
         Raises:

@@ -376,7 +376,7 @@ class RunSettings(NetworkSettings, frozen=True, kw_only=True, forbid_unknown_fie
         SettingInfo(
             "Custom metric functions, such as mine.py:norm, each of which adds a column to the results. The name of "
             "a function's first parameter selects its input: model, models (of all peers), average or outputs. In "
-            "p2pfl start, the flag also takes a Prometheus port, and in p2pfl serve only a port.",
+            "p2pfl start, the flag also takes a Prometheus port.",
             SIMULATOR,
             since="0.2.0",
             listed=True,
