@@ -1,6 +1,7 @@
 """Tests that a table keeps its privacy budget after spreadsheet edits, and that unrelated tables do not share it."""
 
 from collections.abc import Callable
+from itertools import count
 from pathlib import Path
 
 import numpy as np
@@ -8,6 +9,7 @@ import pandas as pd
 import pytest
 from PIL import Image
 
+from p2pfl.budget import row_hashes
 from p2pfl.budget.ledger import Ledger, Limit, set_limit
 from p2pfl.budget.row_hashes import store_row_hashes
 from p2pfl.budget.row_overlaps import load_overlaps, mark_separate
@@ -173,6 +175,8 @@ def test_unrelated_tables_with_same_columns_are_never_merged(
 @pytest.mark.slow
 def test_large_table_overlap_is_estimated_from_samples(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(row_values, "MAX_ROWS", 1500)
+    seeds = count()  # the samples would otherwise follow from this machine's secret key
+    monkeypatch.setattr(row_hashes, "_seed_from_sketch", lambda sketch: next(seeds))
     full = patients(0, 10_200)
     assert inherited_limit(full[:6000], resaved(full[4200:]), tmp_path) is None
     (overlap,) = load_overlaps()[str(tmp_path / "second.csv")].shared.values()
