@@ -9,7 +9,8 @@
     │   ├── FolderInUse         another run is writing to the output folder
     │   └── MissingExtra        an optional dependency is not installed
     ├── BudgetError             the privacy budget of a dataset is exhausted
-    ├── TrainingError           training failed on this peer (for example, the loss is not finite)
+    ├── TrainingError           training failed on this peer (for example, the GPU ran out of memory)
+    │   └── TrainingDiverged    the loss or the model is not finite, or the loss has exploded
     ├── FastPathMismatch        a fast training path is wrong for a model, so the simulation restarts
     ├── NetworkError            a network operation failed (port in use, no peers found, connection lost)
     │   ├── Unreachable         a connection could not be established
@@ -142,6 +143,10 @@ class BudgetError(P2pflError):
 
 class TrainingError(P2pflError):
     """Raised when training fails on this peer."""
+
+
+class TrainingDiverged(TrainingError):
+    """Raised when the loss or the model is NaN or infinite, or the loss has exploded."""
 
 
 class FastPathMismatch(P2pflError):

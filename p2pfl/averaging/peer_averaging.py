@@ -30,7 +30,7 @@ from p2pfl.averaging.peer_mix import DivergenceGuard, MixInputs, MixResult, Robu
 from p2pfl.averaging.shares.replicas import Replicas
 from p2pfl.averaging.shares.share import CollectedShares, ModelShare, share_layout
 from p2pfl.averaging.shares.shared_tensors import SharedTensors, select_shared_tensors
-from p2pfl.errors import ModelError, ProtocolError, TrainingError
+from p2pfl.errors import ModelError, ProtocolError, TrainingDiverged
 from p2pfl.types import PeerId, Seat
 from p2pfl.vectors.layout import ModelLayout, Vector
 from p2pfl.vectors.state import State
@@ -207,7 +207,7 @@ class PeerAverager:
         except ProtocolError as error:  # the sender also decodes its own share
             if is_finite(local_share):
                 raise
-            raise TrainingError(
+            raise TrainingDiverged(
                 f"the model contains NaN or infinite values in round {round + 1}, which the compressor cannot encode. "
                 "Lower the learning rate, or check this peer's data."
             ) from error

@@ -4,6 +4,7 @@ The functions block, so they are called outside the event loop.
 """
 
 from contextlib import suppress
+from dataclasses import replace
 from pathlib import Path
 
 import torch
@@ -18,13 +19,15 @@ from p2pfl.learning.training.fine_tuning import fine_tune
 from p2pfl.learning.training.torch_learner import TorchLearner
 from p2pfl.live.driver.computation import device_lock
 from p2pfl.live.driver.driver import RunOutcome
+from p2pfl.live.earlier_result import find_earlier_outcome
 from p2pfl.live.extension import RunState
-from p2pfl.live.result import Result
+from p2pfl.live.result import Result, mark_stopped
 from p2pfl.live.state.peer_files import ModelSaveResult, PeerFiles
 from p2pfl.protocol.membership.table import display_names
 from p2pfl.storage.models.model_files import read_vector
 from p2pfl.storage.models.model_metadata import ModelMetadata
 from p2pfl.storage.models.replaced_models import keep_replaced_model
+from p2pfl.telemetry.run_folder.endings import reason_code_of
 from p2pfl.vectors.layout import ModelLayout, Vector
 
 
@@ -53,7 +56,9 @@ def save_before_leaving(run: RunState, vector: Vector, metadata: ModelMetadata) 
 
 def _build_result(run: RunState, outcome: RunOutcome) -> Result:
     peer, learner = run.config, run.driver.learner
-    vector, evaluation = _final_model(run, outcome)
+    vector = _final_vector(run)
+    tuned = _fine_tune(run, outcome, vector)
+    vector, evaluation = tuned or (vector, _evaluate_if_changed(run))
     # Like the checkpoint, the file records how far the run has come, which includes skipped rounds.
     reached_round = outcome.round if run.core is None or not run.history else run.core.round
     saved_model = _save(run, vector, reached_round)
@@ -77,7 +82,7 @@ def _build_result(run: RunState, outcome: RunOutcome) -> Result:
         saved_model.error,
         tally.mixed,
         run.isolation.ends_isolated or not tally.mixed,
-        str(outcome.exception or ""),
+        "" if outcome.exception is None else str(outcome.exception) or type(outcome.exception).__name__,
         tally,
         peer.checkpoint is not None,
         run.best,
@@ -88,22 +93,46 @@ def _build_result(run: RunState, outcome: RunOutcome) -> Result:
         budget=_final_budget(run),
         model_round=None if run.core is None or run.core.final_model is None else run.core.final_model.round,
         stopped=run.driver.reporter.is_stopped,
+        model_kind="own" if tuned is None else "fine-tuned",
     )
     for extension in run.extensions.values():
         result = extension.on_result(result)
+    return _with_earlier_outcome(run, _with_cause(run, outcome, result))
+
+
+def _with_cause(run: RunState, outcome: RunOutcome, result: Result) -> Result:
+    """Record why the run has ended early. An error overrides the user's stop, which overrides an extension's cause."""
+    if run.driver.has_spent_budget:
+        result = replace(result, reason_code="budget spent")
+    if stopped_by := run.driver.reporter.stopped_by:
+        result = mark_stopped(result, "interrupted", stopped_by)
+    if outcome.exception is not None:
+        result = replace(result, reason_code=reason_code_of(outcome.exception))
     return result
 
 
-def _final_model(run: RunState, outcome: RunOutcome) -> tuple[Vector | None, Evaluation | None]:
-    """Return the final model, and its evaluation if it is not the model that the last round evaluated."""
+def _with_earlier_outcome(run: RunState, result: Result) -> Result:
+    checkpoint, files = run.config.checkpoint, run.config.output.files
+    if checkpoint is None or files is None:
+        return result
+    earlier = find_earlier_outcome(result, files.folder, checkpoint.round, checkpoint.settings)
+    return replace(result, earlier_outcome=earlier)
+
+
+def _final_vector(run: RunState) -> Vector | None:
+    """Return the model that the protocol has ended with."""
+    if run.core is None or run.core.final_model is None:
+        return run.driver.loaded_vector  # before training starts, the learner may be newer than the protocol's model
+    return run.core.final_model.vector
+
+
+def _evaluate_if_changed(run: RunState) -> Evaluation | None:
+    """Return the evaluation of the final model, or None if it is the model that the last round has evaluated."""
     if run.core is None or (final := run.core.final_model) is None:
-        # Before training starts, the learner may be newer than the last model that the protocol knows.
-        return _fine_tune(run, outcome, run.driver.loaded_vector) or (run.driver.loaded_vector, None)
-    if tuned := _fine_tune(run, outcome, final.vector):
-        return tuned
+        return None
     if final.vector is run.core.model and not _has_changed_since_evaluation(run, final.round):
-        return final.vector, None
-    return final.vector, _evaluate(run, final.vector)
+        return None
+    return _evaluate(run, final.vector)
 
 
 def _has_changed_since_evaluation(run: RunState, model_round: int) -> bool:

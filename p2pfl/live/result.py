@@ -1,11 +1,11 @@
 """Defines the result that a peer's run returns to the user."""
 
 from collections.abc import Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from pathlib import Path
-from typing import Any
+from typing import Any, Literal
 
-import msgspec
+from msgspec import structs
 from torch import nn
 
 from p2pfl.events import RoundFinished
@@ -16,8 +16,19 @@ from p2pfl.recipe.saved_rounds import BestRound
 from p2pfl.recipe.settings import SETTINGS
 from p2pfl.storage.models.model_files import RunTotals
 from p2pfl.storage.run_layout import MODELS_DIR, PERSONALIZED_DIR
-from p2pfl.telemetry.run_folder.outcome import Outcome, format_score
-from p2pfl.telemetry.run_folder.outcome_from_summary import derive_outcome
+from p2pfl.telemetry.run_folder.endings import EndReason
+from p2pfl.telemetry.run_folder.outcome import (
+    ModelKind,
+    Outcome,
+    Participant,
+    SavedModel,
+    choose_peer_metric,
+    combine_scores,
+    early_end,
+    format_score,
+    with_end,
+    with_verdict,
+)
 from p2pfl.types import JSON, Setting
 from p2pfl.vectors.layout import Vector
 
@@ -64,6 +75,11 @@ class Result:
         unverified_metrics: The names in `metrics` whose values may have been measured on other weights. Only a loop
             has them, and `outcome` omits them.
         share_bytes: The size of the message in which the peer sends its model, or None with a compressor.
+        model_kind: How the final weights were obtained: "own", "common" or "fine-tuned".
+        stopped_by: What has stopped the run, such as a signal or the argument of `Peer.stop`, or an empty string.
+        reason_code: Why the run has failed or was stopped, if that is known. Prefer `outcome.reason_code`.
+        participants: How much each member took part, as far as it is known.
+        earlier_outcome: The outcome in the folder's summary.json, if the peer has resumed and still has that model.
     """
 
     name: str
@@ -94,33 +110,57 @@ class Result:
     stopped: bool = False
     unverified_metrics: frozenset[str] = frozenset()
     share_bytes: int | None = None
+    model_kind: ModelKind = "own"
+    stopped_by: str = ""
+    reason_code: EndReason | Literal[""] = ""
+    participants: tuple[Participant, ...] = ()
+    earlier_outcome: Outcome | None = None
 
     @property
     def outcome(self) -> Outcome:
         """Why the run ended, which model this peer has, that model's scores, and who took part."""
+        planned_rounds = int(self.settings.get("rounds", SETTINGS["rounds"].default)) or None
+        outcome = structs.replace(self._end, rounds=self.round, planned_rounds=planned_rounds)
+        if self.earlier_outcome is not None:
+            return _continue_outcome(self.earlier_outcome, outcome)
+        outcome = structs.replace(outcome, participants=self._all_participants)
+        if not self.round and self.model_kind != "common":
+            return outcome
+        model, *others = self._saved_models
+        metric = choose_peer_metric(model.scores, self.settings)
+        outcome = structs.replace(outcome, metric=metric, model=model, other_models=tuple(others))
+        return outcome if self.verdict is None else with_verdict(outcome, self.verdict.metric, self.verdict.scores)
+
+    @property
+    def _end(self) -> Outcome:
+        if self.error:
+            return early_end(self.reason_code or "other error", self.error)
+        if self.converged:
+            return Outcome("converged")
+        if self.stopped or self.stopped_by:
+            return early_end(self.reason_code or "interrupted", self.stopped_by)
+        return Outcome("completed")
+
+    @property
+    def _all_participants(self) -> tuple[Participant, ...]:
+        """`participants`, and the members without counts."""
+        known = {name: Participant(name, self.tally.rounds if name == self.name else None) for name in self.members}
+        return tuple((known | {participant.name: participant for participant in self.participants}).values())
+
+    @property
+    def _saved_models(self) -> list[SavedModel]:
+        """The final model, followed by the personalized one if there is one."""
         evaluation = self._evaluation
-        entries = {
-            "peer": self.name,
-            "rounds": self.round,
-            "rounds_trained": self.tally.rounds,
-            "members": self.members,
-            "accuracy": {"mean": evaluation.accuracy},
-            "loss": evaluation.loss,
-            "metrics": {
-                name: value for name, value in evaluation.metrics.items() if name not in self.unverified_metrics
-            },
-            "verdict": msgspec.to_builtins(self.verdict),
-            "model": None if self.file is None else str(self.file),
-            "model_round": self.model_round,
-            "converged": self.converged,
-            "stopped": self.stopped,
-            "error": self.error,
-            **self.extras,
-        }
-        files = []
-        if self.personalized is not None and self.file is not None:
-            files.append(f"{MODELS_DIR}/{PERSONALIZED_DIR}/{self.file.name}")
-        return derive_outcome(entries, {"rounds": SETTINGS["rounds"].default, **self.settings}, files)
+        metrics = {name: value for name, value in evaluation.metrics.items() if name not in self.unverified_metrics}
+        scores = combine_scores([replace(evaluation, metrics=metrics).scores])
+        accuracies = {self.name: scores["accuracy"].mean} if "accuracy" in scores else {}
+        files = () if self.file is None else (_path_in_folder(self.file),)
+        round = self.model_round or self.round
+        models = [SavedModel(self.model_kind, round, scores, files, accuracies)]
+        if self.personalized is not None:
+            files = () if self.file is None else (f"{MODELS_DIR}/{PERSONALIZED_DIR}/{self.file.name}",)
+            models.append(SavedModel("personalized", round, files=files))
+        return models
 
     @property
     def _evaluation(self) -> Evaluation:
@@ -171,6 +211,11 @@ class Result:
         return Results({self.name: self})._repr_html_()
 
 
+def mark_stopped(result: Result, code: EndReason, by: str) -> Result:
+    """Return a result that records what has stopped the run. Released programs read that from `extras`."""
+    return replace(result, reason_code=code, stopped_by=by, extras={**result.extras, "stopped_by": by})
+
+
 class Results(dict[str, Result]):
     """The results of several peers, by peer name. Notebooks display them as a table."""
 
@@ -183,6 +228,19 @@ class Results(dict[str, Result]):
             titles,
             [[row.get(title, "") for title in titles] for row in rows],
         )
+
+
+def _path_in_folder(file: Path) -> str:
+    """Return the path of a model relative to the run folder, unless the model was rescued to another place."""
+    return f"{MODELS_DIR}/{file.name}" if file.parent.name == MODELS_DIR else str(file)
+
+
+def _continue_outcome(earlier: Outcome, new: Outcome) -> Outcome:
+    """Return the outcome of a resumed peer that still has its earlier model. A final result also keeps its end."""
+    is_final = earlier.end == "converged" or (earlier.model is not None and earlier.model.kind == "common")
+    if not new.reason_code or (new.end == "stopped" and is_final):
+        return earlier
+    return with_end(earlier, new)
 
 
 def _table_cells(result: Result) -> dict[str, str]:

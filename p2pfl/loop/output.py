@@ -11,10 +11,9 @@ from p2pfl.errors import FolderInUse, ModelError, UsageError
 from p2pfl.events import Listening, PeerGone, RunEvent, Started, StateChanged, Told
 from p2pfl.live.peer import Peer
 from p2pfl.live.result import Result
-from p2pfl.live.summary import build_summary
+from p2pfl.live.summary import write_summary
 from p2pfl.loop.keywords import event_for_loop
 from p2pfl.printable import format_names, printable
-from p2pfl.recipe.from_settings import build_network_recipe
 from p2pfl.setting_references import LOOP
 from p2pfl.storage.run_lock import lock_run_folder
 from p2pfl.telemetry.peer_warnings import WarningSelector
@@ -98,18 +97,11 @@ class LoopOutput:
         if not self._is_silent:
             logging.getLogger("p2pfl").warning("%s", printable(f"p2pfl {self._name}: warning: {LOOP.render(text)}"))
 
-    def show_result(self, peer: Peer, result: Result, stopped_by: str, *, encrypted: bool) -> None:
+    def show_result(self, peer: Peer, result: Result, *, encrypted: bool) -> None:
         """Write summary.json, and mark the run as ended on the page."""
-        folder = self._files.folder if self._files is not None else None
-        recipe = build_network_recipe(result.settings)
-        summary = build_summary(peer, result, recipe, folder, encrypted=encrypted, stopped_by=stopped_by)
+        summary = write_summary(peer, result, self._files, self.warn, encrypted=encrypted)
         if self._page is not None:
             self._page.show_result(summary, [])
-        if self._files is not None and self._files.has_content:
-            try:
-                RunFolder(self._files.folder).write_summary(summary)
-            except OSError as error:
-                self.warn(f"cannot write the run summary to {folder}: {error.strerror}")
 
 
 def _lock_unused_folder(stack: ExitStack, out: Path) -> Path:

@@ -62,7 +62,7 @@ def report_other_weights(result: Result, output: LoopOutput, finding: str, cause
     text = f"{finding}: {cause}. peer.shared_state_dict() still returns the common model."
     output.warn(text)
     outcome = {**result.common_model, "agreed": False, "cause": cause, "text": text}
-    return replace(without_scores(result), extras={**result.extras, "common_model": outcome})
+    return replace(without_scores(result), model_kind="own", extras={**result.extras, "common_model": outcome})
 
 
 def report_saved_files(files: SavedFiles, output: LoopOutput, state: RunState, *, is_prepared: bool) -> None:

@@ -15,8 +15,9 @@ from p2pfl.simulation.setup.pooled import pool_peers
 from p2pfl.simulation.setup.problem import Problem
 from p2pfl.storage.run_layout import BASELINES_DIR
 from p2pfl.telemetry.run_folder.folder import RunFolder
-from p2pfl.telemetry.run_folder.outcome import Score
-from p2pfl.telemetry.run_folder.outcome_from_summary import network_scores, stored_outcome
+from p2pfl.telemetry.run_folder.outcome import Score, scores_before_tuning
+from p2pfl.telemetry.run_folder.outcome_from_summary import read_outcome, stored_outcome
+from p2pfl.telemetry.run_folder.summary import main_score_entry
 
 BASELINE_NAMES = ("alone", "pooled", "fedavg")
 
@@ -48,22 +49,23 @@ def attach_baselines(run: SimulatedRun, baselines: Mapping[str, SimulatedRun]) -
 
 def baseline_scores(summary: Mapping[str, Any], baselines: Mapping[str, Mapping[str, Any]]) -> dict[str, Any]:
     """Return the entries that add the scores in the baselines' summaries to the summary of a run."""
-    results: dict[str, Any] = {}
-    for name, baseline in baselines.items():
-        scores = baseline["accuracy"] or baseline["loss"]
-        results[name] = {"mean": scores["mean"]} if scores and name == "pooled" else scores
+    added = {name: _scores_of_baseline(name, baseline) for name, baseline in baselines.items()}
+    results: dict[str, Any] = {name: main_score_entry(scores) for name, scores in added.items()}
     if "own_test" in summary:
-        own = {name: baseline["own_test"] for name, baseline in baselines.items() if "own_test" in baseline}
-        results["own_test"] = summary["own_test"] | {name: own[name]["accuracy"] or own[name]["loss"] for name in own}
+        own = {name: entry for name, scores in added.items() if (entry := main_score_entry(scores, "own_"))}
+        results["own_test"] = summary["own_test"] | own
     if (outcome := stored_outcome(summary)) is not None:
-        added = {name: network_scores(baseline) for name, baseline in baselines.items() if results[name]}
-        if "pooled" in added:  # a single model has no worst peer, except on the clients' own data
-            pooled = added["pooled"]
-            added["pooled"] = {
-                name: each if name.startswith("own_") else Score(each.mean) for name, each in pooled.items()
-            }
-        results["outcome"] = msgspec.structs.replace(outcome, baselines=outcome.baselines | added).to_dict()
+        scored = {name: scores for name, scores in added.items() if results[name]}
+        results["outcome"] = msgspec.structs.replace(outcome, baselines=outcome.baselines | scored).to_dict()
     return results
+
+
+def _scores_of_baseline(name: str, summary: Mapping[str, Any]) -> dict[str, Score]:
+    scores = scores_before_tuning(read_outcome(summary, {}))
+    if name != "pooled":
+        return scores
+    # A single model has no worst peer, except on the clients' own data.
+    return {key: score if key.startswith("own_") else Score(score.mean) for key, score in scores.items()}
 
 
 def drop_incomplete_baselines(summary: Mapping[str, Any], folder: Path, rounds: int) -> dict[str, Any]:

@@ -10,7 +10,7 @@ import torch
 
 from p2pfl.averaging.shares.shared_tensors import select_shared_tensors
 from p2pfl.data.examples import Examples
-from p2pfl.errors import TrainingError
+from p2pfl.errors import TrainingDiverged, TrainingError
 from p2pfl.learning.learner import Evaluation
 from p2pfl.learning.training.converged import MovingAverage, total_loss
 from p2pfl.learning.training.rollback import LR_FACTOR, MAX_ROLLBACKS, has_diverged, rollback_warning
@@ -58,7 +58,8 @@ def run_supervised(
             begin = supervisor.last_good
             if recipe.churn and begin.vectors is not None:  # churn cannot be repeated from the middle of a run
                 facts = {"ended": f"training diverged, so the run keeps a model from before round {begin.round + 1}"}
-                return supervisor.with_best_models(FinalState(begin.vectors, begin.round, facts=facts))
+                ending = FinalState(begin.vectors, begin.round, facts=facts, reason_code="diverged")
+                return supervisor.with_best_models(ending)
             problem = replace(problem, recipe=recipe)
             supervisor.pending_warning = rollback_warning(begin.round, recipe.lr)
     return supervisor.with_best_models(engine.run(problem, supervisor, begin))
@@ -136,7 +137,7 @@ class _Supervisor:
             loss = self._training_loss(models[present].mean(0))
             diverged = has_diverged(loss, self._first_loss, self._previous_loss, is_retry=bool(self.pending_warning))
             if diverged and not self._problem.recipe.attack:  # a lower learning rate does not help against an attack
-                raise TrainingError(f"the loss became {loss:.3g} in round {report.round + 1}. Check the data.")
+                raise TrainingDiverged(f"the loss became {loss:.3g} in round {report.round + 1}. Check the data.")
             elapsed_s = float(np.nan_to_num(report.simulated_time_s).max())
             self.last_good, self._previous_loss = InitialState(report.round + 1, models, {}, elapsed_s), loss
         if self.pending_warning:

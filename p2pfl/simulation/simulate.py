@@ -397,7 +397,7 @@ def _run_baselines(
             break
         runs[name] = run
         if name == "alone" and options.folder is not None:
-            write_each(run, options.save_models, RunFolder(options.folder).local_baseline_file)
+            write_each(run, options.save_models, run.outcome, RunFolder(options.folder).local_baseline_file)
     return runs
 
 

@@ -10,6 +10,7 @@ from zipfile import ZipFile
 
 import numpy as np
 import torch
+from msgspec import structs
 from torch import nn
 
 from p2pfl.budget.model_cost import record_simulation
@@ -31,13 +32,19 @@ from p2pfl.simulation.early_stopping import run_supervised
 from p2pfl.simulation.engines import describe_engine_reason, is_built_in_engine, select_engine
 from p2pfl.simulation.event.engine import EventEngine
 from p2pfl.simulation.results.final_evaluation import score_final_models
-from p2pfl.simulation.results.fine_tuning import TunedModels, fine_tune_models, personalize_models
+from p2pfl.simulation.results.final_scores import adapt_to_local_data, collect_final_scores
 from p2pfl.simulation.results.model_snapshots import ModelSnapshotWriter
-from p2pfl.simulation.results.outcome import build_outcome
+from p2pfl.simulation.results.outcome import describe_end, with_files, with_models, with_progress
 from p2pfl.simulation.results.record import SimulationProgress, SimulationRecorder
 from p2pfl.simulation.results.run_warnings import state_warnings, warn_after_training, warn_before_training
 from p2pfl.simulation.results.simulated_run import SimulatedRun, each_is_written, write_models
-from p2pfl.simulation.results.summary import build_summary, fine_tuned_metrics
+from p2pfl.simulation.results.summary import (
+    RunContext,
+    adaptation_entries,
+    build_failure_summary,
+    build_summary,
+    with_new_end,
+)
 from p2pfl.simulation.results.warning_output import WarningOutput, is_in_sweep
 from p2pfl.simulation.setup.engine_interface import Engine, FinalState, InitialState
 from p2pfl.simulation.setup.memory import check_models_fit
@@ -51,8 +58,11 @@ from p2pfl.simulation.training.state_trial import find_hidden_state
 from p2pfl.storage.models.model_files import constant_buffers, read_checkpoint_metadata
 from p2pfl.storage.models.training_records import TrainingRecord
 from p2pfl.storage.run_layout import EVENTS_FILE
+from p2pfl.telemetry.run_folder.endings import reason_code_of
 from p2pfl.telemetry.run_folder.folder import RunFolder
-from p2pfl.telemetry.run_folder.summary import SimulationSummary, describe_personalization
+from p2pfl.telemetry.run_folder.outcome import Outcome, early_end, with_end
+from p2pfl.telemetry.run_folder.outcome_from_folder import model_files
+from p2pfl.telemetry.run_folder.outcome_from_summary import read_outcome
 from p2pfl.telemetry.trackers.tracker import Tracker
 from p2pfl.vectors.layout import ModelLayout, load_constants
 
@@ -179,6 +189,17 @@ def _run_once(problem: Problem, options: SimulationOptions, records: list[Simula
     for warning in () if is_in_sweep() else describe_unused(unused):
         record.warn(warning)
     warn_before_training(problem, record)
+    unused_reasons = {setting: condition.reason for setting, condition in unused.items()}
+    context = RunContext(layout, name, engine_reason, previous_summary, unused_reasons)
+    ending = _train(engine, record, begin, context)
+    if options.log is not None and not options.baseline and (note := record.diagnostics_note):
+        options.log(note)
+    return _finish(record, ending, context, options.save_models)
+
+
+def _train(engine: Engine, record: SimulationRecorder, begin: InitialState, context: RunContext) -> FinalState:
+    """Run the engine and score its final models. If training fails, write a summary before raising the error."""
+    problem, layout = record.problem, context.layout
     reason = ""
     try:
         with explain_device_errors():  # so that the summary records the error
@@ -187,44 +208,47 @@ def _run_once(problem: Problem, options: SimulationOptions, records: list[Simula
         warn_after_training(problem, record, ending, layout)
         reason = "rounds" if ending.round >= problem.recipe.rounds or record.has_converged else "stopped"
     except TrainingError as error:
-        if record.stopped:  # the signal may have caused the error, and resuming repeats any other
-            raise
-        failed_state = _failed_run_state(layout, begin.round + len(record.rounds))
-        failure_summary = build_summary(
-            problem,
-            record,
-            failed_state,
-            layout,
-            engine=name,
-            engine_reason=engine_reason,
-            previous=previous_summary,
-            error=str(error),
-        )
-        failure_summary["outcome"] = build_outcome(record, failure_summary, previous_summary).to_dict()
-        record.write_summary(failure_summary)
+        if not record.stopped:  # otherwise, the signal may have caused the error, and resuming repeats any other
+            failure = early_end(reason_code_of(error), str(error))
+            outcome = with_progress(failure, record, begin.round + len(record.rounds))
+            record.write_summary(build_failure_summary(record, context, outcome))
         raise
     finally:
         record.close(reason)
-    if options.log is not None and not options.baseline and (note := record.diagnostics_note):
-        options.log(note)
-    summary = build_summary(
-        problem, record, ending, layout, engine=name, engine_reason=engine_reason, previous=previous_summary
-    )
-    if previous_summary.get("references"):
-        summary["references"] = previous_summary["references"]
-    if unused:
-        summary["unused_settings"] = {setting: condition.reason for setting, condition in unused.items()}
-    tuned, personalized = _adapt_to_local_data(record, ending, layout, summary)
-    final: dict[str, Any] = dict(summary)
-    if options.folder is not None and begin.round and not record.rounds:
-        previous_summary = RunFolder(options.folder).summary_or_empty()
-        final = dict(_summary_without_new_rounds(summary, previous_summary, stopped=record.stopped))
+    return ending
+
+
+def _finish(
+    record: SimulationRecorder, ending: FinalState, context: RunContext, save_models: bool | None
+) -> SimulatedRun:
+    """Adapt and save the final models, and write the summary and the last checkpoint."""
+    problem, layout, folder = record.problem, context.layout, record.folder
+    earlier_summary: Mapping[str, Any] = {}
+    earlier = Outcome("unfinished")
+    if folder is not None and record.first_round and (earlier_summary := RunFolder(folder).summary_or_empty()):
+        earlier = read_outcome(earlier_summary, structs.asdict(problem.recipe), model_files(folder))
+    scores = collect_final_scores(record, ending.epsilon)
+    adapted = adapt_to_local_data(record, ending, layout)
+    outcome = with_progress(describe_end(record, ending), record, ending.round)
+    has_same_models = not record.rounds and earlier.model is not None and earlier.rounds == outcome.rounds
+    if has_same_models and record.stopped:
+        outcome = earlier
+        summary = dict(earlier_summary)
+    elif has_same_models:  # no peers have remained
+        outcome = with_end(earlier, outcome)
+        summary = with_new_end(earlier_summary, build_summary(record, ending, context, outcome, scores))
+    else:
+        baselines = {name: each for name, each in earlier.baselines.items() if context.previous.get(name)}
+        outcome = structs.replace(with_models(outcome, record, scores, adapted), baselines=baselines)
+        summary = {**build_summary(record, ending, context, outcome, scores), **adaptation_entries(problem, adapted)}
     run = SimulatedRun(
-        problem, final, ending.vectors, layout, options.folder, record, {}, tuned, ending.memory, personalized
+        problem, summary, ending.vectors, layout, folder, record, {}, adapted.tuned, ending.memory, adapted.personalized
     )
-    write_models(run, options.save_models)
-    final["outcome"] = build_outcome(record, final, previous_summary, tuned).to_dict()
-    record.write_summary(run.summary)
+    write_models(run, save_models, outcome)
+    if folder is not None and record.models_saved:
+        outcome = with_files(outcome, model_files(folder))
+    summary["outcome"] = outcome.to_dict()
+    record.write_summary(summary)
     # Save the checkpoint last, so that a run with a final checkpoint always has a summary, even if it is killed.
     record.save(ending.round, ending.vectors, ending.memory)
     return run
@@ -302,46 +326,6 @@ def _report_device(problem: Problem, options: SimulationOptions, record: Simulat
         options.log(f"device: {device.description}")
 
 
-def _adapt_to_local_data(
-    record: SimulationRecorder, ending: FinalState, layout: ModelLayout, summary: SimulationSummary
-) -> tuple[TunedModels | None, dict[int, torch.Tensor]]:
-    """Return the fine-tuned and the personalized models that the recipe asks for, and describe them in `summary`."""
-    problem = record.problem
-    tuned = fine_tune_models(problem, ending.vectors, layout, ending.round) if problem.recipe.tune else None
-    scored = range(problem.peers) if record.last is None else record.honest_peers(record.last)
-    summary["tuned"] = None if tuned is None else fine_tuned_metrics([tuned.evaluations[peer] for peer in scored])
-    personalized: dict[int, torch.Tensor] = {}
-    if problem.recipe.personalize:
-        personalized = personalize_models(problem, ending.vectors, layout, ending.round)
-        summary["personalization"] = describe_personalization([problem.names[i] for i in personalized], problem.peers)
-    if tuned is not None and problem.validation is not None and record.last is not None:
-        summary["tuned_validation"] = record.own.validate(tuned.trained, record.honest_peers(record.last))
-    if problem.own_tests and record.last is not None:
-        summary["own_test"] = _own_test_scores(record, record.honest_peers(record.last), ending, tuned, personalized)
-    return tuned, personalized
-
-
-def _own_test_scores(
-    record: SimulationRecorder,
-    peers: Sequence[int],
-    ending: FinalState,
-    tuned: TunedModels | None,
-    personalized: Mapping[int, torch.Tensor],
-) -> dict[str, Any]:
-    """Return the scores of the final, the fine-tuned and the personalized models on the clients' own test data."""
-    scores = record.own_tests.summarize(ending.vectors, peers)
-    adapted = {} if tuned is None else {"tuned": tuned.trained}
-    if personalized:
-        adapted["personalized"] = torch.stack([personalized.get(i, row) for i, row in enumerate(ending.vectors)])
-    for kind, vectors in adapted.items():
-        result = record.own_tests.summarize(vectors, peers)
-        scores[kind] = {**(result["accuracy"] or result["loss"] or {}), "by_peer": result["by_peer"]}
-    if record.problem.validation is not None:
-        final = next(iter(adapted.values()), ending.vectors)
-        scores["validation"] = record.own.validate(final, peers, on_own_data=True)
-    return scores
-
-
 def _with_training_record(problem: Problem, options: SimulationOptions) -> tuple[Problem, list[str]]:
     """Record the rows and datasets of a run that saves models. Return the problem with that record, and warnings."""
     warnings: list[str] = []
@@ -386,17 +370,6 @@ def _load_starting_state(
     return begin, steps, drop_incomplete_baselines(previous_summary, options.folder, problem.recipe.rounds)
 
 
-def _summary_without_new_rounds(
-    summary: SimulationSummary, previous: dict[str, Any], *, stopped: bool
-) -> Mapping[str, Any]:
-    """Return the summary of a resumed run that completed no new rounds, given its previous summary `previous`."""
-    if previous.get("rounds") != summary["rounds"]:
-        return summary
-    if stopped:
-        return previous
-    return {**previous, "stopped": summary["stopped"], "ended_early": summary["ended_early"]}  # no peers remained
-
-
 def _with_frozen_parameters(problem: Problem, layout: ModelLayout) -> Problem:
     """Return a copy of the problem whose models are built with the layout's frozen parameters and buffers."""
     return (
@@ -424,13 +397,6 @@ def _delete_local_only_models(folder: Path, problem: Problem) -> None:
     for peer in problem.names:
         with suppress(OSError):
             RunFolder(folder).local_baseline_file(peer).unlink()
-
-
-def _failed_run_state(layout: ModelLayout, round: int) -> FinalState:
-    """Return the final state of a run that failed after `round` rounds. It contains no models."""
-    return FinalState(
-        torch.empty(0, layout.size), round, facts={"ended": f"an error ended the run after round {round}"}
-    )
 
 
 def _create_recorder(problem: Problem, options: SimulationOptions, layout: ModelLayout) -> SimulationRecorder:

@@ -6,7 +6,7 @@ from typing import Any
 import pytest
 from rich.console import Console
 
-from p2pfl.cli.peer.start_run import _copy_previous_results, exit_status, print_summary
+from p2pfl.cli.peer.start_run import exit_status, print_summary
 from p2pfl.events import RoundFinished
 from p2pfl.learning.verdict.record import MAE, format_metric
 from p2pfl.live.result import Result
@@ -98,28 +98,6 @@ def test_interrupted_run_names_the_round_of_its_model_and_one_test_accuracy() ->
 
 def test_percentage_below_100_is_not_rounded_up_to_100() -> None:
     assert [format_percent(value, 0) for value in (0.994, 0.996, 0.9998, 1)] == ["99 %", "99.6 %", "99.98 %", "100 %"]
-
-
-def agreed_summary(rounds, model_hash, loss):
-    common_model = {"agreed": True, "hash": model_hash}
-    return {"rounds": rounds, "common_model": common_model, "loss": loss, "wall_s": 1.0, "stopped_by": None}
-
-
-@pytest.mark.parametrize("own_rounds", [2, 3, 4])
-@pytest.mark.parametrize("model_hash", ["same", "other"])
-def test_scores_are_kept_exactly_if_the_model_is_the_same(own_rounds, model_hash):
-    previous = agreed_summary(own_rounds, "same", loss=0.5)
-    summary = agreed_summary(3, model_hash, loss=None)
-    _copy_previous_results(summary, previous)
-    assert summary == (previous if model_hash == "same" else agreed_summary(3, "other", loss=None))
-
-
-@pytest.mark.parametrize(("rounds_trained", "expected"), [(4, (4, 0.9)), (20, (20, None))])
-def test_resumed_peer_keeps_its_results_if_its_checkpoint_only_skipped_rounds(rounds_trained, expected):
-    previous = {"rounds": 4, "rounds_trained": 4, "wall_s": 9.0, "accuracy": 0.9}
-    summary = {"rounds": 20, "rounds_trained": rounds_trained, "wall_s": 1.0, "accuracy": None}
-    _copy_previous_results(summary, previous, is_at_checkpoint=True)
-    assert (summary["rounds"], summary["accuracy"]) == expected
 
 
 @pytest.mark.parametrize(

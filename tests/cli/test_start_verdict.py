@@ -8,7 +8,7 @@ import msgspec
 import pytest
 from rich.console import Console
 
-from p2pfl.extensions.verdict.command import add_baseline, print_verdict, record_verdict, wants_baseline
+from p2pfl.extensions.verdict.command import add_baseline, print_verdict, wants_baseline
 from p2pfl.extensions.verdict.comparison import Comparison
 from p2pfl.learning.verdict.record import Difference, Verdict
 from tests.support.messages import mentions
@@ -39,7 +39,7 @@ def test_baseline_is_trained_by_default_only_if_quick(alone, rounds, expected):
 def test_baseline_updates_summary_file(tmp_path):
     compared = verdict(together=0.9, alone=0.8, trivial=0.5)
     comparison = SimpleNamespace(add_alone=lambda *_: None, verdict=lambda: compared)
-    add_baseline(Console(file=io.StringIO()), comparison, {"accuracy": None}, tmp_path)
+    add_baseline(Console(file=io.StringIO()), comparison, {"peer": "ann", "rounds": 3}, tmp_path)
     saved = json.loads((tmp_path / "summary.json").read_text(encoding="utf-8"))
     assert (saved["alone"]["mean"], saved["verdict"]["command"]) == (0.8, "")
 
@@ -48,8 +48,8 @@ def test_interrupted_baseline_leaves_verdict_with_command(tmp_path):
     def interrupt(*_):
         raise KeyboardInterrupt
 
-    summary, console = {"accuracy": None}, Console(file=io.StringIO())
-    record_verdict(summary, verdict(together=0.9, trivial=0.5), "p2pfl start --alone only")
+    entry = msgspec.to_builtins(verdict(together=0.9, trivial=0.5)) | {"command": "p2pfl start --alone only"}
+    summary, console = {"alone": None, "verdict": entry}, Console(file=io.StringIO())
     add_baseline(console, SimpleNamespace(add_alone=interrupt), summary, tmp_path)
     print_verdict(console, summary["verdict"])
     assert summary["alone"] is None

@@ -1,7 +1,11 @@
 """Tests for the record of a run's outcome: its derivation from the summaries of earlier releases, and its merging."""
 
+from pathlib import Path
+from typing import get_args
+
 import pytest
 
+from p2pfl.telemetry.run_folder.endings import END_BY_REASON, EndReason
 from p2pfl.telemetry.run_folder.outcome import Outcome, SavedModel, Score, format_score, merge_outcomes
 from p2pfl.telemetry.run_folder.outcome_from_folder import load_outcome
 from p2pfl.telemetry.run_folder.outcome_from_summary import read_outcome
@@ -46,6 +50,23 @@ def test_scores_of_other_weights_are_left_out(summary, settings, names):
 def test_averaged_local_models_of_an_earlier_release_are_no_baseline(has_common_model, baselines):
     summary = SIMULATION | {"alone": ACCURACY, "pooled": ACCURACY}
     assert read_outcome(summary, {"common_model": has_common_model, "stop_after": 0}).baselines.keys() == baselines
+
+
+def test_earlier_summary_names_the_best_round_only_if_it_is_final():
+    rounds = [read_outcome(PEER | {"best": {"round": 2, "final": final}}, {}).model.round for final in (True, False)]
+    assert rounds == [2, 7]
+
+
+def test_earlier_record_gets_the_scores_before_fine_tuning():
+    stored = {"end": "completed", "rounds": 7, "model": {"kind": "fine-tuned", "round": 7}}
+    outcome = read_outcome(SIMULATION | {"outcome": stored}, {})
+    assert outcome.model.scores_before_tuning == {"accuracy": Score(0.8, 0.7), "loss": Score(0.5, 0.6)}
+
+
+@pytest.mark.parametrize("code", get_args(EndReason))
+def test_manual_lists_each_reason_code_with_its_end(code):
+    page = (Path(__file__).parents[2] / "docs/reference/run_files.md").read_text(encoding="utf-8")
+    assert f"| `{code}` | `{END_BY_REASON[code]}` |" in page
 
 
 def test_scores_of_an_earlier_evaluation_are_left_out(tmp_path):

@@ -32,6 +32,13 @@ def states(sweep: Path) -> dict[str, str]:
     return {entry.folder.name: entry.state for entry in read_roster(sweep, [sweep]).entries}
 
 
+def test_reason_code_of_a_record_overrides_its_text(tmp_path: Path) -> None:
+    plan(tmp_path, "a")
+    write_record(tmp_path / "a0", SweepRecord("", {}, error="the loss became a list", reason_code="other error"))
+    write_record(tmp_path / "a1", SweepRecord("", {}, error="any text", reason_code="diverged"))
+    assert states(tmp_path) == {"a0": "failed", "a1": "diverged"}
+
+
 def test_each_way_to_lack_a_result_has_its_state(tmp_path: Path) -> None:
     plan(tmp_path, "a", "b", "c", "d")
     start(tmp_path / "a0", stopped=False, converged=True)

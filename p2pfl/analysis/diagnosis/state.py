@@ -9,8 +9,7 @@ from p2pfl.analysis.loading.interface import Measured, is_simulated
 from p2pfl.optimization.trend import Curve, Floats, LearningCurves, State, beats_constant, find_state, finite_curve
 from p2pfl.printable import format_names, format_percent, pluralize
 from p2pfl.recipe.recipe import Recipe
-from p2pfl.telemetry.run_folder.outcome import Outcome
-from p2pfl.telemetry.run_folder.outcome_from_summary import is_own_loop
+from p2pfl.telemetry.run_folder.outcome import Outcome, is_own_loop
 
 if TYPE_CHECKING:
     import pandas as pd

@@ -25,7 +25,7 @@ class DemoPeers:
         partition: Number of samples per label that each peer reported, keyed by peer name.
         is_training: Whether the first round has started.
         stopped: Whether training was stopped, by the user or by an error that affects all peers.
-        error: Message of the error that stopped training, or an empty string.
+        failure: The last message of the peer whose error stopped training, or None.
     """
 
     def __init__(
@@ -55,7 +55,7 @@ class DemoPeers:
         self.partition: dict[str, dict[str, int]] = {}
         self.is_training = False
         self.stopped = False
-        self.error = ""
+        self.failure: ChildResult | None = None
 
     def run(self, watch: LiveTable) -> None:
         """Launch all peers and display their progress until the last one exits.
@@ -119,7 +119,8 @@ class DemoPeers:
         watch.set_state(name, "died")
         self._page.show_peer_failure(name, message.error)
         if message.kind != "died" and self.is_training:  # stop gracefully so that the others save their models
-            self.error, self.stopped = self.error or message.error, True
+            self.failure = self.failure or message
+            self.stopped = True
             return
         if message.kind != "died":
             raise UsageError(message.error)

@@ -30,9 +30,8 @@ from p2pfl.recipe.read_options import read_arguments, read_options
 from p2pfl.specs import is_function_reference
 from p2pfl.storage.run_layout import PERSONALIZED_DIR
 from p2pfl.telemetry.run_folder.folder import RunFolder
-from p2pfl.telemetry.run_folder.outcome import Outcome, choose_metric, merge_outcomes
-from p2pfl.telemetry.run_folder.outcome_from_summary import derive_outcome
-from p2pfl.telemetry.run_folder.summary import DemoSummary, describe_personalization, mean_and_worst
+from p2pfl.telemetry.run_folder.outcome import Outcome, Score, choose_metric, early_end, merge_outcomes, with_end
+from p2pfl.telemetry.run_folder.summary import DemoSummary, describe_personalization, main_score_entry, mean_and_worst
 from p2pfl.types import Setting
 
 if TYPE_CHECKING:
@@ -134,8 +133,8 @@ class Demo:
             files.close()
         summary = self._write_summary(files, demo_peers, alone, pooled, network_s, members, privacy_cost)
         self.page.show_results(summary, [command for command, _ in self.next_commands()])
-        if demo_peers.error:
-            raise UsageError(demo_peers.error)
+        if demo_peers.failure is not None:
+            raise UsageError(demo_peers.failure.error)
         if stopped:
             self.console.print(
                 Text(f"Stopped. The peers' models and the results of the completed rounds are in {self.folder}")
@@ -283,13 +282,19 @@ class Demo:
         rounds = recipe.rounds
         if demo_peers.stopped or recipe.stops_early:
             rounds = min((event.round + 1 for event in finished.values()), default=0)
+        peers = [final.outcome for final in finals.values() if final.outcome is not None]
+        outcome = msgspec.structs.replace(
+            _merge_peers(demo_peers, peers, rounds),
+            planned_rounds=recipe.rounds or None,
+            baselines=_baseline_scores(alone, pooled),
+        )
         summary: DemoSummary = {
             "version": installed_version(),
             "peers": self.peers,
             "encrypted": not self.insecure,
-            "rounds": rounds,
+            "rounds": outcome.rounds,
             "stopped": demo_peers.stopped,
-            "error": demo_peers.error or None,
+            "error": None if demo_peers.failure is None else outcome.reason,
             "topology": recipe.topology,
             "algorithm": recipe.algorithm,
             "objective": recipe.objective,
@@ -297,8 +302,8 @@ class Demo:
             "wall_s": round(time.monotonic() - self.start_time, 3),
             "network_s": round(network_s, 3),
             "accuracy": mean_and_worst(accuracies),
-            "alone": mean_and_worst(alone),
-            "pooled": {"mean": pooled[0]} if pooled else None,
+            "alone": main_score_entry(outcome.baselines.get("alone", {})),
+            "pooled": main_score_entry(outcome.baselines.get("pooled", {})),
             "loss": mean_and_worst([final.loss for final in finals.values() if final.loss is not None], worst=max),
             "by_peer": {name: finals[name].accuracy if name in finals else None for name in sorted(finished)},
             "alone_by_peer": dict(zip(self.names, alone, strict=True)) if len(alone) == self.peers else None,
@@ -310,6 +315,7 @@ class Demo:
             "control_bytes_sent": files.control_bytes_sent,
             "failures": files.failures,
             "folder": str(self.folder),
+            "outcome": outcome.to_dict(),
         }
         if self.scenario is not None:
             summary |= {
@@ -322,9 +328,6 @@ class Demo:
         if recipe.personalize:
             helped = [name for name in self.survivors if folder.model_file(name, PERSONALIZED_DIR).exists()]
             summary["personalization"] = describe_personalization(helped, self.peers)
-        outcome = derive_outcome(summary, {"rounds": recipe.rounds})
-        peers = [final.outcome for final in finals.values() if final.outcome is not None]
-        summary["outcome"] = (_with_peers(outcome, peers) if peers else outcome).to_dict()
         try:
             folder.write_partition(
                 (name, label, count) for name, counts in demo_peers.partition.items() for label, count in counts.items()
@@ -355,15 +358,22 @@ class Demo:
         ]
 
 
-def _with_peers(outcome: Outcome, peers: Sequence[Outcome]) -> Outcome:
-    """Add what only the peers know to a demo's outcome: their saved models, and how much each of them took part."""
-    everyone = [msgspec.structs.replace(peer, rounds=outcome.rounds) for peer in peers]  # also those that stopped first
-    merged = merge_outcomes(everyone)
-    return msgspec.structs.replace(
-        outcome,
-        end=merged.end if outcome.end == "completed" else outcome.end,
-        metric=choose_metric(merged.scores),
-        model=merged.model,
-        other_models=merged.other_models,
-        participants=merged.participants,
-    )
+def _merge_peers(demo_peers: DemoPeers, peers: Sequence[Outcome], rounds: int) -> Outcome:
+    """Return a demo's outcome without its baselines, given the outcomes of the peers that have a result."""
+    outcome = Outcome("completed", rounds=rounds)
+    if peers:
+        merged = merge_outcomes([msgspec.structs.replace(peer, rounds=rounds) for peer in peers])  # also early stops
+        outcome = msgspec.structs.replace(merged, metric=choose_metric(merged.scores))
+    if demo_peers.failure is not None:
+        return with_end(outcome, early_end(demo_peers.failure.reason_code, demo_peers.failure.error))
+    return with_end(outcome, early_end("interrupted", "")) if demo_peers.stopped else outcome
+
+
+def _baseline_scores(alone: Sequence[float], pooled: Sequence[float]) -> dict[str, dict[str, Score]]:
+    """Return the scores of the baselines that were trained, given the accuracies of their models."""
+    baselines = {}
+    if alone:
+        baselines["alone"] = {"accuracy": Score(sum(alone) / len(alone), min(alone))}
+    if pooled:
+        baselines["pooled"] = {"accuracy": Score(pooled[0])}
+    return baselines

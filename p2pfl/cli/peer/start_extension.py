@@ -43,8 +43,9 @@ class CommandExtension:
     async def run_beside(self, report: Callable[[str], None]) -> None:
         """Run on the peer's event loop until canceled. `report` prints a line above the live table."""
 
-    def on_summary(self, summary: PeerSummary, result: "Result") -> None:
-        """Change the summary before it is written."""
+    def on_result(self, result: "Result") -> "Result":
+        """Return the result from which the summary is written."""
+        return result
 
     def after_run(self, summary: PeerSummary, result: "Result") -> None:
         """Do further work after a run that was not interrupted."""

@@ -3,9 +3,8 @@
 import asyncio
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import nullcontext, suppress
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING
 
-import msgspec
 from rich.console import Console
 from rich.text import Text
 
@@ -19,9 +18,7 @@ from p2pfl.printable import pluralize
 from p2pfl.runtime.processes import raise_open_file_limit
 from p2pfl.storage.run_layout import CHECKPOINTS_DIR
 from p2pfl.telemetry.peer_warnings import describe_isolation, describe_undelivered
-from p2pfl.telemetry.run_folder.folder import RunFolder
 from p2pfl.telemetry.run_folder.outcome import Outcome, format_score
-from p2pfl.telemetry.run_folder.outcome_from_folder import model_files
 from p2pfl.telemetry.run_folder.outcome_from_summary import read_outcome
 from p2pfl.telemetry.run_folder.summary import PeerSummary
 
@@ -32,9 +29,6 @@ if TYPE_CHECKING:
 
 
 EXIT_NEVER_AVERAGED = 3  # exit status of a run in which the peer received no model or delivered none
-_RESULT_KEYS: Final = ("peers", "members", "isolated", "undelivered", "accuracy", "loss", "metrics", "personalization")
-_VERDICT_KEYS: Final = ("alone", "verdict")
-_ROUND_KEYS: Final = ("best", "converged", "discarded_rounds")
 
 
 class ForegroundRun:
@@ -66,7 +60,6 @@ class ForegroundRun:
         self._telemetry = telemetry
         self._encrypted, self._extensions = encrypted, extensions
         self.stop_requested = False
-        self._stopped_by = ""
         self._result: Result | None = None
 
     def run(self) -> "Result":
@@ -103,7 +96,6 @@ class ForegroundRun:
             self._printer.print_message(
                 "stopping: notifying the other peers and saving the model (press Ctrl-C again to quit immediately)"
             )
-            self._stopped_by = requests.first_signal
             self._peer.stop(requests.first_signal)
 
         metrics = self._telemetry.metrics
@@ -115,35 +107,24 @@ class ForegroundRun:
 
     def _write_summary(self, result: "Result") -> None:
         """Write the run summary before the peer's network connections are closed."""
-        from p2pfl.live.summary import build_summary
-        from p2pfl.recipe.from_settings import build_network_recipe
+        from p2pfl.live.summary import write_summary
 
-        self._result, recipe = result, build_network_recipe(self._files.settings or result.settings)
-        self.summary = build_summary(
-            self._peer, result, recipe, self._files.folder, encrypted=self._encrypted, stopped_by=self._stopped_by
-        )
-        self.summary["metrics_address"] = self._telemetry.metrics_address
         for extension in self._extensions:
-            extension.on_summary(self.summary, result)
-        folder = RunFolder(self._files.folder)
-        if result.resumed and not result.history:
-            _, checkpoint_round = self._peer.resumed_from or (None, None)
-            is_at_checkpoint = result.round == checkpoint_round
-            previous = folder.summary_or_empty()
-            if _copy_previous_results(self.summary, previous, is_at_checkpoint=is_at_checkpoint):
-                earlier = read_outcome(previous, msgspec.structs.asdict(recipe), model_files(folder.path))
-                self.summary["outcome"] = _continue_outcome(earlier, read_outcome(self.summary, {})).to_dict()
+            result = extension.on_result(result)
+        self._result = result
         if result.error and result.file is not None:
             self._printer.print_message(
                 f"the run was aborted. The model from round {result.round} is saved in {result.file}."
             )
-        try:
-            if self._files.has_content:
-                counts = self._label_counts()
-                folder.write_partition((self._peer.name, label, count) for label, count in counts.items())
-                folder.write_summary(self.summary)
-        except OSError as error:
-            self._printer.print_message(f"cannot write the run summary to {self._files.folder}: {error.strerror}")
+        self.summary = write_summary(
+            self._peer,
+            result,
+            self._files,
+            self._printer.print_message,
+            encrypted=self._encrypted,
+            metrics_address=self._telemetry.metrics_address,
+            label_counts=self._label_counts,
+        )
 
     @property
     def can_resume(self) -> bool:
@@ -155,35 +136,6 @@ class ForegroundRun:
         if (outcome := self.summary.get("common_model")) and outcome["required"]:
             is_complete = outcome["agreed"]
         return not is_complete and (self._files.folder / CHECKPOINTS_DIR).is_dir()
-
-
-def _copy_previous_results(
-    summary: PeerSummary, previous: Mapping[str, Any], *, is_at_checkpoint: bool = False
-) -> bool:
-    """Copy the previous summary's results if the resumed peer finished no new round, and return whether it did so."""
-    with suppress(AttributeError, KeyError, TypeError):  # the previous summary is missing or has a foreign format
-        outcome, previous_outcome = summary.get("common_model") or {}, previous.get("common_model") or {}
-        has_new_model = outcome.get("agreed") and outcome["hash"] != previous_outcome.get("hash")
-        if outcome.get("agreed") and not has_new_model:  # the peer has only served the result
-            summary["stopped_by"] = previous["stopped_by"]
-            summary["rounds"] = previous["rounds"]  # the members of a stopped run may have completed different rounds
-        if is_at_checkpoint and not has_new_model and previous.get("rounds_trained") == summary["rounds_trained"]:
-            summary["rounds"] = min(previous["rounds"], summary["rounds"])  # a checkpoint also counts skipped rounds
-        if previous["rounds"] == summary["rounds"] and not has_new_model:
-            summary["wall_s"] = max(previous["wall_s"], summary["wall_s"])
-            for key in (*_RESULT_KEYS, *_VERDICT_KEYS, *_ROUND_KEYS):
-                if key in previous:
-                    summary[key] = previous[key]
-            return True
-    return False
-
-
-def _continue_outcome(earlier: Outcome, new: Outcome) -> Outcome:
-    """Return the outcome of a resumed peer that still has its earlier model. A final result also keeps its end."""
-    is_common = earlier.model is not None and earlier.model.kind == "common"
-    if not new.reason or (new.end == "stopped" and (is_common or earlier.end == "converged")):
-        return earlier
-    return msgspec.structs.replace(earlier, end=new.end, reason=new.reason, planned_rounds=new.planned_rounds)
 
 
 def exit_status(result: "Result") -> int:

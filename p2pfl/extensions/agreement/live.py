@@ -23,7 +23,7 @@ from p2pfl.live.driver.driver import RunOutcome
 from p2pfl.live.driver.model_transfer import payload_digest, wire_body
 from p2pfl.live.extension import LiveExtension
 from p2pfl.live.final_model import save_before_leaving
-from p2pfl.live.result import Result
+from p2pfl.live.result import Result, mark_stopped
 from p2pfl.live.state.config import PeerConfig
 from p2pfl.live.state.peer_files import file_stem
 from p2pfl.privacy.provenance import UNKNOWN_ORIGIN, Provenance
@@ -281,32 +281,34 @@ class LiveAgreement(LiveExtension):
     def on_result(self, result: Result) -> Result:
         """Add the outcome of the agreement and the run's IDs to the result."""
         protocol = self._protocol
-        extras: dict[str, Any] = {**result.extras, "common_model": self._describe_outcome(is_saved=self._is_saved)}
+        outcome = self._describe_outcome(is_saved=self._is_saved)
+        extras: dict[str, Any] = {**result.extras, "common_model": outcome}
         if protocol is None:
             return replace(result, extras=extras)
-        extras |= _describe_run(protocol)
-        self._log_shortfalls(extras["common_model"], protocol.discarded_rounds)
+        self._log_shortfalls(outcome, protocol.discarded_rounds)
+        result = replace(result, extras=extras | _describe_run(protocol))
+        if outcome is not None and outcome["agreed"]:
+            result = replace(result, model_kind="common", model_round=outcome["round"])
+        if protocol.problem:
+            result = mark_stopped(result, "quorum timeout", _STOPPED_BY)
         end = protocol.end
         has_joined_agreement = protocol.ending is not None
-        has_common_model = has_joined_agreement or end is not None
-        settings = {**result.settings, SETTING: True} if has_common_model else result.settings
+        if has_joined_agreement or end is not None:
+            result = replace(result, settings={**result.settings, SETTING: True})
         if end is not None and not has_joined_agreement:  # the peer has resumed a finished run, and entered none
-            return replace(result, extras=extras, settings=settings, members=tuple(sorted(end.names.values())))
-        return replace(result, extras=extras, settings=settings)
+            result = replace(result, members=tuple(sorted(end.names.values())))
+        return result
 
 
-def _describe_run(protocol: Agreement) -> dict[str, object]:
+def _describe_run(protocol: Agreement) -> dict[str, Any]:
     """Return the entries of `Result.extras` that identify the run and describe how it has ended."""
     end = protocol.end
-    entries: dict[str, object] = {
+    return {
         "run_id": protocol.lineage.id or None,
         "previous_run_id": protocol.lineage.predecessor or None,
         "discarded_rounds": protocol.discarded_rounds,
         "without_model": [] if end is None else sorted(end.names[tag] for tag in end.unsigned),
     }
-    if protocol.problem:
-        entries["stopped_by"] = _STOPPED_BY
-    return entries
 
 
 def _reports_same_model(outcome: Outcome) -> bool:

@@ -17,7 +17,7 @@ from p2pfl.learning.training.learner_builder import LearnerBuilder
 from p2pfl.live.driver.driver import RunOutcome
 from p2pfl.live.extension import LiveExtension
 from p2pfl.live.final_model import final_result
-from p2pfl.live.result import Result
+from p2pfl.live.result import Result, mark_stopped
 from p2pfl.live.state.config import PeerConfig
 from p2pfl.protocol.peer.core import PeerCore
 from p2pfl.runtime.tasks import run_with_graceful_stop
@@ -67,7 +67,7 @@ class Classroom(LiveExtension):
     def on_result(self, result: Result) -> Result:
         if self.control is None or self.control.status.state != "ended":
             return result
-        return replace(result, extras={**result.extras, "stopped_by": f"the opener, {self.control.status.opener}"})
+        return mark_stopped(result, "ended by opener", f"the opener, {self.control.status.opener}")
 
     def _release_scores(self, members: Sequence[PeerId]) -> None:
         """Pass the test scores through the release gate, with the members that are not logged as recipients yet."""

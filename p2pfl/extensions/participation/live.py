@@ -13,6 +13,7 @@ from p2pfl.live.extension import LiveExtension, RunState
 from p2pfl.live.result import Result
 from p2pfl.protocol.peer.core import PeerCore
 from p2pfl.storage.models.checkpoint import CheckpointContents
+from p2pfl.telemetry.run_folder.outcome import Participant
 
 
 class LiveParticipation(LiveExtension):
@@ -34,8 +35,10 @@ class LiveParticipation(LiveExtension):
         return replace(saved, metadata=metadata)
 
     def on_result(self, result: Result) -> Result:
-        entries: dict[str, Any] = {} if self._protocol is None else self._protocol.entries()
-        return replace(result, extras={**result.extras, "participation": entries})
+        entries = {} if self._protocol is None else self._protocol.entries()
+        participants = tuple(Participant(name, **counts) for name, counts in entries.items())
+        extras: dict[str, Any] = {**result.extras, "participation": entries}
+        return replace(result, participants=participants, extras=extras)
 
 
 EXTENSION = LiveParticipation

@@ -1,6 +1,7 @@
 """Trains the local-only baseline at the end of `p2pfl start`, and prints the verdict."""
 
 from collections.abc import Mapping
+from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -13,29 +14,26 @@ from p2pfl.cli.output.tables import number_column, print_table, text_column
 from p2pfl.cli.peer.start_extension import CommandExtension
 from p2pfl.cli.peer.start_options import StartOptions
 from p2pfl.extensions.verdict import MAX_AUTO_ALONE_S
-from p2pfl.learning.verdict.record import MAE, MAJORITY_NOTE, Verdict
+from p2pfl.learning.verdict.record import MAJORITY_NOTE, Verdict
 from p2pfl.telemetry.run_folder.folder import RunFolder
-from p2pfl.telemetry.run_folder.outcome_from_summary import stored_outcome, with_verdict
-from p2pfl.telemetry.run_folder.summary import PeerSummary, mean_and_worst
+from p2pfl.telemetry.run_folder.outcome import with_verdict
+from p2pfl.telemetry.run_folder.outcome_from_summary import read_outcome
+from p2pfl.telemetry.run_folder.summary import PeerSummary, alone_entry, mean_and_worst
 
 if TYPE_CHECKING:
     from p2pfl.extensions.verdict.comparison import Comparison
     from p2pfl.live.result import Result
 
 
-def record_verdict(summary: PeerSummary, verdict: Verdict | None, command: str = "") -> None:
-    """Add the verdict and its scores to summary.json. `command` trains a missing local-only model."""
-    if verdict is not None and "alone" not in verdict.scores:
-        verdict = msgspec.structs.replace(verdict, command=command)
-    alone = verdict.scores["alone"] if verdict is not None and verdict.versus_alone else {}
-    value = next((alone[name] for name in ("accuracy", "top-3 accuracy", MAE) if name in alone), None)
+def _update_verdict(summary: PeerSummary, verdict: Verdict) -> None:
+    """Replace the verdict in a written summary, and the scores that follow from it."""
+    outcome = with_verdict(read_outcome(summary, {}), verdict.metric, verdict.scores)
     summary["verdict"] = msgspec.to_builtins(verdict)
-    summary["alone"] = None if value is None else mean_and_worst([value])
-    final = next(iter(verdict.scores.values())).get("accuracy") if verdict is not None else None
-    if final is not None and summary["accuracy"]:  # the rounds were scored without the decision weights
-        summary["accuracy"] = mean_and_worst([final])
-    if (outcome := stored_outcome(summary)) is not None:
-        summary["outcome"] = with_verdict(outcome, summary["verdict"]).to_dict()
+    summary["alone"] = alone_entry(outcome)
+    if (accuracy := outcome.mean("accuracy")) is not None:
+        summary["accuracy"] = mean_and_worst([accuracy])
+    if "outcome" in summary:  # otherwise, readers derive it with the run's recipe
+        summary["outcome"] = outcome.to_dict()
 
 
 def wants_baseline(alone: str, result: "Result") -> bool:
@@ -56,7 +54,7 @@ def add_baseline(console: Console, comparison: "Comparison", summary: Any, folde
         with console.status(text) as status:
             comparison.add_alone(lambda: False, lambda n: status.update(f"{text}: round {n}"))
         if (verdict := comparison.verdict()) is not None:
-            record_verdict(summary, verdict)
+            _update_verdict(summary, verdict)
             RunFolder(folder).write_summary(summary)
     except KeyboardInterrupt:
         print_line(console, "skipped the comparison with training alone")
@@ -95,8 +93,12 @@ class VerdictReport(CommandExtension):
             print_json(summary) if self.options.json else print_verdict(self.console, summary.get("verdict"))
         return self._when == "only"
 
-    def on_summary(self, summary: PeerSummary, result: "Result") -> None:
-        record_verdict(summary, result.verdict, alone_command(self.options.context, self.network, self.folder))
+    def on_result(self, result: "Result") -> "Result":
+        """Add the command that trains a missing local-only model to the verdict."""
+        if result.verdict is None or "alone" in result.verdict.scores:
+            return result
+        command = alone_command(self.options.context, self.network, self.folder)
+        return replace(result, verdict=msgspec.structs.replace(result.verdict, command=command))
 
     def after_run(self, summary: PeerSummary, result: "Result") -> None:
         if result.verdict and result.mixed and wants_baseline(self._when, result):

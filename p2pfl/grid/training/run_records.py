@@ -27,7 +27,8 @@ from p2pfl.printable import format_names
 from p2pfl.storage.files import atomic_files
 from p2pfl.storage.files.home import PRIVATE_FILE_MODE, explain_write_errors, home
 from p2pfl.storage.files.json_file import JsonFile, read_json_files
-from p2pfl.telemetry.run_folder.outcome import End, Outcome, Participant, SavedModel, choose_metric, combine_scores
+from p2pfl.telemetry.run_folder.endings import End
+from p2pfl.telemetry.run_folder.outcome import Outcome, Participant, SavedModel, choose_metric, combine_scores
 from p2pfl.types import PeerId
 
 State: TypeAlias = Literal["waiting", "denied", "approved", "running", "done", "incomplete", "failed"]

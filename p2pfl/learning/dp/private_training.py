@@ -11,7 +11,7 @@ from torch.utils.data import TensorDataset
 from p2pfl.averaging.mixing.kernel import is_finite
 from p2pfl.data.examples import Examples
 from p2pfl.data.lazy_examples import LazyExamples, TensorSamples
-from p2pfl.errors import DataError, ModelError, TrainingError
+from p2pfl.errors import DataError, ModelError, TrainingDiverged
 from p2pfl.learning.dp.dp_sgd import NUM_CHECK_SAMPLES, DPSGDTrainer
 from p2pfl.learning.dp.loss_checks import (
     StateGuard,
@@ -202,7 +202,7 @@ class PrivateTraining:
         if self.is_peer_level and initial is not None:
             privatize_update(initial, trained, self.plan.wanted.clip, self.plan.noise, self._rng)
         if not is_finite(trained.cpu()):
-            raise TrainingError(
+            raise TrainingDiverged(
                 f"the model contains NaN or infinite values in round {round + 1}. Lower --lr or --clip."
             )
 

@@ -17,7 +17,7 @@ from p2pfl.data.examples import Data, Examples
 from p2pfl.data.from_python import to_examples, to_learner_datasets, with_stream_length
 from p2pfl.data.lazy_examples import LazyExamples, batch_size_note, stop_loader_workers
 from p2pfl.data.model_call import extract_logits
-from p2pfl.errors import DataError, ModelError, RecipeError, TrainingError
+from p2pfl.errors import DataError, ModelError, RecipeError, TrainingDiverged
 from p2pfl.learning.devices import fork_default_rng
 from p2pfl.learning.learner import (
     DEFAULT_RNG_LOCK,
@@ -435,7 +435,7 @@ class TorchLearner:
         if private is not None:
             return Training(steps, self._planned_steps, None, time.perf_counter() - start_time)
         if not math.isfinite(loss):
-            raise TrainingError(
+            raise TrainingDiverged(
                 f"the training loss became {loss} in round {round + 1}. Lower --lr, use --model auto, or check the "
                 "data for invalid values."
             )

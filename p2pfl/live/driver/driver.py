@@ -164,6 +164,7 @@ class PeerDriver:
         self._tasks = NamedTaskGroup(self.fail)
         self._done: asyncio.Future[Terminated] | None = None
         self._error: Exception | None = None
+        self.has_spent_budget = False  # whether the release gate has stopped the run
 
     # Running
 
@@ -452,6 +453,7 @@ class PeerDriver:
                     self.handle(trained)
         except BudgetError as error:
             self.reporter.warn(str(error))
+            self.has_spent_budget = True
             self.stop()
         except TrainingFinished:
             self.handle(FinishTraining())

@@ -2,7 +2,7 @@
 
 from collections.abc import Callable
 
-from p2pfl.errors import TrainingError
+from p2pfl.errors import TrainingDiverged, TrainingError
 from p2pfl.vectors.layout import ModelLayout, Vector
 
 
@@ -33,7 +33,7 @@ class RecoveryCheck:
         if name is None:
             self.record_recovery()
         elif name in parameter_names:
-            raise TrainingError(
+            raise TrainingDiverged(
                 f"the parameter {name!r} contains NaN or infinite values, and this peer cannot recover. Check the "
                 "initial weights, the learning rate and this peer's data."
             )
@@ -53,4 +53,4 @@ class RecoveryCheck:
     def check_end(self) -> None:
         """Raise `TrainingError` if training ends with a model that the other peers still reject."""
         if self._buffer_problem:
-            raise TrainingError(self._buffer_problem)
+            raise TrainingDiverged(self._buffer_problem)

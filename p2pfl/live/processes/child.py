@@ -277,6 +277,7 @@ def _learner_builder(spec: PeerSpec, *, pooled: bool = False) -> "LearnerBuilder
 def _failure_result(error: Exception) -> ChildResult:
     """Return a failure result with a one-line description of `error`, including its location in user code."""
     from p2pfl.errors import P2pflError
+    from p2pfl.telemetry.run_folder.endings import reason_code_of
 
     text = str(error) if isinstance(error, P2pflError) else describe_exception(error)
-    return ChildResult(error=text, kind=type(error).__name__)
+    return ChildResult(error=text, kind=type(error).__name__, reason_code=reason_code_of(error))

@@ -6,6 +6,7 @@ from typing import TypeAlias
 import msgspec
 
 from p2pfl.events import RunEvent, from_json, to_json
+from p2pfl.telemetry.run_folder.endings import EndReason
 from p2pfl.telemetry.run_folder.outcome import Outcome
 from p2pfl.types import Setting
 
@@ -66,6 +67,7 @@ class ChildResult(msgspec.Struct, frozen=True, tag=True):
     error: str = ""
     kind: str = ""  # class name of the error
     outcome: Outcome | None = None  # of a peer
+    reason_code: EndReason = "other error"  # of the error
 
 
 class PulseReply(msgspec.Struct, frozen=True, tag=True):

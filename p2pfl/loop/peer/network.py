@@ -201,7 +201,7 @@ class NetworkMember(LoopMember):
 
     def show_result(self) -> None:
         if self.result is not None:
-            self._output.show_result(self._peer, self.result, self._stopped_by, encrypted=self._setup.is_encrypted)
+            self._output.show_result(self._peer, self.result, encrypted=self._setup.is_encrypted)
 
     @property
     def _cause(self) -> str:

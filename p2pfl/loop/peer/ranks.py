@@ -2,7 +2,7 @@
 
 from collections.abc import Callable
 from enum import IntEnum
-from typing import Any
+from typing import Any, Literal
 
 import msgspec
 import torch
@@ -18,6 +18,8 @@ from p2pfl.loop.peer.network import MemberSetup, NetworkMember
 from p2pfl.loop.peer.rank_channel import RankChannel
 from p2pfl.loop.weights import LoopWeights
 from p2pfl.protocol.loop_roster import LoopNotice
+from p2pfl.telemetry.run_folder.endings import EndReason
+from p2pfl.telemetry.run_folder.outcome import ModelKind, Participant
 from p2pfl.types import Buffers
 from p2pfl.vectors.layout import Vector
 
@@ -28,6 +30,21 @@ class _Call(IntEnum):
     FINISH = 2
 
 
+class _SharedResult(msgspec.Struct, frozen=True):
+    """The fields of rank 0's `Result` that the other ranks receive."""
+
+    name: str
+    round: int
+    members: tuple[str, ...]
+    mixed: int
+    extras: dict[str, Any]
+    model_round: int | None
+    model_kind: ModelKind
+    stopped_by: str
+    reason_code: EndReason | Literal[""]
+    participants: tuple[Participant, ...]
+
+
 class _Update(msgspec.Struct, frozen=True):
     """What rank 0 broadcasts after each call."""
 
@@ -36,7 +53,7 @@ class _Update(msgspec.Struct, frozen=True):
     buffers: Buffers
     includes_frozen: bool
     is_shared: bool  # whether another site has contributed to the latest average
-    result: dict[str, Any] | None  # arguments of `Result`
+    result: _SharedResult | None
 
 
 def create_member(setup: MemberSetup, group: Any) -> LoopMember:
@@ -86,7 +103,7 @@ class LeadingRank(NetworkMember):
     def _send_update(self) -> None:
         result = None
         if self.result is not None:
-            result = {name: getattr(self.result, name) for name in ("name", "round", "members", "mixed", "extras")}
+            result = msgspec.convert(self.result, _SharedResult, from_attributes=True)
         update = _Update(
             self.state,
             self.is_open,
@@ -166,8 +183,7 @@ class FollowingRank(LoopMember):
         if update.is_shared or kind == "start":
             self.roster.last_shared = vector
         if update.result is not None:
-            members = tuple(update.result.pop("members"))
-            self.result = Result(**update.result, members=members, model=self._model, vector=vector)
+            self.result = Result(**msgspec.structs.asdict(update.result), model=self._model, vector=vector)
         if not update.is_open:
             self.leave()
 

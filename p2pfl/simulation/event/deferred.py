@@ -18,7 +18,7 @@ from p2pfl.averaging.mixing.slices import split_vector
 from p2pfl.averaging.peer_averaging import PeerAverager
 from p2pfl.averaging.peer_mix import MixResult
 from p2pfl.averaging.shares.shared_tensors import select_shared_tensors
-from p2pfl.errors import TrainingError
+from p2pfl.errors import TrainingDiverged
 from p2pfl.learning.learner import Evaluation
 from p2pfl.privacy.aggregation.sums import fixed_point_sum
 from p2pfl.protocol.participant import AverageSlice, Mix, SumMaskedShares
@@ -422,7 +422,7 @@ def check_finite(round: int, task: TrainingTask, loss: float | None) -> None:
     diverged = loss is not None and not np.isfinite(loss)
     if diverged or not is_finite(task.out):
         quantity = "training loss" if diverged else "model"
-        raise TrainingError(
+        raise TrainingDiverged(
             f"the {quantity} of peer {task.peer} is NaN or infinite after round {round + 1}. Lower --lr, use --model "
             "auto, or check the data for invalid values."
         )

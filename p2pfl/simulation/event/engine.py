@@ -24,6 +24,7 @@ import gc
 import math
 from collections.abc import Iterator
 from contextlib import contextmanager
+from dataclasses import replace
 from functools import partial
 
 import torch
@@ -299,7 +300,8 @@ class _EventRun:
             )
         failures = dict(reporter.failures + self._divergence.failures)
         epsilon = self._trainer.largest_epsilon if isinstance(self._trainer, SequentialTrainer) else None
-        return FinalState(reporter.vectors, self._completed_rounds, failures, facts, memory, epsilon)
+        ending = FinalState(reporter.vectors, self._completed_rounds, failures, facts, memory, epsilon)
+        return replace(ending, reason_code="no peers left") if ended_early else ending
 
     def _close_finished_rounds(self) -> bool:
         """Report and checkpoint the rounds that all peers have left, and return whether the run is over."""

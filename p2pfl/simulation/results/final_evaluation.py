@@ -37,7 +37,7 @@ def _replace_scores(record: SimulationRecorder, last: RoundReport, ending: Final
     if not honest:
         return
     best = record.best if record.best is not None and record.best.is_final else None
-    custom = record.own.evaluate(ending.round if best is None else best.round, present, ending.vectors, honest)
+    custom = record.own.evaluate(record.final_best_round or ending.round, present, ending.vectors, honest)
     report = replace(last, metrics=custom.per_peer)
     if problem.test is not None:
         peers, average = _evaluate(record, ending, layout, honest)

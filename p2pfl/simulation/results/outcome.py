@@ -1,72 +1,128 @@
 """Builds the record of a simulation's outcome."""
 
-from collections.abc import Mapping
-from typing import Any
+import math
+from collections.abc import Mapping, Sequence
+from pathlib import PurePosixPath
 
 import numpy as np
-from msgspec.structs import asdict, replace
+from msgspec.structs import replace
 
-from p2pfl.simulation.results.fine_tuning import TunedModels
-from p2pfl.simulation.results.record import SimulationRecorder, mean_extra_metrics
-from p2pfl.telemetry.run_folder.outcome import Outcome, Participant, SavedModel, choose_metric, combine_scores
-from p2pfl.telemetry.run_folder.outcome_from_folder import model_files
-from p2pfl.telemetry.run_folder.outcome_from_summary import derive_outcome, stored_outcome
+from p2pfl.simulation.results.final_scores import AdaptedModels, FinalScores
+from p2pfl.simulation.results.record import SimulationRecorder
+from p2pfl.simulation.setup.engine_interface import FinalState
+from p2pfl.storage.run_layout import MEAN_MODEL, PERSONALIZED_DIR
+from p2pfl.telemetry.run_folder.outcome import (
+    Outcome,
+    Participant,
+    SavedModel,
+    Score,
+    choose_metric,
+    combine_scores,
+    early_end,
+)
 
 _MAX_LISTED_PEERS = 1000  # more would make summary.json too large to read
 
 
-def build_outcome(
-    record: SimulationRecorder,
-    summary: Mapping[str, Any],
-    previous: Mapping[str, Any],
-    tuned: TunedModels | None = None,
-) -> Outcome:
-    """Return the outcome of a simulation whose models have been saved.
+def describe_end(record: SimulationRecorder, ending: FinalState) -> Outcome:
+    """Return an outcome that states only why a simulation has ended without an error."""
+    rounds = record.problem.recipe.rounds
+    if record.has_converged:
+        return Outcome("converged")
+    if ending.round >= rounds:
+        return Outcome("completed")
+    if record.stopped:
+        return early_end("interrupted", f"stopped after round {ending.round} of {rounds}")
+    reason = ending.facts.get("ended", f"the simulation engine ended the run after round {ending.round}")
+    return early_end(ending.reason_code, f"{reason} of {rounds}")
 
-    Args:
-        previous: The summary of the earlier part of a resumed run, or an empty mapping.
-    """
+
+def with_progress(end: Outcome, record: SimulationRecorder, rounds: int) -> Outcome:
+    """Add the number of completed rounds and each peer's steps to the end of a simulation."""
     problem = record.problem
-    files = model_files(record.folder) if record.folder is not None and record.models_saved else ()
-    outcome = derive_outcome(summary, asdict(problem.recipe), files)
-    if (earlier := stored_outcome(previous)) is not None:  # its baselines have more scores than the summary's entries
-        baselines = {name: earlier.baselines.get(name, scores) for name, scores in outcome.baselines.items()}
-        outcome = replace(outcome, baselines=baselines)
-        if record.last is None and earlier.rounds == outcome.rounds and outcome.model is not None:
-            return replace(earlier, end=outcome.end, reason=outcome.reason, baselines=baselines)
+    participants: tuple[Participant, ...] = ()
     if problem.peers <= _MAX_LISTED_PEERS:
         steps = record.steps.tolist()
         participants = tuple(Participant(name, steps=steps[peer]) for peer, name in enumerate(problem.names))
-        outcome = replace(outcome, participants=participants)
-    if outcome.model is None or record.last is None:
+    return replace(end, rounds=rounds, planned_rounds=problem.recipe.rounds or None, participants=participants)
+
+
+def with_models(outcome: Outcome, record: SimulationRecorder, scores: FinalScores, adapted: AdaptedModels) -> Outcome:
+    """Add the peers' models, their average and the personalized models to an outcome, without their files."""
+    if not outcome.rounds:
         return outcome
-    model = outcome.model if tuned is None else _with_tuned_scores(outcome.model, record, tuned)
-    if problem.peers > _MAX_LISTED_PEERS:
-        model = replace(model, accuracies={})
-    elif tuned is None and record.last_evaluated is not record.last:
-        model = replace(model, accuracies=_accuracies(record))
+    problem = record.problem
+    round = record.final_best_round or outcome.rounds
+    is_common = problem.recipe.common_model and outcome.reason_code != "interrupted"
+    model = SavedModel("common" if is_common else "own", round, _of_peers(scores, adapted))
+    if adapted.tuned is not None:
+        model = SavedModel("fine-tuned", round, _of_tuned(adapted), scores_before_tuning=model.scores)
+    if problem.peers <= _MAX_LISTED_PEERS:
+        model = replace(model, accuracies=_accuracies(record, adapted))
+
+    others = [SavedModel("average", round, combine_scores([scores.average or {}]))]
+    if adapted.personalized:
+        others.append(SavedModel("personalized", round, _of_personalized(adapted)))
+
     preferred = [metric.name for metric in problem.metrics if metric.gets == "outputs"]
     if problem.optimum is not None:  # the targets of a synthetic objective have no unit
         preferred.append("loss")
-    return replace(outcome, model=model, metric=choose_metric(model.scores, preferred))
+    return replace(outcome, model=model, other_models=tuple(others), metric=choose_metric(model.scores, preferred))
 
 
-def _accuracies(record: SimulationRecorder) -> dict[str, float]:
-    report = record.last_evaluated
-    if report is None or report.test_accuracy is None:
+def with_files(outcome: Outcome, files: Sequence[str]) -> Outcome:
+    """Assign the model files of a run folder to the models of its outcome."""
+    if outcome.model is None:
+        return outcome
+    by_kind = {
+        "personalized": tuple(file for file in files if PurePosixPath(file).parent.name == PERSONALIZED_DIR),
+        "average": tuple(file for file in files if PurePosixPath(file).stem == MEAN_MODEL),
+    }
+    own = tuple(file for file in files if file not in (*by_kind["personalized"], *by_kind["average"]))
+    others = tuple(replace(other, files=by_kind[other.kind]) for other in outcome.other_models)
+    return replace(outcome, model=replace(outcome.model, files=own), other_models=others)
+
+
+def _of_peers(scores: FinalScores, adapted: AdaptedModels) -> dict[str, Score]:
+    result = _finite(scores.test) | combine_scores([scores.metrics])
+    if adapted.own is not None:
+        result |= _finite(adapted.own.scores)
+    if adapted.tuned is None and adapted.own_personalized is None:
+        result |= _own_validation(adapted)
+    return result
+
+
+def _of_tuned(adapted: AdaptedModels) -> dict[str, Score]:
+    result = _finite(adapted.tuned_scores) | combine_scores([adapted.tuned_validation or {}])
+    if adapted.own_tuned is not None:
+        result |= _finite(adapted.own_tuned.scores)
+    return result | _own_validation(adapted)
+
+
+def _of_personalized(adapted: AdaptedModels) -> dict[str, Score]:
+    if adapted.own_personalized is None:
         return {}
-    values = zip(record.problem.names, report.test_accuracy.tolist(), strict=True)
-    return {name: accuracy for name, accuracy in values if not np.isnan(accuracy)}
+    result = _finite(adapted.own_personalized.scores)
+    return result | _own_validation(adapted) if adapted.tuned is None else result
 
 
-def _with_tuned_scores(model: SavedModel, record: SimulationRecorder, tuned: TunedModels) -> SavedModel:
-    """Describe the fine-tuned models by all of their scores. The summary has only one."""
-    assert record.last is not None
-    present, honest = np.flatnonzero(record.last.present).tolist(), record.honest_peers(record.last)
-    scores = combine_scores(tuned.evaluations[peer].scores for peer in honest)
-    if record.problem.metrics and honest:
-        custom = record.own.evaluate(model.round, present, tuned.trained, honest)
-        scores |= combine_scores([{**mean_extra_metrics(custom.per_peer, record.last.present), **custom.network}])
-    accuracies = {record.problem.names[peer]: tuned.evaluations[peer].accuracy for peer in honest}
-    known = {name: accuracy for name, accuracy in accuracies.items() if accuracy is not None}
-    return replace(model, kind="fine-tuned", scores=scores | model.scores, accuracies=known)
+def _own_validation(adapted: AdaptedModels) -> dict[str, Score]:
+    return combine_scores([{f"own_{name}": value for name, value in (adapted.own_validation or {}).items()}])
+
+
+def _finite(scores: Mapping[str, Score]) -> dict[str, Score]:
+    return {name: score for name, score in scores.items() if math.isfinite(score.mean)}
+
+
+def _accuracies(record: SimulationRecorder, adapted: AdaptedModels) -> dict[str, float]:
+    """Return the test accuracy of each peer's final model, or nothing if metrics.csv has these values."""
+    names, report = record.problem.names, record.last_evaluated
+    if record.last is None:
+        return {}
+    if adapted.tuned is not None:
+        values = {names[peer]: adapted.tuned.evaluations[peer].accuracy for peer in record.honest_peers(record.last)}
+        return {name: accuracy for name, accuracy in values.items() if accuracy is not None}
+    if report is None or report is record.last or report.test_accuracy is None:
+        return {}
+    accuracies = zip(names, report.test_accuracy.tolist(), strict=True)
+    return {name: accuracy for name, accuracy in accuracies if not np.isnan(accuracy)}

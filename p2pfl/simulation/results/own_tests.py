@@ -1,8 +1,8 @@
 """Scores the peers' models on their clients' own test data."""
 
 from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
 from functools import cached_property
-from typing import Any
 
 import numpy as np
 import torch
@@ -11,9 +11,22 @@ from p2pfl.learning.training.torch_learner import TorchLearner
 from p2pfl.runtime.worker_pool import single_threaded
 from p2pfl.simulation.setup.engine_interface import PeerFloats
 from p2pfl.simulation.setup.problem import Problem
-from p2pfl.telemetry.run_folder.summary import mean_and_worst
+from p2pfl.telemetry.run_folder.outcome import Score
 from p2pfl.telemetry.run_folder.tables import OWN_TEST_COLUMNS
 from p2pfl.vectors.layout import ModelLayout
+
+
+@dataclass(frozen=True)
+class OwnTestScores:
+    """The scores of the peers' models on their clients' own test data.
+
+    Attributes:
+        scores: `own_accuracy` and `own_loss` over the peers, as far as they are known.
+        by_peer: Each client's `accuracy`, `loss` and number of `samples`.
+    """
+
+    scores: Mapping[str, Score]
+    by_peer: Mapping[str, Mapping[str, float | None]]
 
 
 class OwnTestEvaluator:
@@ -30,13 +43,14 @@ class OwnTestEvaluator:
         rows = [[scores.get(name, {}).get(key) for key in ("accuracy", "loss")] for name in self._problem.names]
         return dict(zip(self.columns, np.array(rows, dtype=np.float64).T, strict=True))
 
-    def summarize(self, vectors: torch.Tensor, peers: Sequence[int]) -> dict[str, Any]:
-        """Return the mean and the worst `accuracy` and `loss` of the given peers, and their scores `by_peer`."""
-        scores = self._scores(vectors, peers)
-        accuracies, losses = (
-            [value for each in scores.values() if (value := each[name]) is not None] for name in ("accuracy", "loss")
-        )
-        return {"accuracy": mean_and_worst(accuracies), "loss": mean_and_worst(losses, max), "by_peer": scores}
+    def summarize(self, vectors: torch.Tensor, peers: Sequence[int]) -> OwnTestScores:
+        """Return the scores of the given peers."""
+        by_peer = self._scores(vectors, peers)
+        scores = {}
+        for name, worst in (("accuracy", min), ("loss", max)):
+            if values := [value for each in by_peer.values() if (value := each[name]) is not None]:
+                scores[f"own_{name}"] = Score(sum(values) / len(values), worst(values))
+        return OwnTestScores(scores, by_peer)
 
     def _scores(self, vectors: torch.Tensor, peers: Sequence[int]) -> Mapping[str, Mapping[str, float | None]]:
         tests, scores = self._problem.own_tests, {}

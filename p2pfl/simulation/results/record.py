@@ -328,6 +328,11 @@ class SimulationRecorder:
         present = np.flatnonzero(report.present).tolist()
         return self.own.evaluate(report.round + 1, present, report.models(), self.honest_peers(report))
 
+    @property
+    def final_best_round(self) -> int:
+        """The round that `stop_after` has taken the final models from, or 0."""
+        return self.best.round if self.best is not None and self.best.is_final else 0
+
     def honest_peers(self, report: RoundReport) -> list[int]:
         """Return the peers that finished a round and are not Byzantine, whose scores count."""
         is_honest = report.present if self._byzantine_mask is None else report.present & ~self._byzantine_mask

@@ -219,7 +219,7 @@ class SimulatedRun:
         return pd.concat(frames, ignore_index=True) if frames else frame
 
 
-def write_models(run: SimulatedRun, each: bool | None) -> None:
+def write_models(run: SimulatedRun, each: bool | None, outcome: Outcome) -> None:
     """Save the average model to the run folder, and each peer's model if `each_is_written` returns True.
 
     A disk error causes a warning instead of an exception.
@@ -227,33 +227,30 @@ def write_models(run: SimulatedRun, each: bool | None) -> None:
     if run.folder is None:
         return
     folder = RunFolder(run.folder)
+    model_round = _model_round(outcome)
     for file in folder.model_files() if run.record.first_round and run.record.rounds else ():
         keep_replaced_model(file, run.record.warn)
     try:
         for stale in (run.folder / MODELS_DIR / PERSONALIZED_DIR).glob(f"*{MODEL_SUFFIX}"):
             stale.unlink()
         layout = _with_buffers(run.layout, run, 0)
-        run.problem.save_model(
-            folder.model_file(MEAN_MODEL), run.mean_vector, layout, run.summary["rounds"], "", _best_round(run)
-        )
+        run.problem.save_model(folder.model_file(MEAN_MODEL), run.mean_vector, layout, outcome.rounds, "", model_round)
         for index, vector in run.personalized.items() if each is not False else ():
             name, layout = run.peers[index], _with_buffers(run.trained[1], run, index)
             file = folder.model_file(name, PERSONALIZED_DIR)
-            run.problem.save_model(file, vector, layout, run.summary["rounds"], name, _best_round(run))
+            run.problem.save_model(file, vector, layout, outcome.rounds, name, model_round)
     except OSError as error:
         run.record.models_saved = False
         run.record.warn(f"could not save the final models: {error.strerror}")
         return
-    write_each(run, each, folder.model_file)
+    write_each(run, each, outcome, folder.model_file)
 
 
-def _best_round(run: SimulatedRun) -> int:
-    """Return the round that `stop_after` took the final models from, or 0."""
-    best = run.summary.get("best")
-    return int(best["round"]) if best and best.get("final") else 0
+def _model_round(outcome: Outcome) -> int:
+    return 0 if outcome.model is None else outcome.model.round
 
 
-def write_each(run: SimulatedRun, each: bool | None, file_of: Callable[[str], Path]) -> None:
+def write_each(run: SimulatedRun, each: bool | None, outcome: Outcome, file_of: Callable[[str], Path]) -> None:
     """Save each peer's final model to the path `file_of(peer_name)`, if `each_is_written` returns True."""
     names = run.problem.names
     if not each_is_written(run.problem, each):
@@ -263,7 +260,7 @@ def write_each(run: SimulatedRun, each: bool | None, file_of: Callable[[str], Pa
     try:
         for index, (peer, vector) in enumerate(zip(names, vectors, strict=True)):
             run.problem.save_model(
-                file_of(peer), vector, _with_buffers(layout, run, index), run.summary["rounds"], peer, _best_round(run)
+                file_of(peer), vector, _with_buffers(layout, run, index), outcome.rounds, peer, _model_round(outcome)
             )
     except OSError as error:
         run.record.models_saved = False

@@ -1,66 +1,68 @@
 """Builds the summary.json contents of a simulated run, in the same format as for live runs."""
 
-from collections.abc import Mapping, Sequence
-from dataclasses import asdict
+from collections.abc import Mapping
+from dataclasses import asdict, dataclass
 from typing import Any
 
 import numpy as np
-import numpy.typing as npt
+import torch
 
 from p2pfl.data.heterogeneity import measure_heterogeneity
 from p2pfl.graphs.named import is_generator_spec
 from p2pfl.learning.decision import class_counts
-from p2pfl.learning.learner import Evaluation
 from p2pfl.recipe.protocol_rules import build_averaging
+from p2pfl.simulation.results.final_scores import AdaptedModels, FinalScores, collect_final_scores
 from p2pfl.simulation.results.record import SimulationRecorder
 from p2pfl.simulation.setup.data_split import labels_of
 from p2pfl.simulation.setup.engine_interface import FinalState
 from p2pfl.simulation.setup.problem import Problem
 from p2pfl.simulation.setup.round_topologies import is_adaptive
-from p2pfl.telemetry.run_folder.summary import MeanAndWorst, SimulationSummary
+from p2pfl.telemetry.run_folder.outcome import Outcome
+from p2pfl.telemetry.run_folder.summary import (
+    SimulationSummary,
+    describe_personalization,
+    main_score_entry,
+    score_entry,
+)
 from p2pfl.telemetry.version import installed_version
 from p2pfl.types import AUTO
 from p2pfl.vectors.layout import ModelLayout
 
 
-def build_summary(
-    problem: Problem,
-    record: SimulationRecorder,
-    ending: FinalState,
-    layout: ModelLayout,
-    *,
-    engine: str,
-    engine_reason: str,
-    previous: Mapping[str, Any],
-    error: str = "",
-) -> SimulationSummary:
-    """Build the summary of a simulated run, without computing the results of its baselines.
+@dataclass(frozen=True)
+class RunContext:
+    """What a simulation's summary states about the way in which it was run.
 
-    Args:
+    Attributes:
         engine: The name of the engine that ran the simulation.
         engine_reason: The reason why this engine was selected.
-        previous: The summary of the earlier part of a resumed run, or an empty mapping.
-        error: The message of the error that ended the run, if any. Such a run is marked as stopped.
+        previous: The totals of the earlier part of a resumed run, or an empty mapping.
+        unused_settings: Why each given setting has had no effect.
     """
-    recipe = problem.recipe
-    evaluated, last = record.last_evaluated, record.last
-    if evaluated is None and last is not None and last.suboptimality is not None:  # the run has no test set
-        evaluated = last
-    accuracies = (
-        None if evaluated is None or evaluated.test_accuracy is None else evaluated.test_accuracy[evaluated.present]
-    )
-    losses = None if evaluated is None or evaluated.test_loss is None else evaluated.test_loss[evaluated.present]
+
+    layout: ModelLayout
+    engine: str
+    engine_reason: str
+    previous: Mapping[str, Any]
+    unused_settings: dict[str, str]
+
+
+def build_summary(
+    record: SimulationRecorder, ending: FinalState, context: RunContext, outcome: Outcome, scores: FinalScores
+) -> SimulationSummary:
+    """Build the summary of a simulated run from its outcome. `scores` are also known if the run has left no model."""
+    problem, previous, layout = record.problem, context.previous, context.layout
+    recipe, last = problem.recipe, record.last
     failures = dict(previous.get("failures", {}))
     for reason, count in ending.failures.items():
         failures[reason] = failures.get(reason, 0) + count
     final = record.rounds[-1] if record.rounds else {}
-    loss = _mean_and_worst(losses, worst=np.max)
     lowest, lowest_unknown, curvature = record.optimality.minimum_info
-    return {
+    summary: SimulationSummary = {
         "version": installed_version(),
         "revision": 3,  # see `sweeps.corrected_runs`
         "peers": problem.peers,
-        "rounds": ending.round,
+        "rounds": outcome.rounds,
         # Inline edge lists and file paths are not suitable as display names.
         "topology": recipe.topology if is_generator_spec(recipe.topology) else problem.schedule.name,
         "is_adaptive": is_adaptive(recipe),
@@ -68,22 +70,15 @@ def build_summary(
         "objective": recipe.objective,
         "seed": recipe.seed,
         "wall_s": round(previous.get("wall_s", 0.0) + record.elapsed_s, 3),
-        "accuracy": _mean_and_worst(accuracies, worst=np.min),
-        "alone": previous.get("alone"),
-        "pooled": previous.get("pooled"),
-        "fedavg": previous.get("fedavg"),
+        "accuracy": score_entry(scores.test.get("accuracy")),
+        "alone": main_score_entry(outcome.baselines.get("alone", {})),
+        "pooled": main_score_entry(outcome.baselines.get("pooled", {})),
+        "fedavg": main_score_entry(outcome.baselines.get("fedavg", {})),
         "trivial": max(counts) / sum(counts) if (counts := class_counts(problem.data.test)) else None,
         "trivial_loss": _trivial_loss(problem),
-        "loss": loss,
-        "metrics": _final_metrics(problem, record, ending),
-        "mean_model": None
-        if evaluated is None
-        else {
-            "accuracy": evaluated.mean_accuracy,
-            "loss": evaluated.mean_loss,
-            "suboptimality": evaluated.suboptimality,
-            "gradient_norm": evaluated.gradient_norm,
-        },
+        "loss": score_entry(scores.test.get("loss")),
+        "metrics": scores.metrics,
+        "mean_model": scores.average,
         "best": None if record.best is None else record.best.summary,
         "consensus_distance": final.get("consensus_distance"),
         "relative_distance": final.get("relative_distance"),
@@ -91,14 +86,12 @@ def build_summary(
         "bytes_received": previous.get("bytes_received", 0)
         + sum(int(cells["bytes_received"] or 0) for cells in record.rounds),
         "failures": failures,
-        "stopped": bool(error) or (record.stopped and ending.round < recipe.rounds),
-        "error": error or None,
-        "ended_early": None
-        if record.has_converged
-        else _early_end_reason(ending, recipe.rounds, record.stopped and not error),
-        "converged": record.has_converged,
-        "engine": engine,
-        "why": engine_reason,
+        "stopped": outcome.reason_code == "interrupted",
+        "error": None,
+        "ended_early": outcome.reason or None,
+        "converged": outcome.end == "converged",
+        "engine": context.engine,
+        "why": context.engine_reason,
         "mixing": recipe.mixing,
         "model": recipe.model,
         "parameters": (layout.whole or layout).size,
@@ -119,24 +112,50 @@ def build_summary(
         "identity": dict(problem.identity),
         "facts": dict(ending.facts),
         "folder": str(record.folder) if record.folder is not None else None,
+        "outcome": outcome.to_dict(),
     }
+    if previous.get("references"):
+        summary["references"] = previous["references"]
+    if context.unused_settings:
+        summary["unused_settings"] = context.unused_settings
+    return summary
 
 
-def fine_tuned_metrics(evaluations: Sequence[Evaluation]) -> MeanAndWorst | None:
-    """Return the mean and worst test accuracy of the fine-tuned models, or their test loss if there is no accuracy."""
-    accuracies = np.array([evaluation.accuracy for evaluation in evaluations], dtype=np.float64)
-    losses = np.array([evaluation.loss for evaluation in evaluations], dtype=np.float64)
-    return _mean_and_worst(accuracies, worst=np.min) or _mean_and_worst(losses, worst=np.max)
+def build_failure_summary(record: SimulationRecorder, context: RunContext, outcome: Outcome) -> SimulationSummary:
+    """Build the summary of a run that an error has ended. It is marked as stopped, so that a sweep repeats the run."""
+    ended = f"an error ended the run after round {outcome.rounds}"
+    no_models = FinalState(torch.empty(0, context.layout.size), outcome.rounds, facts={"ended": ended})
+    summary = build_summary(record, no_models, context, outcome, collect_final_scores(record, epsilon=None))
+    planned = record.problem.recipe.rounds
+    summary["stopped"] = True
+    summary["error"] = outcome.reason
+    summary["ended_early"] = f"{ended} of {planned}" if outcome.rounds < planned else None
+    return summary
 
 
-def _final_metrics(problem: Problem, record: SimulationRecorder, ending: FinalState) -> dict[str, float]:
-    """Return the mean of each additional metric over the peers, except for epsilon, of which only the largest holds."""
-    metrics = dict(record.figures)
-    if problem.recipe.privacy is not None:
-        metrics.pop("epsilon", None)  # after an error, the last value may be from an earlier round
-    if ending.epsilon is not None:
-        metrics["epsilon"] = ending.epsilon
-    return metrics
+def with_new_end(earlier: Mapping[str, Any], new: SimulationSummary) -> dict[str, Any]:
+    """Return the earlier summary of a resumed run that has completed no further round, with its new end."""
+    return {**earlier, "stopped": new["stopped"], "error": new["error"], "ended_early": new["ended_early"]}
+
+
+def adaptation_entries(problem: Problem, adapted: AdaptedModels) -> dict[str, Any]:
+    """Return the entries for the fine-tuned and the personalized models, and for the clients' own test data."""
+    entries: dict[str, Any] = {"tuned": main_score_entry(adapted.tuned_scores)}
+    if problem.recipe.personalize:
+        names = [problem.names[peer] for peer in adapted.personalized]
+        entries["personalization"] = describe_personalization(names, problem.peers)
+    if adapted.tuned_validation is not None:
+        entries["tuned_validation"] = adapted.tuned_validation
+    if adapted.own is None:
+        return entries
+    own: dict[str, Any] = {name: score_entry(adapted.own.scores.get(f"own_{name}")) for name in ("accuracy", "loss")}
+    own["by_peer"] = adapted.own.by_peer
+    for kind, result in (("tuned", adapted.own_tuned), ("personalized", adapted.own_personalized)):
+        if result is not None:
+            own[kind] = {**(main_score_entry(result.scores, "own_") or {}), "by_peer": result.by_peer}
+    if adapted.own_validation is not None:
+        own["validation"] = adapted.own_validation
+    return {**entries, "own_test": own}
 
 
 def _trivial_loss(problem: Problem) -> float | None:
@@ -150,20 +169,3 @@ def _trivial_loss(problem: Problem) -> float | None:
         return float(-fractions @ np.log(fractions))
     is_regression = problem.data.task == "regression" and len(test) > 1
     return float(test.targets.double().var(dim=0, correction=0).mean()) if is_regression else None
-
-
-def _early_end_reason(ending: FinalState, rounds: int, stopped: bool) -> str | None:
-    """Return the reason why the run ended early, or None if it completed all requested rounds."""
-    if ending.round >= rounds:
-        return None
-    if stopped:
-        return f"stopped after round {ending.round} of {rounds}"
-    reason = ending.facts.get("ended", f"the simulation engine ended the run after round {ending.round}")
-    return f"{reason} of {rounds}"
-
-
-def _mean_and_worst(values: npt.NDArray[np.float64] | None, worst: Any) -> MeanAndWorst | None:
-    if values is None or np.isnan(values).all():
-        return None
-    valid = values[~np.isnan(values)]
-    return {"mean": float(valid.mean()), "worst": float(worst(valid))}

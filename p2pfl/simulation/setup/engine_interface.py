@@ -9,6 +9,7 @@ import numpy.typing as npt
 import torch
 
 from p2pfl.simulation.setup.problem import Problem
+from p2pfl.telemetry.run_folder.endings import EndReason
 
 PeerFloats: TypeAlias = npt.NDArray[np.float64]  # [peers], with NaN where a peer has no value
 PeerCounts: TypeAlias = npt.NDArray[np.int64]  # [peers]
@@ -158,6 +159,7 @@ class FinalState:
     facts: Mapping[str, Any] = field(default_factory=dict)  # engine details for the summary, such as the training path
     memory: StateTensors = field(default_factory=dict)  # algorithm state after the last completed round
     epsilon: float | None = None  # the largest privacy budget that a peer has spent, also one that has left
+    reason_code: EndReason = "ended by engine"  # if the run has ended early; `facts["ended"]` is the explanation
 
 
 class Recorder(Protocol):

@@ -39,6 +39,7 @@ from p2pfl.storage.models.model_files import read_checkpoint_metadata, read_extr
 from p2pfl.storage.run_layout import BASELINES_DIR, CHECKPOINTS_DIR
 from p2pfl.storage.run_lock import lock_run_folder
 from p2pfl.telemetry.json_values import to_json
+from p2pfl.telemetry.run_folder.endings import EndReason, reason_code_of
 from p2pfl.telemetry.run_folder.folder import RunFolder
 from p2pfl.types import Setting
 
@@ -46,7 +47,7 @@ if TYPE_CHECKING:
     from p2pfl.simulation.results.record import SimulationProgress
     from p2pfl.simulation.results.simulated_run import SimulatedRun
 
-Row: TypeAlias = dict[str, Any]  # JSON-serializable job result with the keys folder, error, summary and any warnings
+Row: TypeAlias = dict[str, Any]  # a job's result as JSON: folder, error, summary, and any reason_code and warnings
 
 _MAX_NAME_CHARS = 40  # maximum characters of a topology name in a folder name
 _MAX_PATH_CHARS = 4096  # maximum characters in a path
@@ -207,8 +208,7 @@ def run_job(job: SweepJob, stopped: Callable[[], bool] | None = None) -> Row:
     if saved_result is not None:
         return saved_result
     folder = RunFolder(Path(job.folder))
-    summary = None
-    error = None
+    row: Row = {"folder": job.folder, "error": None, "summary": None}
     warnings: list[str] = []
     try:
         register_custom_functions(job.settings)
@@ -227,16 +227,16 @@ def run_job(job: SweepJob, stopped: Callable[[], bool] | None = None) -> Row:
         summary = add_identity(job, to_json_values(run.summary))
         if plugins.split_function_spec(recipe.algorithm):  # the analysis must not import the function to learn its name
             summary["algorithm_name"] = make_algorithm(recipe.algorithm).name
+        row["summary"] = summary
     except FolderInUse as in_use:
         return {**failed_row(job, str(in_use)), "is_busy": True}
     except P2pflError as failure:
-        error = str(failure)
+        row = failed_row(job, str(failure), reason_code_of(failure))
     except (Exception, SystemExit) as failure:  # an error, for example in user code, fails only this run
-        error = f"{type(failure).__name__}: {failure}"
-    if written := summary or folder.summary_or_empty():
+        row = failed_row(job, f"{type(failure).__name__}: {failure}")
+    if written := row["summary"] or folder.summary_or_empty():
         with suppress(OSError):  # the run has reported that its folder is not writable
             folder.write_summary(add_identity(job, written))
-    row: Row = {"folder": job.folder, "error": error, "summary": summary}
     if warnings:
         row["warnings"] = warnings
     return row
@@ -285,9 +285,9 @@ def _has_unhashed_results(job: SweepJob) -> bool:
     return bool(functions) or any(objects) or callable(job.objects.get("clients"))
 
 
-def failed_row(job: SweepJob, error: str) -> Row:
+def failed_row(job: SweepJob, error: str, reason_code: EndReason = "other error") -> Row:
     """Return the row of a job that has no result."""
-    return {"folder": job.folder, "error": error, "summary": None}
+    return {"folder": job.folder, "error": error, "summary": None, "reason_code": reason_code}
 
 
 def _can_resume(job: SweepJob, recipe: Recipe) -> bool:

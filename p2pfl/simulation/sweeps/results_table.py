@@ -122,7 +122,14 @@ class ResultsTable:
         earlier = read_record(folder) or SweepRecord("", {}, time=time.time())
         settings = self._settings.get(job.folder, earlier.settings)
         record = SweepRecord(
-            job.key, settings, job.identity, job.labels, earlier.time, row["error"], False, earlier.is_adopted
+            job.key,
+            settings,
+            job.identity,
+            job.labels,
+            earlier.time,
+            error=row["error"],
+            is_adopted=earlier.is_adopted,
+            reason_code=row.get("reason_code"),
         )
         if row.get("is_busy"):
             self._unrecorded[folder] = _Ended(record, {})

@@ -8,7 +8,7 @@ import torch
 from torch import nn
 
 from p2pfl.averaging.algorithms.algorithm import StepCorrection
-from p2pfl.errors import TrainingError
+from p2pfl.errors import TrainingDiverged
 from p2pfl.learning.modules import copy_module
 from p2pfl.learning.step.optimizer_step import ModuleOptimizer, initial_builtin_state
 from p2pfl.learning.step_correction import split_step_correction
@@ -206,9 +206,9 @@ def allocate_learner_states(
     return LearnerStateTable(module if has_changing_buffers else nn.Module(), peers, zeros, initial_state)
 
 
-def non_finite_loss_error(loss: float, peer: int, round: int) -> TrainingError:
-    """Return the `TrainingError` for a peer whose training loss has become NaN or infinite."""
-    return TrainingError(
+def non_finite_loss_error(loss: float, peer: int, round: int) -> TrainingDiverged:
+    """Return the error for a peer whose training loss has become NaN or infinite."""
+    return TrainingDiverged(
         f"the training loss of peer {peer} became {loss} in round {round + 1}. Lower --lr, use --model auto, or "
         "check the data for invalid values."
     )

@@ -5,12 +5,14 @@ from collections.abc import Iterable, Mapping, Sequence
 from typing import Any, Literal, TypeAlias, get_args
 
 import msgspec
+from msgspec.structs import replace
 
 from p2pfl.printable import format_digits, format_percent
+from p2pfl.telemetry.run_folder.endings import END_BY_REASON, End, EndReason
 
-End: TypeAlias = Literal["completed", "converged", "stopped", "diverged", "failed", "unfinished"]
 ModelKind: TypeAlias = Literal["own", "common", "average", "fine-tuned", "personalized"]
 
+_VERDICT_NAMES = {"mean absolute error": "mae"}  # the verdict's names for scores that the tables also have
 _FRACTIONS = ("accuracy", "sensitivity", "specificity")  # endings of the names of scores that are shown in percent
 _HIGHER_IS_BETTER = (*_FRACTIONS, "AUC", "R²")
 _LOWER_IS_BETTER = ("loss", "mae", "Brier score")
@@ -42,6 +44,7 @@ class SavedModel(msgspec.Struct, frozen=True):
         files: The model files, relative to the run folder. Empty if the weights were returned only in memory.
         accuracies: The test accuracy of each peer's model, by name. Empty if it is unknown, and for a simulation whose
             models are those of the last round, because metrics.csv has their accuracies.
+        scores_before_tuning: The scores that a simulation's fine-tuned models had before fine-tuning. Otherwise empty.
     """
 
     kind: ModelKind
@@ -49,6 +52,7 @@ class SavedModel(msgspec.Struct, frozen=True):
     scores: dict[str, Score] = {}
     files: tuple[str, ...] = ()
     accuracies: dict[str, float] = {}
+    scores_before_tuning: dict[str, Score] = {}
 
 
 class Participant(msgspec.Struct, frozen=True):
@@ -77,6 +81,8 @@ class Outcome(msgspec.Struct, frozen=True):
         other_models: Further saved models, such as the average of a simulation's models.
         baselines: The scores of the baselines that were run (`alone`, `pooled`, `fedavg`), by name.
         participants: The peers that took part.
+        reason_code: A fixed phrase for the cause of an early end, such as "interrupted". Empty for any other end, and
+            if the cause was not recorded.
     """
 
     end: End
@@ -88,6 +94,7 @@ class Outcome(msgspec.Struct, frozen=True):
     other_models: tuple[SavedModel, ...] = ()
     baselines: dict[str, dict[str, Score]] = {}
     participants: tuple[Participant, ...] = ()
+    reason_code: EndReason | Literal[""] = ""
 
     @property
     def scores(self) -> Mapping[str, Score]:
@@ -110,6 +117,49 @@ class Outcome(msgspec.Struct, frozen=True):
     def to_dict(self) -> dict[str, Any]:
         """Return the record as it is stored under the key `outcome` of summary.json."""
         return msgspec.json.decode(msgspec.json.encode(self), type=dict[str, Any])
+
+
+def early_end(code: EndReason, reason: str) -> Outcome:
+    """Return an outcome that states only why a run has ended before its last round."""
+    return Outcome(END_BY_REASON[code], reason, reason_code=code)
+
+
+def with_end(outcome: Outcome, other: Outcome) -> Outcome:
+    """Return an outcome with the end, the reason and the planned rounds of another."""
+    return replace(
+        outcome, end=other.end, reason=other.reason, reason_code=other.reason_code, planned_rounds=other.planned_rounds
+    )
+
+
+def with_verdict(outcome: Outcome, metric: str, scores: Mapping[str, Mapping[str, float | None]]) -> Outcome:
+    """Add the `metric` and `scores` of a peer's verdict, which scores the saved files with their decision rule."""
+    if outcome.model is None:
+        return outcome
+    rows = {
+        row: combine_scores([{_VERDICT_NAMES.get(name, name): value for name, value in values.items()}])
+        for row, values in scores.items()
+    }
+    final = rows.get("together") or rows["alone"]  # a peer that has never averaged has only a local model
+    model = replace(outcome.model, scores=outcome.model.scores | final)
+    if "accuracy" in final:
+        model = replace(model, accuracies=dict.fromkeys(model.accuracies, final["accuracy"].mean))
+    return replace(
+        outcome,
+        metric=choose_metric(model.scores, [_VERDICT_NAMES.get(metric, metric)]),
+        model=model,
+        other_models=tuple(replace(other, scores=rows.get(other.kind, other.scores)) for other in outcome.other_models),
+        baselines={"alone": rows["alone"]} if "together" in rows and "alone" in rows else {},
+    )
+
+
+def scores_before_tuning(outcome: Outcome) -> dict[str, Score]:
+    """Return the scores of the models that the peers have trained together, which baselines are compared by."""
+    return {} if outcome.model is None else outcome.model.scores_before_tuning or outcome.model.scores
+
+
+def is_own_loop(settings: Mapping[str, object]) -> bool:
+    """Return whether a run's recipe is that of `p2pfl.gossip`."""
+    return settings.get("model") == "own" and settings.get("rounds") == 0
 
 
 def is_higher_better(name: str) -> bool | None:
@@ -150,6 +200,12 @@ def choose_metric(scores: Mapping[str, Score], preferred: Iterable[str] = ()) ->
     return next((name for name in (*preferred, "mae", "accuracy", "loss") if name in scores), None)
 
 
+def choose_peer_metric(scores: Mapping[str, Score], settings: Mapping[str, object]) -> str | None:
+    """Return the score that describes a live peer's result best. For a loop, that may be a value that it has logged."""
+    logged = [name for name in scores if not name.endswith("loss")] if is_own_loop(settings) else []
+    return choose_metric(scores, ["accuracy", *logged])
+
+
 def merge_outcomes(outcomes: Sequence[Outcome]) -> Outcome:
     """Return the outcome of a live run, given the outcomes of its peers.
 
@@ -173,7 +229,7 @@ def merge_outcomes(outcomes: Sequence[Outcome]) -> Outcome:
         known = participants.setdefault(participant.name, participant)
         if _completeness(participant) > _completeness(known):
             participants[participant.name] = participant
-    return msgspec.structs.replace(
+    return replace(
         first,
         rounds=rounds,
         metric=choose_metric({} if model is None else model.scores, [each.metric for each in finishers if each.metric]),

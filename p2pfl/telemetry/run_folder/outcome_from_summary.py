@@ -1,4 +1,4 @@
-"""Builds the record of an outcome from the entries of summary.json that all releases have in common."""
+"""Reads the outcome in summary.json, and derives it from the other entries if an earlier release wrote the file."""
 
 import re
 from collections.abc import Mapping, Sequence
@@ -9,22 +9,23 @@ import msgspec
 from msgspec.structs import replace
 
 from p2pfl.storage.run_layout import MEAN_MODEL, MODELS_DIR, PERSONALIZED_DIR, VALIDATION_COLUMNS
+from p2pfl.telemetry.run_folder.endings import End
 from p2pfl.telemetry.run_folder.outcome import (
-    End,
     ModelKind,
     Outcome,
     Participant,
     SavedModel,
     Score,
-    choose_metric,
+    choose_peer_metric,
     combine_scores,
+    is_own_loop,
+    with_verdict,
 )
 
 Entries = Mapping[str, Any]
 
 _BASELINES = ("alone", "pooled", "fedavg")
-_VERDICT_NAMES = {"mean absolute error": "mae"}  # the verdict's names for scores that the tables also have
-_DIVERGENCE = re.compile(r"\bloss\b.* became |(contains|is) NaN or infinite")  # a summary has only the error's text
+_DIVERGENCE = re.compile(r"\bloss\b.* became |(contains|is) NaN or infinite")  # they stored only the error's text
 
 
 def stored_outcome(summary: Entries) -> Outcome | None:
@@ -42,17 +43,25 @@ def read_outcome(summary: Entries, settings: Entries, files: Sequence[str] = ())
         settings: The run's recipe.
         files: The run's model files, relative to its folder.
     """
-    if (outcome := stored_outcome(summary)) is not None:
-        return outcome
     try:
-        return derive_outcome(_without_foreign_scores(summary, settings), settings, files)
+        if (outcome := stored_outcome(summary)) is not None:
+            return _with_scores_before_tuning(outcome, summary)
+        return _derive_outcome(_without_foreign_scores(summary, settings), settings, files)
     except (AttributeError, KeyError, OverflowError, TypeError, ValueError):  # the files were edited
         return Outcome("unfinished")
 
 
-def is_own_loop(settings: Entries) -> bool:
-    """Return whether a run's recipe is that of `p2pfl.gossip`."""
-    return settings.get("model") == "own" and settings.get("rounds") == 0
+def read_earlier_error(error: str) -> Outcome:
+    """Return the outcome of a failed run of which an earlier release has stored only the error's message."""
+    return Outcome("diverged" if _DIVERGENCE.search(error) else "failed", error)
+
+
+def _with_scores_before_tuning(outcome: Outcome, summary: Entries) -> Outcome:
+    """Complete a simulation's record of release 0.3.0, which has these scores only in the other entries."""
+    model = outcome.model
+    if model is None or model.kind != "fine-tuned" or model.scores_before_tuning or "engine" not in summary:
+        return outcome
+    return replace(outcome, model=replace(model, scores_before_tuning=_network_scores(summary)))
 
 
 def _without_foreign_scores(summary: Entries, settings: Entries) -> Entries:
@@ -72,7 +81,7 @@ def _without_foreign_scores(summary: Entries, settings: Entries) -> Entries:
     return summary
 
 
-def derive_outcome(summary: Entries, settings: Entries, files: Sequence[str] = ()) -> Outcome:
+def _derive_outcome(summary: Entries, settings: Entries, files: Sequence[str]) -> Outcome:
     """Return the outcome of a simulation, demo or live peer whose summary has the scores of the saved models."""
     end, reason = _describe_end(summary)
     outcome = Outcome(end, reason, int(summary.get("rounds") or 0), int(settings.get("rounds") or 0) or None)
@@ -83,12 +92,11 @@ def derive_outcome(summary: Entries, settings: Entries, files: Sequence[str] = (
         outcome = replace(outcome, participants=tuple(map(Participant, summary.get("by_peer") or ())))
         models = _network_models(summary, settings, files)
     if models:
-        scores = models[0].scores
-        logged = [name for name in scores if not name.endswith("loss")] if is_own_loop(settings) else []
-        metric = choose_metric(scores, ["accuracy", *logged])
+        metric = choose_peer_metric(models[0].scores, settings)
         outcome = replace(outcome, model=models[0], other_models=tuple(models[1:]), metric=metric)
     if "peer" in summary:
-        return with_verdict(outcome, summary.get("verdict"))
+        verdict = summary.get("verdict")
+        return with_verdict(outcome, verdict["metric"], verdict["scores"]) if verdict else outcome
     name = "accuracy" if "by_peer" in summary else _main_score(summary)
     own = summary.get("own_test") or {}
     baselines = {
@@ -96,10 +104,10 @@ def derive_outcome(summary: Entries, settings: Entries, files: Sequence[str] = (
         for baseline in _BASELINES
         if summary.get(baseline)
     }
-    return replace(outcome, baselines=baselines)
+    return _with_scores_before_tuning(replace(outcome, baselines=baselines), summary)
 
 
-def network_scores(summary: Entries) -> dict[str, Score]:
+def _network_scores(summary: Entries) -> dict[str, Score]:
     """Return the scores of the peers' models in a simulation or demo, before any fine-tuning."""
     own = summary.get("own_test") or {}
     scores = _scores({"accuracy": summary.get("accuracy"), "loss": summary.get("loss")})
@@ -112,31 +120,9 @@ def _main_score(entries: Entries) -> str:
     return "accuracy" if entries.get("accuracy") else "loss"
 
 
-def with_verdict(outcome: Outcome, verdict: Entries | None) -> Outcome:
-    """Add the scores of a live peer's verdict, which were measured on the saved files with their decision rule."""
-    if not verdict or outcome.model is None:
-        return outcome
-    rows = {
-        row: combine_scores([{_VERDICT_NAMES.get(name, name): value for name, value in scores.items()}])
-        for row, scores in verdict["scores"].items()
-    }
-    final = rows.get("together") or rows["alone"]  # a peer that has never averaged has only a local model
-    model = replace(outcome.model, scores=outcome.model.scores | final)
-    if "accuracy" in final:
-        model = replace(model, accuracies=dict.fromkeys(model.accuracies, final["accuracy"].mean))
-    metric: str = verdict["metric"]
-    return replace(
-        outcome,
-        metric=choose_metric(model.scores, [_VERDICT_NAMES.get(metric, metric)]),
-        model=model,
-        other_models=tuple(replace(other, scores=rows.get(other.kind, other.scores)) for other in outcome.other_models),
-        baselines={"alone": rows["alone"]} if "together" in rows and "alone" in rows else {},
-    )
-
-
 def _describe_end(summary: Entries) -> tuple[End, str]:
     if error := summary.get("error"):
-        return "diverged" if _DIVERGENCE.search(error) else "failed", error
+        return read_earlier_error(error).end, error
     if summary.get("converged"):
         return "converged", ""
     reason = str(summary.get("stopped_by") or summary.get("ended_early") or "")
@@ -214,7 +200,7 @@ def _network_models(summary: Entries, settings: Entries, files: Sequence[str]) -
         scores |= _scores({own_name: own.get("tuned"), **own_validation})
     else:
         kind = "common" if settings.get("common_model") and not summary.get("stopped") else "own"
-        scores = network_scores(summary)
+        scores = _network_scores(summary)
         if not own.get("personalized"):
             scores |= _scores(own_validation)
     accuracies = {peer: value for peer, value in (summary.get("by_peer") or {}).items() if value is not None}

@@ -16,9 +16,10 @@ from p2pfl.storage.run_layout import BASELINES_DIR, SWEEP_RESULTS_FILE
 from p2pfl.storage.run_lock import is_run_folder_locked
 from p2pfl.telemetry.csv_text import read_records
 from p2pfl.telemetry.run_folder.folder import RunFolder
-from p2pfl.telemetry.run_folder.outcome_from_summary import read_outcome
+from p2pfl.telemetry.run_folder.outcome import Outcome, early_end
+from p2pfl.telemetry.run_folder.outcome_from_summary import read_earlier_error, read_outcome
 from p2pfl.telemetry.run_folder.sweep_plan import SweepCommand, read_plan
-from p2pfl.telemetry.run_folder.sweep_record import read_record
+from p2pfl.telemetry.run_folder.sweep_record import SweepRecord, read_record
 
 RunState: TypeAlias = Literal["finished", "missing", "running", "unfinished", "diverged", "failed"]
 
@@ -254,7 +255,7 @@ def _with_state(entry: RosterEntry) -> RosterEntry | None:
         entry = replace(entry, is_baseline=False)
     files = RunFolder(entry.folder)
     summary = files.summary_or_empty()
-    outcome = read_outcome(summary or {"error": record.error if record else entry.error}, {})
+    outcome = read_outcome(summary, {}) if summary else _outcome_without_summary(entry, record)
     has_diverged = outcome.end == "diverged" and "engine" in summary  # the other peers of a live run continue
     if summary and not summary.get("stopped") and not has_diverged:
         return replace(entry, state="finished", error="")
@@ -263,6 +264,16 @@ def _with_state(entry: RosterEntry) -> RosterEntry | None:
     if outcome.end == "diverged" or outcome.end == "failed":
         return replace(entry, state=outcome.end, error=outcome.reason)
     return replace(entry, state="unfinished" if files.has_events else "missing")
+
+
+def _outcome_without_summary(entry: RosterEntry, record: SweepRecord | None) -> Outcome:
+    """Return the outcome of a run that has written no summary, from the error that its sweep has recorded."""
+    error = entry.error if record is None else record.error
+    if not error:
+        return Outcome("unfinished")
+    if record is None or record.reason_code is None:
+        return read_earlier_error(error)
+    return early_end(record.reason_code, error)
 
 
 def _subsets(keys: Sequence[str]) -> Iterator[tuple[str, ...]]:

@@ -4,8 +4,7 @@ from collections.abc import Callable, Mapping, Sequence
 from typing import Any, NotRequired, TypedDict
 
 from p2pfl.printable import escape_html, format_names, html_table, pluralize
-from p2pfl.telemetry.run_folder.outcome import Outcome, Score, format_score
-from p2pfl.telemetry.run_folder.outcome_from_summary import network_scores
+from p2pfl.telemetry.run_folder.outcome import Outcome, Score, format_score, scores_before_tuning
 
 TOGETHER = "together"
 
@@ -141,6 +140,25 @@ def mean_and_worst(values: Sequence[float], worst: Callable[[Sequence[float]], f
     return {"mean": sum(values) / len(values), "worst": worst(values)} if values else None
 
 
+def score_entry(score: Score | None) -> MeanAndWorst | None:
+    """Return a score as summary.json stores it outside the outcome."""
+    if score is None:
+        return None
+    return {"mean": score.mean} if score.worst is None else {"mean": score.mean, "worst": score.worst}
+
+
+def main_score_entry(scores: Mapping[str, Score], prefix: str = "") -> MeanAndWorst | None:
+    """Return the entry for a baseline or for adapted models: their accuracy, or their loss if they have no accuracy."""
+    return score_entry(scores.get(f"{prefix}accuracy") or scores.get(f"{prefix}loss"))
+
+
+def alone_entry(outcome: Outcome) -> MeanAndWorst | None:
+    """Return the entry "alone" of a live peer's summary."""
+    scores = outcome.baselines.get("alone", {})
+    name = next((name for name in ("accuracy", "top-3 accuracy", "mae") if name in scores), None)
+    return None if name is None else mean_and_worst([scores[name].mean])
+
+
 def describe_personalization(names: Sequence[str], peers: int) -> str:
     """Return a sentence that states which of several peers have a personalized model, given their names."""
     if not names:
@@ -160,8 +178,8 @@ def comparison_rows(
         summary: The contents of summary.json for a simulation, live peer or demo.
         prefix: "own_" for the scores on the clients' own test data.
     """
-    is_tuned = outcome.model is not None and outcome.model.kind == "fine-tuned" and "engine" in summary
-    together = network_scores(summary) if is_tuned else outcome.scores
+    is_tuned = outcome.model is not None and bool(outcome.model.scores_before_tuning)
+    together = scores_before_tuning(outcome)
     name = "accuracy" if f"{prefix}accuracy" in together else "loss"
     if "peer" in summary and outcome.metric is not None:  # a peer's baseline has only the scores of its verdict
         name = outcome.metric

@@ -8,6 +8,7 @@ import msgspec
 
 from p2pfl.storage.files import atomic_files
 from p2pfl.storage.run_layout import SWEEP_RECORD_FILE
+from p2pfl.telemetry.run_folder.endings import EndReason
 
 
 class SweepRecord(msgspec.Struct, frozen=True):
@@ -18,6 +19,7 @@ class SweepRecord(msgspec.Struct, frozen=True):
         time: When the run was first recorded, in seconds since the epoch. It orders the rows.
         is_outdated: Whether an input has changed since the run, so that results and analysis leave it out.
         is_adopted: Whether an earlier release started the run.
+        reason_code: The code of `error`. None without an error, and if an earlier release wrote the record.
     """
 
     key: str
@@ -28,6 +30,7 @@ class SweepRecord(msgspec.Struct, frozen=True):
     error: str | None = None
     is_outdated: bool = False
     is_adopted: bool = False
+    reason_code: EndReason | None = None
 
 
 def read_record(folder: Path) -> SweepRecord | None:
