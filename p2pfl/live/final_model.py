@@ -101,14 +101,14 @@ def _build_result(run: RunState, outcome: RunOutcome) -> Result:
 
 
 def _with_cause(run: RunState, outcome: RunOutcome, result: Result) -> Result:
-    """Record why the run has ended early. An error overrides the user's stop, which overrides an extension's cause."""
-    if run.driver.has_spent_budget:
-        result = replace(result, reason_code="budget spent")
+    """Record why the run has ended early. An extension's cause counts only if the peer itself knows none."""
     if stopped_by := run.driver.reporter.stopped_by:
         result = mark_stopped(result, "interrupted", stopped_by)
-    if outcome.exception is not None:
-        result = replace(result, reason_code=reason_code_of(outcome.exception))
-    return result
+    elif run.driver.has_spent_budget:
+        result = replace(result, reason_code="budget spent")
+    elif not result.stopped_by and (named := result.extras.get("stopped_by")):
+        result = mark_stopped(result, "ended by extension", str(named))
+    return result if outcome.exception is None else replace(result, reason_code=reason_code_of(outcome.exception))
 
 
 def _with_earlier_outcome(run: RunState, result: Result) -> Result:

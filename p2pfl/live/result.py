@@ -166,6 +166,9 @@ class Result:
     def _evaluation(self) -> Evaluation:
         if self.tuned is not None:
             return self.tuned
+        if self.earlier_outcome is not None:
+            scores = {name: score.mean for name, score in self.earlier_outcome.scores.items()}
+            return Evaluation(scores.pop("loss", None), scores.pop("accuracy", None), scores)
         if not self.history:
             return Evaluation()
         last = self.history[-1]
@@ -238,7 +241,7 @@ def _path_in_folder(file: Path) -> str:
 def _continue_outcome(earlier: Outcome, new: Outcome) -> Outcome:
     """Return the outcome of a resumed peer that still has its earlier model. A final result also keeps its end."""
     is_final = earlier.end == "converged" or (earlier.model is not None and earlier.model.kind == "common")
-    if not new.reason_code or (new.end == "stopped" and is_final):
+    if new.end in ("completed", "converged") or (new.end == "stopped" and is_final):
         return earlier
     return with_end(earlier, new)
 

@@ -17,7 +17,7 @@ from p2pfl.telemetry.version import installed_version
 # The entries that a resumed peer cannot measure again without training a round.
 _EARLIER_KEYS = (
     *("peers", "members", "isolated", "undelivered", "accuracy", "loss", "metrics", "personalization"),
-    *("alone", "verdict", "best", "discarded_rounds"),
+    *("alone", "verdict", "best", "converged", "discarded_rounds"),
 )
 
 
@@ -81,7 +81,7 @@ def _build_summary(peer: Peer, result: Result, files: RunFolderSink | None, *, e
         "loss": result.loss,
         "metrics": dict(result.metrics),
         "best": None if result.best is None else result.best.summary,
-        "converged": outcome.end == "converged",
+        "converged": result.converged,
         "alone": alone_entry(outcome),
         "verdict": msgspec.to_builtins(result.verdict),
         "pooled": None,

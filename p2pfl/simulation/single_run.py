@@ -211,6 +211,7 @@ def _train(engine: Engine, record: SimulationRecorder, begin: InitialState, cont
         if not record.stopped:  # otherwise, the signal may have caused the error, and resuming repeats any other
             failure = early_end(reason_code_of(error), str(error))
             outcome = with_progress(failure, record, begin.round + len(record.rounds))
+            outcome = _with_earlier_baselines(outcome, _read_earlier_part(record)[1], context)
             record.write_summary(build_failure_summary(record, context, outcome))
         raise
     finally:
@@ -223,24 +224,15 @@ def _finish(
 ) -> SimulatedRun:
     """Adapt and save the final models, and write the summary and the last checkpoint."""
     problem, layout, folder = record.problem, context.layout, record.folder
-    earlier_summary: Mapping[str, Any] = {}
-    earlier = Outcome("unfinished")
-    if folder is not None and record.first_round and (earlier_summary := RunFolder(folder).summary_or_empty()):
-        earlier = read_outcome(earlier_summary, structs.asdict(problem.recipe), model_files(folder))
     scores = collect_final_scores(record, ending.epsilon)
     adapted = adapt_to_local_data(record, ending, layout)
+    earlier_summary, earlier = _read_earlier_part(record)
     outcome = with_progress(describe_end(record, ending), record, ending.round)
-    has_same_models = not record.rounds and earlier.model is not None and earlier.rounds == outcome.rounds
-    if has_same_models and record.stopped:
-        outcome = earlier
-        summary = dict(earlier_summary)
-    elif has_same_models:  # no peers have remained
-        outcome = with_end(earlier, outcome)
-        summary = with_new_end(earlier_summary, build_summary(record, ending, context, outcome, scores))
-    else:
-        baselines = {name: each for name, each in earlier.baselines.items() if context.previous.get(name)}
-        outcome = structs.replace(with_models(outcome, record, scores, adapted), baselines=baselines)
-        summary = {**build_summary(record, ending, context, outcome, scores), **adaptation_entries(problem, adapted)}
+    outcome = _with_earlier_baselines(with_models(outcome, record, scores, adapted), earlier, context)
+    summary = {**build_summary(record, ending, context, outcome, scores), **adaptation_entries(problem, adapted)}
+    if not record.rounds and earlier.model is not None and earlier.rounds == outcome.rounds:  # nothing was scored again
+        outcome = earlier if record.stopped else with_end(earlier, outcome)
+        summary = dict(earlier_summary) if record.stopped else with_new_end(earlier_summary, summary)
     run = SimulatedRun(
         problem, summary, ending.vectors, layout, folder, record, {}, adapted.tuned, ending.memory, adapted.personalized
     )
@@ -252,6 +244,20 @@ def _finish(
     # Save the checkpoint last, so that a run with a final checkpoint always has a summary, even if it is killed.
     record.save(ending.round, ending.vectors, ending.memory)
     return run
+
+
+def _read_earlier_part(record: SimulationRecorder) -> tuple[Mapping[str, Any], Outcome]:
+    """Return the summary and the outcome from before a resume. A new run has an empty and an unfinished one."""
+    folder = record.folder
+    if folder is None or not record.first_round or not (summary := RunFolder(folder).summary_or_empty()):
+        return {}, Outcome("unfinished")
+    return summary, read_outcome(summary, structs.asdict(record.problem.recipe), model_files(folder))
+
+
+def _with_earlier_baselines(outcome: Outcome, earlier: Outcome, context: RunContext) -> Outcome:
+    """Add the baselines from before a resume that are still complete."""
+    baselines = {name: scores for name, scores in earlier.baselines.items() if context.previous.get(name)}
+    return structs.replace(outcome, baselines=baselines)
 
 
 def _warn_if_learning_rate_rises(folder: Path, record: SimulationRecorder, first_round: int) -> None:

@@ -105,4 +105,4 @@ def test_resumed_peer_without_a_new_round_keeps_its_scores(tmp_path):
     resumed, after = run(tmp_path, lr=0.25, rounds=4, resume=True, stop=(0, "SIGTERM"))
     assert resumed.outcome.model == first.outcome.model
     assert (resumed.outcome.end, resumed.outcome.reason) == ("stopped", "SIGTERM")
-    assert after["loss"] == before["loss"] == pytest.approx((3 - 3 / 4) ** 2)
+    assert resumed.loss == after["loss"] == before["loss"] == pytest.approx((3 - 3 / 4) ** 2)

@@ -244,7 +244,9 @@ def test_exception_leaves_at_once_and_the_survivor_neither_pauses_nor_claims_a_c
     assert [event.reason for event in loops.events["site-1"] if isinstance(event, PeerGone)] == ["left"]
     assert (peer.result.round, peer.result.common_model["agreed"]) == (10, False)
     assert torch.equal(last.pop(peer), sites[1].weights)
-    assert torch.equal(last.popitem()[1], sites[0].weights)
+    failed, weights = last.popitem()
+    assert torch.equal(weights, sites[0].weights)
+    assert (failed.result.outcome.reason_code, failed.result.outcome.reason) == ("loop left", "KeyboardInterrupt")
     assert mentions(caplog.text, "site-1", "own weights", "majority")
 
 

@@ -363,8 +363,6 @@ class _PeerStart:
             peer, self._printer, self._files, counts, telemetry, self._extensions, encrypted=not self._insecure_warning
         )
         result = run.run()
-        for extension in () if run.stop_requested else self._extensions:
-            extension.after_run(run.summary, result)
         resume_hint = resume_command(self._context, self._network, self._folder) if run.can_resume else ""
         page.show_result(run.summary, [resume_hint] if resume_hint else [])
         return run, result, resume_hint

@@ -47,8 +47,9 @@ class CommandExtension:
         """Return the result from which the summary is written."""
         return result
 
-    def after_run(self, summary: PeerSummary, result: "Result") -> None:
-        """Do further work after a run that was not interrupted."""
+    def after_run(self, result: "Result") -> "Result":
+        """Do further work after a run that was not interrupted. If the result changes, the summary is written again."""
+        return result
 
     def warning(self) -> str:
         """Return a warning for the top of the printed summary."""

@@ -83,6 +83,9 @@ class ForegroundRun:
             with suppress(OSError):  # remove the empty folder that a failed start leaves behind
                 files.folder.rmdir()
         assert self._result is not None  # otherwise the run raised an exception
+        for extension in () if self.stop_requested else self._extensions:
+            if (result := extension.after_run(self._result)) is not self._result:
+                self._write_summary(result)
         return self._result
 
     async def _run_until_stopped(self) -> None:

@@ -45,21 +45,31 @@ def wants_baseline(alone: str, result: "Result") -> bool:
     return is_missing and (alone == "yes" or (alone == "auto" and estimate_s < MAX_AUTO_ALONE_S))
 
 
-def add_baseline(console: Console, comparison: "Comparison", summary: Any, folder: Path) -> None:
-    """Train the local-only model, and update the summary and its file. An error or Ctrl-C only ends this training."""
+def train_baseline(console: Console, comparison: "Comparison") -> Verdict | None:
+    """Train the local-only model, and return the new verdict. An error or Ctrl-C only ends this training."""
     text = "training on this peer's data only, for comparison (Ctrl-C skips this)"
     try:
         if not console.is_terminal:
             print_line(console, text)
         with console.status(text) as status:
             comparison.add_alone(lambda: False, lambda n: status.update(f"{text}: round {n}"))
-        if (verdict := comparison.verdict()) is not None:
-            _update_verdict(summary, verdict)
-            RunFolder(folder).write_summary(summary)
+        return comparison.verdict()
     except KeyboardInterrupt:
         print_line(console, "skipped the comparison with training alone")
     except Exception as error:  # the run has finished, and its results must still be printed
-        print_line(console, f"cannot add the comparison with training alone to {folder}: {error!r}")
+        print_line(console, f"cannot add the comparison with training alone: {error!r}")
+    return None
+
+
+def add_baseline(console: Console, comparison: "Comparison", summary: Any, folder: Path) -> None:
+    """Train the local-only model of a saved run, and update the summary and its file."""
+    if (verdict := train_baseline(console, comparison)) is None:
+        return
+    _update_verdict(summary, verdict)
+    try:
+        RunFolder(folder).write_summary(summary)
+    except OSError as error:
+        print_line(console, f"cannot add the comparison with training alone to {folder}: {error.strerror}")
 
 
 def print_verdict(console: Console, entry: Mapping[str, Any] | None, settings: Mapping[str, Any] | None = None) -> None:
@@ -100,9 +110,11 @@ class VerdictReport(CommandExtension):
         command = alone_command(self.options.context, self.network, self.folder)
         return replace(result, verdict=msgspec.structs.replace(result.verdict, command=command))
 
-    def after_run(self, summary: PeerSummary, result: "Result") -> None:
-        if result.verdict and result.mixed and wants_baseline(self._when, result):
-            add_baseline(self.console, self.peer.comparison(), summary, self.folder)
+    def after_run(self, result: "Result") -> "Result":
+        if not (result.verdict and result.mixed and wants_baseline(self._when, result)):
+            return result
+        verdict = train_baseline(self.console, self.peer.comparison())
+        return result if verdict is None else replace(result, verdict=verdict)
 
     def print_result(self, summary: PeerSummary, result: "Result") -> None:
         print_verdict(self.console, summary["verdict"], result.settings)

@@ -277,7 +277,8 @@ class PeerDriver:
 
     def stop(self, by: str = "") -> None:
         """Leave the network gracefully, ending training after the current step. See `Peer.stop`."""
-        self.reporter.stopped_by = self.reporter.stopped_by or by
+        if self._done is None or not self._done.done():  # a later request has not stopped the run
+            self.reporter.stopped_by = self.reporter.stopped_by or by
         self._stopping.set()
         self.handle(Stop(self._error.refusal if isinstance(self._error, SchemaMismatch) else ""))
 

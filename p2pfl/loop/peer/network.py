@@ -12,7 +12,7 @@ from torch import nn
 
 from p2pfl.errors import NetworkError
 from p2pfl.live.peer import Peer
-from p2pfl.live.result import Result
+from p2pfl.live.result import Result, mark_stopped
 from p2pfl.loop.final_scores import held_out_names, with_logged_values
 from p2pfl.loop.finishing import share_remaining_training
 from p2pfl.loop.keywords import result_for_loop
@@ -27,6 +27,7 @@ from p2pfl.protocol.loop_roster import LoopNotice
 from p2pfl.protocol.peer.newcomer import RUN_ENDED_ERROR
 from p2pfl.runtime.run_sync import LoopThread
 from p2pfl.setting_references import LOOP
+from p2pfl.telemetry.run_folder.endings import EndReason
 from p2pfl.vectors.wire import round_to_dtypes
 
 _SILENT_WAIT_S = 3.0  # a longer wait for the result is reported
@@ -123,7 +124,7 @@ class NetworkMember(LoopMember):
             self._wait_for_result(pace)
         except KeyboardInterrupt:  # lets the script save its model; a second Ctrl-C still raises
             self._output.tell("the script continues after the block. Press Ctrl-C again to stop it.")
-            self._disconnect("Ctrl-C ended the wait")
+            self._disconnect("Ctrl-C ended the wait", "interrupted")
         self._adopt_result()
 
     def _wait_for_result(self, pace: Pace) -> None:
@@ -137,7 +138,10 @@ class NetworkMember(LoopMember):
         if not self._learner.has_ended and time.monotonic() < deadline:
             self._output.tell(f"the loop has ended. Waiting up to {wait_s:g} s for the common model.")
             self._learner.wait_for_round(deadline)
-        self._disconnect("" if self._learner.has_ended else f"the wait exceeded result_wait_s = {wait_s:g}")
+        if self._learner.has_ended:
+            self._disconnect("")
+        else:
+            self._disconnect(f"the wait exceeded result_wait_s = {wait_s:g}", "quorum timeout")
 
     def _report_standing_in(self) -> None:
         self._output.tell(
@@ -176,7 +180,7 @@ class NetworkMember(LoopMember):
     def leave(self, cause: str = "") -> None:
         self._disconnect(cause)
 
-    def _disconnect(self, cause: str) -> None:
+    def _disconnect(self, cause: str, code: EndReason = "loop left") -> None:
         with self._lock:
             if not self.is_open:
                 return
@@ -188,7 +192,8 @@ class NetworkMember(LoopMember):
                     self._thread.close(_LEAVE_S)
                 self._learner.release_models()
                 if self.result is not None:
-                    self.result = self._with_last_values(self.result)
+                    result = self._with_last_values(self.result)
+                    self.result = mark_stopped(result, code, cause) if cause else result
                 self.show_result()
 
     def _with_last_values(self, result: Result) -> Result:

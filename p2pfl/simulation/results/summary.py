@@ -133,7 +133,7 @@ def build_failure_summary(record: SimulationRecorder, context: RunContext, outco
     return summary
 
 
-def with_new_end(earlier: Mapping[str, Any], new: SimulationSummary) -> dict[str, Any]:
+def with_new_end(earlier: Mapping[str, Any], new: Mapping[str, Any]) -> dict[str, Any]:
     """Return the earlier summary of a resumed run that has completed no further round, with its new end."""
     return {**earlier, "stopped": new["stopped"], "error": new["error"], "ended_early": new["ended_early"]}
 

@@ -3,12 +3,14 @@
 from collections.abc import Mapping
 from typing import Literal, TypeAlias
 
-from p2pfl.errors import TrainingDiverged, TrainingError, UsageError
+from p2pfl.errors import NetworkError, TrainingDiverged, TrainingError, UsageError
 
 End: TypeAlias = Literal["completed", "converged", "stopped", "diverged", "failed", "unfinished"]
 EndReason: TypeAlias = Literal[
     "interrupted",
     "ended by opener",
+    "ended by extension",
+    "loop left",
     "quorum timeout",
     "budget spent",
     "no peers left",
@@ -16,12 +18,15 @@ EndReason: TypeAlias = Literal[
     "diverged",
     "training error",
     "invalid input",
+    "network error",
     "other error",
 ]
 
 END_BY_REASON: Mapping[EndReason, End] = {
     "interrupted": "stopped",
     "ended by opener": "stopped",
+    "ended by extension": "stopped",
+    "loop left": "stopped",
     "quorum timeout": "stopped",
     "budget spent": "stopped",
     "no peers left": "stopped",
@@ -29,6 +34,7 @@ END_BY_REASON: Mapping[EndReason, End] = {
     "diverged": "diverged",
     "training error": "failed",
     "invalid input": "failed",
+    "network error": "failed",
     "other error": "failed",
 }
 
@@ -42,5 +48,7 @@ def reason_code_of(error: BaseException) -> EndReason:
             return "training error"
         case UsageError():
             return "invalid input"
+        case NetworkError():
+            return "network error"
         case _:
             return "other error"
