@@ -11,10 +11,11 @@ from p2pfl.data.examples import Examples
 from p2pfl.errors import TrainingError, UsageError
 from p2pfl.events import RoundFinished, Told
 from p2pfl.learning.learner import Evaluation
-from p2pfl.learning.training.converged import MovingAverage, reported_loss
+from p2pfl.learning.training.converged import MovingAverage, reported_loss, train_alone
 from p2pfl.learning.training.torch_learner import TorchLearner
 from p2pfl.optimization.stopping import StoppingRule, reporting_seats
 from p2pfl.privacy.differential import PrivacySettings
+from p2pfl.recipe.recipe import NetworkRecipe
 from p2pfl.recipe.toml import read_recipe
 from tests.support.linear_learners import never_stop
 
@@ -31,6 +32,17 @@ def test_moving_average_forgets_early_models_quickly_and_returns_copies() -> Non
     assert torch.cat(results).tolist() == pytest.approx([8.0, 2.0, 0.8])
 
 
+def test_training_alone_keeps_the_round_that_validates_best() -> None:
+    """Each round halves the weight's distance to 1, so its moving average is 1/2, 11/16, 4/5, …"""
+    model = torch.nn.Linear(1, 1, bias=False)
+    torch.nn.init.zeros_(model.weight)
+    learner = TorchLearner(model, (torch.ones(4, 1), torch.ones(4, 1)), lr=0.25, steps=1)
+    learner.validation_examples = Examples(torch.ones(4, 1), torch.full((4, 1), 0.7))
+    rounds = []
+    train_alone(learner, NetworkRecipe(rounds=20, stop_after=2), 20, never_stop, rounds.append)
+    assert (rounds, model.weight.item()) == ([1, 2, 3, 4], pytest.approx(11 / 16))
+
+
 @pytest.mark.parametrize(("privacy", "loss"), [(None, 5.0), (PrivacySettings(0.0, 1e-5, 1.0, 1.0, "sample"), None)])
 def test_learner_with_differential_privacy_reports_no_validation_loss(privacy, loss) -> None:
     learner = TorchLearner(torch.nn.Linear(3, 1), regression(), privacy=privacy, rounds=1)
@@ -38,7 +50,6 @@ def test_learner_with_differential_privacy_reports_no_validation_loss(privacy, l
     assert reported_loss(learner, Evaluation(metrics={"validation_loss": 0.5})) == loss
 
 
-@pytest.mark.slow
 def test_learner_repeats_a_diverging_round_with_a_lower_learning_rate() -> None:
     def learner(rollback):
         return TorchLearner(
@@ -66,7 +77,6 @@ def test_class_weights_apply_to_the_validation_loss_but_not_to_the_test_loss() -
     assert learner.validate(data).loss == pytest.approx(2 * learner.evaluate().loss)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("engine", ["matrix", "event"])
 def test_simulation_recovers_converges_and_saves_the_best_round(engine, tmp_path) -> None:
     data = {"train": regression(), "test": regression(seed=1), "model": "logistic", "peers": 3, "engine": engine}
@@ -91,7 +101,6 @@ def test_large_simulation_stops_by_the_losses_of_the_reporting_seats(monkeypatch
     assert reporters == [reporting_seats([str(seat) for seat in range(15)])]
 
 
-@pytest.mark.slow
 @pytest.mark.sampled(1)
 @pytest.mark.parametrize("engine", ["matrix", "event"])
 @pytest.mark.parametrize("topology", ["ring", "complete"])
@@ -124,7 +133,7 @@ def test_common_model_gives_skewed_ring_the_accuracy_of_its_mean_model() -> None
     assert common.summary["accuracy"]["worst"] == pytest.approx(expected, abs=1e-6)
 
 
-@pytest.mark.slow
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("algorithm", ["gossip", "alone"])
 def test_resumed_simulation_keeps_a_best_round_from_before_the_stop(algorithm, tmp_path) -> None:
     settings = {"train": regression(), "test": regression(seed=1), "model": "logistic", "peers": 2, "lr": 0.3}
@@ -139,7 +148,6 @@ def test_resumed_simulation_keeps_a_best_round_from_before_the_stop(algorithm, t
     assert torch.equal(resumed.vectors, whole.vectors)
 
 
-@pytest.mark.system
 def test_resumed_peer_keeps_a_best_round_from_before_the_stop(tmp_path) -> None:
     def run(out, stop_at=None, resume=False):
         def stop(event):

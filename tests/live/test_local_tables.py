@@ -6,6 +6,7 @@ import shutil
 from pathlib import Path
 
 import numpy as np
+import pandas as pd
 import pytest
 import torch
 from msgspec import convert
@@ -71,6 +72,34 @@ def test_peers_with_different_tables_train_one_common_model(live: Live, tmp_path
     assert metadata[0].preparation == metadata[1].preparation
     assert min(train_and_evaluate("--resume", "--rounds", "45")) > 0.8
     assert read_model_metadata(model_path(live, "old")).preparation == metadata[0].preparation
+
+
+def test_peers_match_columns_by_name_and_scale_them_as_pooled_training_rows(tmp_path: Path) -> None:
+    network = p2pfl.LocalNetwork(rounds=2, steps=10, lr=1.0, out=tmp_path)
+    training_rows = []
+    for name, columns, classes, ages in (
+        ("a", "age,bp", "low mid", (20, 61)),
+        ("b", "bp,age", "mid high", (40, 81)),
+        ("c", "age,bp", "low mid high", (30, 71)),
+    ):
+        file = write_patients(tmp_path / f"{name}.csv", columns, classes, ages, ord(name))
+        network.add(name, "logistic", str(file), target="ill", device="cpu")
+        data = p2pfl.load_data(file, target="ill")
+        own_scales = pd.DataFrame(data.preparation["columns"]).set_index("name")
+        inputs = pd.DataFrame(data.train.inputs.double().numpy(), columns=own_scales.index)
+        training_rows.append(inputs * own_scales["std"] + own_scales["mean"])
+    pooled = pd.concat(training_rows)
+    new_rows = pd.DataFrame({"bp": [100, 135, 170], "age": [30, 50, 70]})
+    for result in network.run().values():
+        scales = pd.DataFrame(read_model_metadata(result.file).preparation["columns"]).set_index("name")
+        assert dict(scales["mean"]) == pytest.approx(dict(pooled.mean()), rel=1e-4)
+        assert dict(scales["std"]) == pytest.approx(dict(pooled.std(ddof=0)), rel=1e-3)
+        assert result.accuracy > 0.6
+        model = p2pfl.load_model(result.file)
+        assert model.predict(new_rows).tolist() == ["low", "mid", "high"]
+        scaled = ((new_rows - scales["mean"]) / scales["std"])[scales.index].to_numpy("float32")
+        expected = result.model(torch.tensor(scaled)).softmax(1).detach().numpy()
+        assert model.predict_proba(new_rows) == pytest.approx(expected, abs=1e-5)
 
 
 @pytest.mark.exhaustive

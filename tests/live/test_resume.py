@@ -32,7 +32,9 @@ def checkpoint_path(folder: Path, name: str, generation: str = "") -> Path:
 
 
 @pytest.mark.exhaustive
-@pytest.mark.parametrize("optimizer", [None, momentum, adam], ids=["plain", "momentum", "adam"])
+@pytest.mark.parametrize(
+    "optimizer", [None, momentum, pytest.param(adam, marks=pytest.mark.fast)], ids=["plain", "momentum", "adam"]
+)
 def test_resume_matches_uninterrupted_run(tmp_path: Path, optimizer: OptimizerFactory | None) -> None:
     uninterrupted = train_three_peers(None, 10, optimizer=optimizer)
     before = train_three_peers(tmp_path, 4, optimizer=optimizer)

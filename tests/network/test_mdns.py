@@ -8,12 +8,15 @@ import subprocess
 import time
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
+from unittest.mock import create_autospec
 
 import pytest
 import zeroconf
 from zeroconf.asyncio import AsyncZeroconf
 
 from p2pfl.errors import UsageError
+from p2pfl.network.addresses.interfaces import Interface
+from p2pfl.network.discovery import mdns
 from p2pfl.network.discovery.candidates import Announcement, PeerCandidate
 from p2pfl.network.discovery.mdns import MdnsDiscovery, discover_peers
 from p2pfl.network.discovery.multicast import MdnsSockets
@@ -71,6 +74,37 @@ def test_two_peers_discover_each_other_and_detect_departure() -> None:
         assert recorder_b.found.empty()
 
     asyncio.run(scenario())
+
+
+@pytest.mark.parametrize(
+    ("listening", "expected"),
+    [
+        (("0.0.0.0:7701",), ["10.0.0.7", "10.1.0.7", "fd77::7"]),
+        (("10.0.0.7:7701", "[fd77::7]:7701"), ["10.0.0.7", "fd77::7"]),
+    ],
+    ids=["wildcard", "listed"],
+)
+def test_every_address_is_announced(
+    listening: tuple[str, ...], expected: list[str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Another machine may be able to reach only one of the addresses. The sockets are a mock, which sends nothing."""
+    interfaces = (Interface("eth0", ("10.0.0.7", "fd77::7")), Interface("wlan0", ("10.1.0.7",)))
+    sockets = create_autospec(MdnsSockets, instance=True)
+    sockets.join.return_value = (False, len(interfaces))
+    monkeypatch.setattr(mdns, "MdnsSockets", lambda *arguments: sockets)
+    monkeypatch.setattr(mdns, "list_interfaces", lambda selected: interfaces)
+
+    async def scenario() -> None:
+        discovery = DiscoveryRecorder().discovery("home")
+        await discovery.announce(Announcement("alice", "home", listening))
+        async with discovery:
+            pass
+
+    asyncio.run(scenario())
+    (build_service,) = sockets.announce.call_args.args
+    service = build_service()
+    assert (sorted(service.parsed_addresses()), service.port) == (expected, 7701)
+    assert (service.get_name(), service.properties[b"net"]) == ("alice", b"home")
 
 
 @pytest.mark.exhaustive

@@ -6,6 +6,7 @@ import math
 import subprocess
 import sys
 
+import numpy as np
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
@@ -34,6 +35,29 @@ def test_epsilon_matches_reference_values(
     spent = [training_spend(*training)]
     assert compute_epsilon(spent, delta) == pytest.approx(rdp, rel=0.005)
     assert compute_epsilon(spent, delta, "prv") == pytest.approx(prv, abs=0.015)
+
+
+@pytest.mark.parametrize(
+    "spends",
+    [[Spend(4.0, 1.0, 4)], [Spend(4.0, 1.0, 2)] * 2, [Spend(4.0, 1.0, 1), Spend(8.0, 1.0, 12)]],
+    ids=["steps", "equal spends", "different spends"],
+)
+def test_spends_add_up(spends: list[Spend]) -> None:
+    """Gaussian releases equal one release with the sum of their 1 / noise², which is 1 / 4 in each case."""
+    orders = np.linspace(1.1, 60, 5000)
+    epsilons = orders / 8 + np.log1p(-1 / orders) - np.log(1e-5 * orders) / (orders - 1)  # Balle et al., theorem 21
+    assert compute_epsilon(spends, 1e-5) == pytest.approx(epsilons.min(), rel=1e-3)
+
+
+def test_sampled_epsilon_matches_reference_value() -> None:
+    training, delta, rdp, _ = REFERENCE_EPSILONS[2]
+    assert compute_epsilon([training_spend(*training)], delta) == pytest.approx(rdp, rel=0.005)
+
+
+def test_calibrated_noise_just_fits_the_remaining_budget() -> None:
+    spent = [Spend(4.0, 1.0, 1)]
+    budget = compute_epsilon([Spend(2.0, 1.0, 1)], 1e-5)
+    assert calibrate_noise(budget, 1e-5, 1.0, 12, spent=spent) == pytest.approx(8.0, abs=0.0011)  # 1/16 + 12/64 = 1/4
 
 
 def test_prv_tightly_bounds_exact_gaussian_epsilon() -> None:

@@ -4,6 +4,7 @@ import os
 import signal
 import subprocess
 import time
+from itertools import product
 from pathlib import Path
 from typing import Any
 
@@ -37,6 +38,22 @@ GRID = {"topology": ["ring", "complete"], "seed": [0, 1]}
 
 def create_baseline_job(recipe: Recipe, name: str, out: Path) -> SweepJob:
     return create_job(baseline_recipe(recipe, name), out)
+
+
+def test_each_row_equals_the_simulation_of_its_settings_and_is_not_repeated(tmp_path: Path) -> None:
+    base = {**BASE, "data": "digits", "alpha": 0.3}
+    grid = {"topology": ["ring", "complete"], "seed": [1, 2]}
+    frame = p2pfl.sweep(base, grid, out=tmp_path, workers=1)
+    assert list(zip(frame["topology"], frame["seed"], strict=True)) == list(product(*grid.values()))
+    for row in frame.iloc[[0, -1]].to_dict("records"):
+        summary = p2pfl.simulate(base, topology=row["topology"], seed=row["seed"]).summary
+        assert (row["accuracy_mean"], row["bytes_sent"]) == (summary["accuracy"]["mean"], summary["bytes_sent"])
+    assert frame["consensus_distance"][0] != frame["consensus_distance"][1]  # the seed has an effect
+
+    steps: list[Step] = []
+    p2pfl.sweep(base, grid, out=tmp_path, workers=1, progress=steps.append)
+    assert steps[-1].repeated == 4
+    assert pd.read_csv(tmp_path / "results.csv")["accuracy_mean"].tolist() == pytest.approx(frame["accuracy_mean"])
 
 
 @pytest.mark.exhaustive
