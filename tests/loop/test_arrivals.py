@@ -19,6 +19,8 @@ def first_weights(loops, site, **options):
         return site.weights
 
 
+@pytest.mark.system
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize(("offers", "owner"), [((False, False), 0), ((False, True), 1), ((True, True), 0)], ids=str)
 def test_run_starts_from_the_offered_weights_and_the_other_site_is_told(offers, owner, capsys, caplog):
     loops = Loops(progress=None)

@@ -76,6 +76,7 @@ def test_callback_counts_optimizer_steps_logs_the_loss_and_ends_with_the_common_
     assert torch.equal(result.model.layer.weight, site.model.layer.weight)
 
 
+@pytest.mark.system
 @pytest.mark.parametrize("fit", [fit_with_lightning, fit_with_transformers])
 def test_callback_leaves_after_an_exception(fit, tmp_path):
     loops = Loops(quorum_wait=0)

@@ -45,6 +45,8 @@ def run_with_divergence(tensor, diverging, *, size=SMALL, rounds=2, value=torch.
     return results(*(start(train, number) for number in range(4)))
 
 
+@pytest.mark.system
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("size", [SMALL, SLICED])
 @pytest.mark.parametrize("tensor", ["weight", "statistic"])
 def test_run_keeps_the_last_average_if_all_sites_diverge(tensor, size, caplog):
@@ -54,6 +56,8 @@ def test_run_keeps_the_last_average_if_all_sites_diverge(tensor, size, caplog):
     assert mentions(caplog.text, "diverged")
 
 
+@pytest.mark.system
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("options", [{}, {"size": SLICED}, {"overlap": True}], ids=str)
 @pytest.mark.parametrize("tensor", ["weight", "statistic"])
 def test_diverged_site_is_no_contributor(tensor, options):

@@ -60,6 +60,8 @@ def saved_weights(folder):
     return {int(path.parent.name.removeprefix("checkpoint-")): load_file(path)["weight"].item() for path in paths}
 
 
+@pytest.mark.system
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("strategy", ["steps", "epoch", "best"])
 def test_trainer_scores_and_saves_averages_and_then_the_common_model(train, strategy, tmp_path):
     model, peer = train(15, eval_strategy="epoch", save_strategy=strategy, save_steps=5, metric_for_best_model="loss")

@@ -76,6 +76,8 @@ def saved_weights(folder):
     return {name: checkpoint["state_dict"]["weight"].item() for name, checkpoint in checkpoints.items()}
 
 
+@pytest.mark.system
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("is_automatic", [True, False])
 def test_defaults_score_averages_and_save_the_common_model(fit, model, is_automatic, tmp_path, caplog):
     model.automatic_optimization = is_automatic
@@ -232,6 +234,8 @@ def test_trainer_of_the_other_lightning_package_saves_the_last_step(model, tmp_p
     assert saved_weights(tmp_path) == {"epoch=1-step=9": 18}
 
 
+@pytest.mark.system
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize(("repeat", "accumulation", "steps"), [(True, 1, 30), (True, 2, 30), (False, 1, 15)])
 def test_small_trainer_keeps_up_with_a_prepared_loop(model, repeat, accumulation, steps):
     import lightning

@@ -18,7 +18,7 @@ from tests.support.emulated_gpu import on_gpu
 from tests.support.loops import TIMEOUT_S, Loops, Site, have_same_weights, results, start, train_together
 from tests.support.messages import mentions, naming
 
-pytestmark = pytest.mark.exhaustive
+pytestmark = pytest.mark.system
 
 
 def by_hand(steps, every):
@@ -37,9 +37,9 @@ def by_hand(steps, every):
     return sum(models.values()) / len(models)
 
 
-@pytest.mark.system
-@pytest.mark.sampled(1)
-@pytest.mark.parametrize("steps", [(9, 9, 9), (8, 8, 8), (4, 4, 12), (4, 8, 8)], ids=str)
+@pytest.mark.parametrize(
+    "steps", [pytest.param((9, 9, 9), marks=pytest.mark.fast), (8, 8, 8), (4, 4, 12), (4, 8, 8)], ids=str
+)
 def test_three_loops_equal_a_hand_written_average(steps):
     sites = [Site(number) for number in range(3)]
     peers = train_together(sites, steps, every=4)
@@ -49,6 +49,7 @@ def test_three_loops_equal_a_hand_written_average(steps):
     assert not any("missing" in peer.result.failures for peer in peers)
 
 
+@pytest.mark.sampled(3)
 @pytest.mark.parametrize(
     "options",
     [
@@ -89,6 +90,7 @@ def test_late_crash_does_not_undo_the_rounds_after_an_early_finisher():
     assert have_same_weights(sites[1:])
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize(
     ("steps", "options"),
     [
@@ -112,6 +114,7 @@ def test_overlap_includes_the_last_steps():
     torch.testing.assert_close(sites[0].weights, expected, rtol=0, atol=1e-12)
 
 
+@pytest.mark.fast
 def test_loop_without_optimizer_averages_a_list_of_modules_and_its_last_changes():
     loops, parts = Loops(), [[nn.Linear(1, 1, bias=False), nn.Linear(1, 1, bias=False)] for _ in range(2)]
 
@@ -158,7 +161,7 @@ def test_class_weights_of_a_loss_stay_at_their_site():
     assert [site.model.loss.pos_weight.item() for site in sites] == [1, 50]
 
 
-@pytest.mark.system
+@pytest.mark.fast
 def test_batch_norm_is_averaged_and_frozen_parameters_are_sent_only_once():
     sites = [Site(number, adapter_model()) for number in range(3)]
     frozen = sites[0].model[0].weight.clone()
@@ -189,6 +192,7 @@ def test_frozen_moving_average_never_differs_silently(options):
         assert any(mentions(future.exception(TIMEOUT_S), "0.weight", "share") for future in futures)
 
 
+@pytest.mark.exhaustive
 def test_accumulation_scaler_and_compiled_model_count_optimizer_steps():
     loops, sites = Loops(), [Site(number, dtype=torch.float32) for number in range(2)]
     models = [torch.compile(sites[0].model, backend="aot_eager"), sites[1].model]
@@ -210,6 +214,7 @@ def test_accumulation_scaler_and_compiled_model_count_optimizer_steps():
     assert torch.equal(models[0](sites[0].inputs), models[1](sites[0].inputs))
 
 
+@pytest.mark.exhaustive
 @on_gpu
 def test_loop_on_gpu_learns_with_loop_on_cpu():
     sites = [Site(number, adapter_model(), torch.float32) for number in range(2)]
@@ -222,7 +227,6 @@ def test_loop_on_gpu_learns_with_loop_on_cpu():
     assert {tensor.device.type for tensor in on_device.model.state_dict().values()} == {"gpu"}
 
 
-@pytest.mark.system
 def test_exception_leaves_at_once_and_the_survivor_neither_pauses_nor_claims_a_common_model(caplog):
     loops, sites = Loops(quorum_wait=0), [Site(number) for number in range(2)]
     last = {}
@@ -250,6 +254,7 @@ def test_exception_leaves_at_once_and_the_survivor_neither_pauses_nor_claims_a_c
     assert mentions(caplog.text, "site-1", "own weights", "majority")
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("steps", [2, 3], ids=["for the result", "for the last round"])
 def test_finished_peer_waits_only_up_to_its_limit(steps, caplog):
     loops, sites, may_continue = Loops(quorum_wait=0), [Site(number) for number in range(2)], threading.Event()
@@ -262,6 +267,7 @@ def test_finished_peer_waits_only_up_to_its_limit(steps, caplog):
     results(slow)
 
 
+@pytest.mark.exhaustive
 def test_restarted_loop_joins_long_after_most_peers_have_finished():
     loops, sites = Loops(min_peers=3, topology="complete"), [Site(number) for number in range(4)]
     is_far, has_joined = threading.Event(), threading.Event()
@@ -296,7 +302,6 @@ def test_logged_values_reach_the_run_folder_and_a_second_start_gets_its_own(tmp_
         assert run.summary["metrics"] == {"loss": 5}
 
 
-@pytest.mark.system
 def test_every_model_is_logged_under_the_named_dataset():
     train_together([Site(0), Site(1)], 6, dataset="patients")
     entries = open_release_log().entries
@@ -412,6 +417,7 @@ def test_trained_tensors_outside_the_model_are_reported(caplog):
     assert mentions(warning, "site-0", "2 tensors")
 
 
+@pytest.mark.exhaustive
 def test_analysis_plots_the_logged_loss_of_a_run_without_test_scores(tmp_path):
     from p2pfl.analysis import measures
     from p2pfl.analysis.report import figures
@@ -468,6 +474,7 @@ def test_block_inside_a_block_of_the_same_run_is_refused():
     assert have_same_weights(sites)
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(("momentum", "is_pretrained"), [(None, True), (None, False), (0.1, True)])
 def test_cumulative_statistics_without_their_count_are_reported(momentum, is_pretrained, caplog):
     sites = [Site(number, nn.Sequential(nn.Linear(4, 2), nn.BatchNorm1d(2, momentum=momentum))) for number in range(2)]

@@ -16,7 +16,7 @@ from tests.support.loops import TIMEOUT_S, Loops, results, start
 from tests.support.messages import line_mentions, mentions, naming
 from tests.support.target_sites import LR, assert_balanced, distinct_sites
 
-pytestmark = pytest.mark.exhaustive
+pytestmark = pytest.mark.system
 
 
 def run_sites(script, sizes, sites=None, **options):
@@ -54,12 +54,16 @@ def test_loader_repeats_whole_passes_and_shares_its_attributes():
     assert (loader.sampler, original.collate_fn, count_examples(loader)) == (original.sampler, sum, 3)
 
 
-@pytest.mark.system
+@pytest.mark.fast
 def test_every_epoch_ends_with_the_weights_of_pooled_training(caplog):
-    _, futures = run_sites(train_epochs, (13, 4, 1))
+    def script(site, peer, loader):
+        return train_epochs(site, peer, loader), peer.averages
+
+    _, futures = run_sites(script, (13, 4, 1))
     expected = torch.tensor([[(1 - (1 - LR) ** (13 * epoch)) / 3] * 3 for epoch in (1, 2, 3, 4)])
-    for weights in results(*futures):
+    for weights, averages in results(*futures):
         torch.testing.assert_close(weights, expected)
+        assert averages == 4 * 3  # at least every five steps
     assert not caplog.messages
 
 
@@ -69,7 +73,7 @@ def test_epochs_end_with_shared_weights_despite_overlap():
     assert_balanced(sites)
 
 
-@pytest.mark.parametrize("topology", [None, "ring"])
+@pytest.mark.parametrize("topology", [pytest.param(None, marks=pytest.mark.fast), "ring"])
 def test_weighting_by_examples_gives_the_weighted_mean(topology):
     sites, futures = run_sites(train_epochs, (30, 10), weighting="examples", topology=topology)
     assert torch.allclose(*results(*futures)) == (topology is None)
@@ -91,6 +95,7 @@ def test_misuse_is_refused(script, options, words):
             results(future)
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize(
     ("accumulation", "skipped", "averages", "tolerance"),
     [((4, 4), 0, 12, 0.01), ((1, 2), 0, 48, 0.1), ((1, 1), 7, 48, 0.01)],
@@ -146,6 +151,7 @@ def test_unused_result_of_prepare_is_reported(caplog):
     assert line_mentions(caplog.text, "site-1", "does not use the prepared loader")
 
 
+@pytest.mark.exhaustive
 def test_one_site_cannot_stop_a_robust_run_with_its_learning_rate():
     def script(site, peer, loader):
         site.target = torch.ones(4)
@@ -216,6 +222,7 @@ def test_one_cycle_from_before_prepare_is_refused():
     results(large)
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("late_size", [3, 21, 100])
 def test_late_joiner_gets_the_length_and_the_learning_rate_of_the_run(late_size, caplog):
     loops = Loops(every=5)
@@ -244,7 +251,6 @@ def test_late_joiner_gets_the_length_and_the_learning_rate_of_the_run(late_size,
     assert sites[2].optimizer.param_groups[0]["lr"] == LR
 
 
-@pytest.mark.system
 @pytest.mark.sampled(1)
 @pytest.mark.filterwarnings("ignore")
 @pytest.mark.parametrize(("is_poisson", "is_prepared_first"), [(True, False), (False, False), (False, True)])

@@ -35,6 +35,7 @@ def test_result_has_equal_parts_of_all_sites(steps):
     assert {peer.result.round for peer in peers} == {-(-max(steps) // 5)}
 
 
+@pytest.mark.system
 def test_much_shorter_loop_does_not_hold_the_run_back_and_all_sites_are_told(caplog):
     sites = [TargetSite(0, torch.tensor([1.0, 1.0])), TargetSite(1, torch.tensor([1.0, -1.0]))]
     train_together(sites, (4, 80))
@@ -114,6 +115,7 @@ def test_site_with_the_same_data_does_not_hold_the_others_back(capsys):
     assert line_mentions(capsys.readouterr().err, "site-2", "lack the data of site-0")
 
 
+@pytest.mark.system
 def test_failed_site_is_named_to_all_and_rolls_nothing_back(caplog):
     loops = Loops(min_peers=3)
     sites = distinct_sites(3)
