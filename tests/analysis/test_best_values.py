@@ -33,7 +33,6 @@ def runs():
     return all_runs
 
 
-@pytest.mark.exhaustive
 def test_each_group_uses_its_best_learning_rate(runs):
     result = study(runs, best="lr")
     assert (result.compared, result.within, result.labels) == ("topology", (), ["topology", "lr"])
@@ -46,7 +45,6 @@ def test_each_group_uses_its_best_learning_rate(runs):
     assert [plot.name for plot in setting_sweeps.plot_numeric_settings(result)] == ["over-lr"]
 
 
-@pytest.mark.slow
 def test_best_value_at_grid_boundary_warns(runs):
     result = study([run for run in runs if run.recipe.lr < 1], best="lr")
     assert len(result.best.at_edge) == 2
@@ -113,6 +111,7 @@ def test_constant_setting_has_no_best_value(runs):
         study(runs, best="peers")
 
 
+@pytest.mark.slow
 def test_unreadable_results_file_does_not_prevent_analysis(runs, tmp_path):
     write_run_files(runs[0], tmp_path / "0")
     (tmp_path / "results.csv").write_text("folder\n" + "x" * 200_000)

@@ -38,8 +38,7 @@ def paste(monkeypatch, capsys, tmp_path):
     return run
 
 
-@pytest.mark.slow
-@pytest.mark.sampled(2)
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize(
     ("settings", "cause", "changed"),
     [

@@ -61,7 +61,6 @@ def write_peer_folders(folder: Path, **settings) -> list[Path]:
     return [folder / name for name in PEERS]
 
 
-@pytest.mark.slow
 def test_peer_folders_of_one_run_are_joined(tmp_path: Path) -> None:
     full_run = synthetic_run("ring", peers=3, rounds=4, simulated=False)
     (run,) = find_runs(write_peer_folders(tmp_path))
@@ -72,7 +71,6 @@ def test_peer_folders_of_one_run_are_joined(tmp_path: Path) -> None:
     assert run.partition["count"].sum() == full_run.partition["count"].sum()
 
 
-@pytest.mark.slow
 def test_share_recorded_by_sender_and_receiver_counts_once(tmp_path: Path) -> None:
     (run,) = find_runs(write_peer_folders(tmp_path))
     assert set(volume(run).by_edge["bytes"]) == {4 * SHARE_BYTES}

@@ -45,7 +45,6 @@ TWO_ROUNDS = [
 ]
 
 
-@pytest.mark.slow
 def test_curves_accumulate_costs_and_summarize_accuracy() -> None:
     curve = curves(stub_run(TWO_ROUNDS))
     assert curve["rounds"].tolist() == [1, 2]
@@ -124,7 +123,6 @@ def test_spread_ignores_peers_without_value() -> None:
         spread([np.nan])
 
 
-@pytest.mark.slow
 def test_cost_to_target_is_interpolated_between_evaluations() -> None:
     costs = to_target(curves(stub_run(TWO_ROUNDS)), 0.65)
     assert costs == pytest.approx({"rounds": 1.5, "steps": 22.5, "bytes": 300, "wall_s": 4, "simulated_s": None})
@@ -135,13 +133,11 @@ def test_target_reached_at_first_evaluation_uses_its_cost() -> None:
     assert to_target(curves(stub_run(TWO_ROUNDS)), 0.3)["rounds"] == 1
 
 
-@pytest.mark.slow
 def test_cost_to_target_uses_first_crossing() -> None:
     up_and_down = [{"round": r, "peer": "a", "test_accuracy": a} for r, a in enumerate((0.1, 0.6, 0.3, 0.9))]
     assert to_target(curves(stub_run(up_and_down)), 0.6)["rounds"] == pytest.approx(2)
 
 
-@pytest.mark.slow
 def test_unreached_target_has_no_cost() -> None:
     assert set(to_target(curves(stub_run(TWO_ROUNDS)), 0.9).values()) == {None}
 

@@ -31,14 +31,12 @@ def lines_by_label(figure: Figure) -> dict[str, np.ndarray]:
     return {line.get_label(): np.array(line.get_xydata()) for line in figure.axes[0].get_lines()}
 
 
-@pytest.mark.slow
 def test_accuracy_is_plotted_in_percent_against_rounds(curve: pd.DataFrame) -> None:
     lines = lines_by_label(figures.against({"ring": curve, "other": curve}, "accuracy", ["rounds"]))
     assert lines["ring"][:, 0].tolist() == list(range(1, 21))
     assert lines["ring"][:, 1].tolist() == pytest.approx(list(100 * curve["accuracy"]))
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("cost", "label", "unit"), [("bytes", "sent per peer (MB)", 1e6), ("wall_s", "wall-clock time (s)", 1)]
 )
@@ -62,6 +60,7 @@ def test_baselines_are_horizontal_lines(curve: pd.DataFrame) -> None:
     assert set(lines["all data in one place"][:, 1]) == {98}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("column", "value"), [("accuracy", 8.9), ("train_loss", 0.089)])
 def test_rounding_error_is_not_magnified(curve: pd.DataFrame, column: str, value: float) -> None:
     constant = curve.assign(**{column: 0.089 + 1e-9 * curve["rounds"]})
@@ -113,7 +112,6 @@ def test_plotting_unmeasured_metric_raises(curve: pd.DataFrame) -> None:
         figures.plot_against_noise_floor({"ring": (np.nan, 1.0, 0.5)})
 
 
-@pytest.mark.slow
 def test_single_run_plot_shows_averaged_model_mean_and_worst_peer(curve: pd.DataFrame) -> None:
     assert list(lines_by_label(figures.one_run(curve, ["rounds"]))) == [
         "averaged model",
@@ -124,7 +122,6 @@ def test_single_run_plot_shows_averaged_model_mean_and_worst_peer(curve: pd.Data
     assert list(large) == ["mean over peers", "5th percentile", "worst peer"]
 
 
-@pytest.mark.slow
 def test_consensus_plot_shows_predicted_and_measured_distance(curve: pd.DataFrame) -> None:
     schedule = schedule_of(synthetic_run("ring", rounds=1))
     assert schedule is not None

@@ -29,7 +29,6 @@ def runs() -> list[object]:
     return [synthetic_run(t, rounds=12, seed=s) for t in TOPOLOGIES for s in (0, 1, 2)]
 
 
-@pytest.mark.exhaustive
 def test_runs_are_grouped_over_seeds_with_best_group_first(runs: list[object]) -> None:
     result = study(runs)
     assert (result.compared, result.within) == ("topology", ())
@@ -38,7 +37,6 @@ def test_runs_are_grouped_over_seeds_with_best_group_first(runs: list[object]) -
     assert result.groups[-1].label == "star"
 
 
-@pytest.mark.exhaustive
 def test_mean_and_std_are_computed_per_round_over_seeds(runs: list[object]) -> None:
     ring = next(group for group in study(runs).groups if group.label == "ring")
     finals = [curves(run)["accuracy"].iloc[-1] for run in runs if run.recipe.topology == "ring"]
@@ -46,7 +44,6 @@ def test_mean_and_std_are_computed_per_round_over_seeds(runs: list[object]) -> N
     assert ring.std["accuracy"].iloc[-1] == pytest.approx(np.std(finals, ddof=1))
 
 
-@pytest.mark.slow
 def test_rounds_measured_by_only_one_seed_are_excluded_from_mean() -> None:
     runs = [synthetic_run(rounds=6, seed=s) for s in (0, 1)]
     for run, evaluated in zip(runs, ((2, 5), (2, 3, 5)), strict=True):  # the second run was stopped after round 3
@@ -87,7 +84,6 @@ def test_patience_setting_splits_groups() -> None:
     assert (result.compared, len(result.groups)) == ("patience", 2)
 
 
-@pytest.mark.slow
 def test_baseline_runs_become_references_instead_of_groups() -> None:
     runs = [synthetic_run(t, rounds=2, alpha=a) for t in ("ring", "star") for a in (0.1, 10.0)]
     runs += [synthetic_run("complete", rounds=2, alpha=0.1, algorithm="fedavg", seed=s) for s in (0, 1)]
@@ -145,7 +141,6 @@ def test_duplicate_runs_and_empty_study_are_rejected() -> None:
         study([])
 
 
-@pytest.mark.slow
 def test_noise_floor_and_spectral_gap_match_theory() -> None:
     (ring,) = study([synthetic_run("ring", peers=25, rounds=1)]).groups
     assert ring.noise_floor == pytest.approx(2.583, abs=1e-3)  # theoretical value for a ring of 25 peers
@@ -154,7 +149,7 @@ def test_noise_floor_and_spectral_gap_match_theory() -> None:
     assert complete.noise_floor == 0
 
 
-@pytest.mark.exhaustive
+@pytest.mark.slow
 def test_noise_floor_predicts_measured_topology_ranking(runs: list[object]) -> None:
     (agreement,) = study(runs).agreements()
     assert agreement.distance.rho == pytest.approx(1)
@@ -162,7 +157,6 @@ def test_noise_floor_predicts_measured_topology_ranking(runs: list[object]) -> N
     assert agreement.distance.n == 4
 
 
-@pytest.mark.exhaustive
 def test_every_group_is_tested_against_best_group(runs: list[object]) -> None:
     comparisons = study(runs).comparisons()
     assert [(comparison.label, comparison.against) for comparison in comparisons] == [
@@ -174,7 +168,6 @@ def test_every_group_is_tested_against_best_group(runs: list[object]) -> None:
     assert "multiplied by 2" in tables.notes(comparisons)[0]
 
 
-@pytest.mark.exhaustive
 def test_comparison_table_has_mean_and_std_of_metrics(runs: list[object]) -> None:
     table = tables.comparison_table(study(runs), target=0.3).set_index("topology")
     assert table.loc["ring", "seeds"] == 3
@@ -244,7 +237,6 @@ def test_agreement_and_significance_tables_contain_strings(runs: list[object]) -
     assert set(tests["p, Wilcoxon"]) == {".500"}  # 2 / 2³, doubled for the best of four groups
 
 
-@pytest.mark.slow
 def test_overview_has_predictions_and_measurements() -> None:
     run = synthetic_run("ring", peers=16, rounds=10)
     summary = overview.of_run(run, curves(run), 0.2)

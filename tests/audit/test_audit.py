@@ -163,6 +163,7 @@ class TestCommand:
         assert result["canaries"][0]["attacks"]["first-layer"]["psnr"] > 60
         assert result["canaries"][0]["floor"]["ssim"] is None
 
+    @pytest.mark.slow
     def test_unknown_attack_error_lists_known_attacks(self) -> None:
         run = CliRunner().invoke(app, ["audit", "--attacks", "dlg,rack"])
         assert mentions(str(run.exception), "attack 'rack'", "first-layer, dlg")

@@ -91,6 +91,7 @@ class TestFirstLayer:
 
 
 class TestLabels:
+    @pytest.mark.slow
     @pytest.mark.parametrize("bias", [True, False])
     def test_every_class_is_inferred(self, bias: bool) -> None:
         torch.manual_seed(0)

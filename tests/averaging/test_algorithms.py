@@ -146,7 +146,6 @@ def assert_same(actual: Array, expected: Array) -> None:
     np.testing.assert_allclose(actual, expected, rtol=0, atol=1e-10)
 
 
-@pytest.mark.slow
 @pytest.mark.sampled(6)
 @pytest.mark.parametrize(
     ("spec", "local", "reference", "graphs"),
@@ -192,7 +191,6 @@ def test_chebyshev_matches_d_psgd_with_fast_mix(mixes: int) -> None:
         assert_same(actual[::mixes], golden.d_psgd_fast_mix(gradient, x, w, LR, ROUNDS // mixes, mixes))
 
 
-@pytest.mark.slow
 def test_choco_matches_choco_sgd() -> None:
     def largest_two(rows: Array) -> Array:
         return np.where(np.abs(rows) >= np.sort(np.abs(rows), axis=1)[:, -2:-1], rows, 0.0)
@@ -276,7 +274,6 @@ def test_corrections_sum_to_zero(spec: str) -> None:
         assert memory["correction"].sum(dim=0).abs().max() < 1e-13
 
 
-@pytest.mark.slow
 def test_push_sum_conserves_mass_and_converges_to_average() -> None:
     x = np.random.default_rng(1).normal(size=(NODES, 5))
     for _, memory in islice(
@@ -314,6 +311,7 @@ def test_functions_are_pure_and_agree_on_batches_peers_and_slices(spec: str) -> 
         assert all(map(torch.equal, actual, map(select, results)))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("spec", "facts"),
     [

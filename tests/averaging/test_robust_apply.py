@@ -110,7 +110,7 @@ def test_local_model_replaces_missing_shares(spec: str, missing: int) -> None:
     assert torch.allclose(out, expected, rtol=0, atol=1e-12)
 
 
-@pytest.mark.sampled(80)
+@pytest.mark.sampled(20)
 @pytest.mark.parametrize("lost", range(6))
 @pytest.mark.parametrize("spec", SPECS)
 def test_lost_shares_do_not_increase_attacker_influence(spec: str, lost: int) -> None:

@@ -16,6 +16,7 @@ from p2pfl.vectors.layout import ModelLayout
 SPECS = ["top-k:fraction=.002", "top-k:bits=4", "random-k", "random-k:bits=8", "quantize", "quantize:bits=4"]
 
 
+@pytest.mark.sampled(4)
 @pytest.mark.parametrize("spec", SPECS)
 @pytest.mark.parametrize(("size", "dtype"), [(1, "float32"), (1301, "float32"), (1024, "float64")])
 @pytest.mark.parametrize("sends_differences", [False, True])

@@ -78,6 +78,7 @@ def test_plan_limits_concurrently_disrupted_peers(seed: int, peers: int, seconds
         )
 
 
+@pytest.mark.slow
 def test_fault_kinds_are_injected_equally_often() -> None:
     planned = [fault.kind for fault in plan_faults(3, 8, 1800.0, LOOPBACK_FAULTS)]
     assert len(planned) > 200

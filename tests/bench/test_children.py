@@ -3,6 +3,8 @@
 import signal
 from multiprocessing.connection import Connection
 
+import pytest
+
 from p2pfl.bench.harness.children import run_children
 
 
@@ -11,5 +13,6 @@ def interrupt_self(index: int, barrier: object, pipe: Connection) -> None:
     pipe.send({"index": index})
 
 
+@pytest.mark.slow
 def test_child_ignores_ctrl_c() -> None:
     assert run_children(interrupt_self, 2) == [{"index": 0}, {"index": 1}]

@@ -50,6 +50,7 @@ def connect() -> Iterator[Connect]:
         yield open_connections
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("count", "kept", "leaked"), [(1, 1, 0), (3, 3, 0), (4, 3, 1), (10, 3, 7)])
 def test_only_three_connections_per_peer_are_expected(
     hold: Hold, connect: Connect, count: int, kept: int, leaked: int

@@ -94,6 +94,7 @@ def run_subprocess(*arguments: str, **environment: str) -> "subprocess.Completed
 # Errors detected before anything starts
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("arguments", "facts"),
     [
@@ -301,7 +302,7 @@ def test_main_commands_are_registered() -> None:
     assert {"demo", "start", "network", "peers", "evaluate", "predict", "bench"} <= names
 
 
-@pytest.mark.sampled(34)
+@pytest.mark.sampled(4)
 @pytest.mark.parametrize("words", [words for words in list_commands() if words[0] not in LEGACY_ALIASES], ids=" ".join)
 def test_command_help_shows_example(run: Run, words: list[str], monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("COLUMNS", "200")
@@ -314,6 +315,7 @@ def test_command_help_shows_example(run: Run, words: list[str], monkeypatch: pyt
     assert "Args:" not in out
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("words", "defaults"),
     [

@@ -177,6 +177,7 @@ def test_add_publishes_partition_of_mnist(run: Run) -> None:
     assert (dataset["tags"], dataset["samples"], dataset["schema"]["shape"]) == (["mnist", "train"], 2000, [1, 28, 28])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("arguments", "facts"),
     [

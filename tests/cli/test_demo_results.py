@@ -97,6 +97,7 @@ def test_lack_of_gains_is_reported_in_one_sentence():
     assert output.count("no clear difference") == 0
 
 
+@pytest.mark.slow
 def test_imbalanced_member_has_little_to_gain():
     output = render_results([make_member("South", 0.9, 0.9, "no clear difference", cases=54, others=6)], width=200)
     assert line_mentions(output, "South", "little to gain", "60 patients", "54", "90.0 %")

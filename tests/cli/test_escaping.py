@@ -77,6 +77,7 @@ PRINTERS: dict[str, Callable[[str], object]] = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("terminal", [False, True])
 @pytest.mark.parametrize("printer", PRINTERS)
 def test_output_is_escaped_for_every_printing_method(

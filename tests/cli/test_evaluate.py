@@ -199,7 +199,6 @@ def patients(tmp_path: Path) -> str:
     return write_model(tmp_path / "patients.safetensors", model, data.facts("logistic"))
 
 
-@pytest.mark.slow
 def test_binary_evaluation_reports_clinical_metrics_and_positive_class(run: Run, patients: str) -> None:
     result = json_report(run, "evaluate", patients, "--data", "heart")
     (true_negatives, false_positives), (false_negatives, true_positives) = result["confusion"]
@@ -332,7 +331,6 @@ def test_regression_errors_are_in_target_units(run: Run, houses: TrainedModel, t
     assert "".join(out.split()).startswith("".join(expected.split()))  # the path may be wrapped
 
 
-@pytest.mark.slow
 def test_regression_reports_r_squared(run: Run, houses: TrainedModel, tmp_path: Path) -> None:
     table = tmp_path / "many.csv"
     rows = [(a, b) for a in range(10) for b in range(1, 5)]
@@ -372,6 +370,7 @@ def test_invalid_file_or_option_gives_one_line_error(run: Run, digits: TrainedMo
     assert (status, mentions(err, "--missing", "mean", "category")) == (2, True)
 
 
+@pytest.mark.slow
 def test_file_declaring_oversized_model_is_rejected(run: Run, digits: TrainedModel, tmp_path: Path) -> None:
     metadata = make_metadata(digits.data, "mlp:hidden=1048576-1048576")
     assert digits.result.model is not None
@@ -456,7 +455,6 @@ def test_images_are_transposed_for_model_trained_on_raw_emnist(
     assert result["predictions"][0]["label"] == label
 
 
-@pytest.mark.slow
 def test_table_predictions_are_in_target_units(run: Run, houses: TrainedModel, tmp_path: Path) -> None:
     table = tmp_path / "new.csv"
     table.write_text("id,age,rooms\nx,1,2\ny,5,8\nz,,8\n")
@@ -472,7 +470,6 @@ def test_table_predictions_are_in_target_units(run: Run, houses: TrainedModel, t
     assert out.splitlines()[2].split() == ["2", f"{values[1]:.6g}"]
 
 
-@pytest.mark.slow
 def test_row_can_be_passed_as_arguments(run: Run, houses: TrainedModel, patients: str) -> None:
     (result,) = json_report(run, "predict", houses.file, "Rooms=8", "age=5,0")["predictions"]
     assert result["input"] == "Rooms=8, age=5,0"

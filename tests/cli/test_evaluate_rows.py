@@ -57,6 +57,7 @@ def test_arrays_are_recorded_and_an_own_test_set_is_kept(tmp_path, evaluate):
     assert evaluate(model, tmp_path / "b.npz", "--all")[:2] == (50, 0)
 
 
+@pytest.mark.slow
 def test_unwritable_home_is_a_warning(tmp_path, home):
     home.write_text("")
     simulate(tmp_path / "run", write(tmp_path / "old.csv", patients(50)), target="ill")

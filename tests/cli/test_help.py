@@ -46,6 +46,7 @@ def test_short_help_fits_two_screens_and_counts_hidden_options(output_of: Output
     assert "more options" not in full
 
 
+@pytest.mark.slow
 def test_simulate_full_help_describes_every_setting(output_of: OutputOf) -> None:
     full = output_of("simulate", "--help-all", columns=400)
     assert flags(full) >= {name.replace("_", "-") for name in SETTINGS}

@@ -140,6 +140,7 @@ def test_generated_code_passes_ruff_and_mypy(run: Run) -> None:
         assert result.returncode == 0, result.stdout + result.stderr
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("arguments", "facts"),
     [

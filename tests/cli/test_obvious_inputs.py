@@ -91,6 +91,7 @@ def test_creating_a_network_again_keeps_its_key(run):
     assert (status, "already exists" in out, p2pfl.create_network("home", exist_ok=True)) == (0, True, key)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("columns", ["remark ill", "remark id ill", "dose ward ill", "pressure ward ill", "died ward"])
 def test_auto_refuses_what_may_need_a_correction(tmp_path, columns):
     columns = columns.split()

@@ -262,6 +262,7 @@ def test_network_flag_excludes_other_networks(run: Run) -> None:
 # Servers that are not peers
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("answer", "status"),
     [

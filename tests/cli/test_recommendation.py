@@ -48,6 +48,7 @@ def test_text_output_has_all_sections_and_next_command(compare):
     assert "  p2pfl simulate --data digits --peers 4 --algorithm quasi-global-momentum" in out
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("arguments", "facts"),
     [

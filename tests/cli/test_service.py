@@ -98,6 +98,7 @@ def test_service_names_are_ascii_and_unique() -> None:
     assert all(name.isascii() and " " not in name and "/" not in name for name in names)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("manager", "usage_status", "retry_status"),
     [(None, 2, 2), ("systemd", 2, 1), ("launchd", 0, 1)],

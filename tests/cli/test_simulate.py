@@ -151,7 +151,6 @@ def test_json_output_matches_summary_file(run: Run) -> None:
     assert "round 1/2" not in err
 
 
-@pytest.mark.slow
 def test_flags_override_recipe_file(run: Run) -> None:
     Path("recipe.toml").write_text('topology = "star"\nrounds = 9\nseed = 4\n')
     status, out, _ = run("simulate", "recipe.toml", *SMALL, "--rounds", "1", "--json")
@@ -191,6 +190,7 @@ def test_scalars_engine_averages_and_rejects_out(run: Run) -> None:
     assert (status, "Remove --out" in err) == (2, True)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("arguments", "facts"),
     [
@@ -287,7 +287,6 @@ def test_sweep_file_prints_table_and_writes_results(run: Run) -> None:
     assert "4/4 runs (4 finished earlier)" in run("sweep", "grid.toml", *SMALL, "--at-once", "1")[1]
 
 
-@pytest.mark.slow
 def test_grid_and_setting_flags_override_sweep_file(run: Run) -> None:
     Path("grid.toml").write_text("seed = [0, 1]\nrounds = 1\n")
     grid = ("--grid", "topology=ring star", "--grid", "batched=true", "--seed", "5")

@@ -35,6 +35,7 @@ def run(monkeypatch: pytest.MonkeyPatch, capfd: pytest.CaptureFixture[str], tmp_
     return run
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("arguments", "facts"),
     [
@@ -254,6 +255,7 @@ def test_page_address_is_never_logged(run: Run, monkeypatch: pytest.MonkeyPatch)
     assert "http://127.0.0.1" not in out + err + Path("run/events.jsonl").read_text(encoding="utf-8")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("flags", "fact"),
     [

@@ -30,6 +30,7 @@ GAPS: list[object] = ["" if row % 10 == 0 else row % 7 for row in ROWS]
 TEXT_GAPS: list[object] = ["" if row % 10 == 0 else "ab"[row % 2] for row in ROWS]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("columns", "expected", "flags"),
     [
@@ -66,6 +67,7 @@ def test_error_suggests_all_required_options(tmp_path: Path) -> None:
     assert mentions(raised.value, "--missing mean --ignore name")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("target", "options"), [("il", {}), (None, {}), ("ill", {})])
 def test_unrelated_error_is_unchanged(tmp_path: Path, target: str | None, options: dict) -> None:
     file = str(write_table(tmp_path))

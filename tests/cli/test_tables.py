@@ -101,6 +101,7 @@ def test_key_value_text_wraps_between_words_within_column() -> None:
     assert out.getvalue().splitlines() == ["  about  what the owner says of", "         it", "  tags   #a"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("width", [20, 33, 47, 61, 80, 100, 200])
 @pytest.mark.parametrize("keys", [0, 1, 2])
 def test_cells_are_never_split(width: int, keys: int) -> None:

@@ -216,7 +216,6 @@ def test_show_skips_noise_floor_that_is_too_slow_to_compute(run: Run) -> None:
     assert result["left_out"] == ["noise_floor", "effective_neighbors"]
 
 
-@pytest.mark.slow
 def test_compare_ranks_by_predicted_noise_floor(run: Run) -> None:
     names = ["star", "ring", "exponential", "base:k=1", "complete", "torus"]
     result = run_json(run, "compare", *names, "--peers", 25)["topologies"]
@@ -234,6 +233,7 @@ def test_compare_takes_peer_count_from_topology_file(run: Run) -> None:
     assert [(entry["name"], entry["peers"]) for entry in result] == [("petersen", 10), ("ring", 10)]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("arguments", "facts"),
     [

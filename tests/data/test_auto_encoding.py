@@ -141,12 +141,14 @@ def test_column_that_gives_away_the_target_is_named(load, columns):
     assert mentions(notes[0], "--ignore leak")
 
 
+@pytest.mark.slow
 def test_further_id_is_named_unless_it_lies_within_the_group(load):
     rows = np.arange(600)
     data = load({"patient": rows // 4, "stay_id": rows // 2, "family": rows // 12})
     assert [name for name in ("stay_id", "family") if f"--group {name}" in " ".join(data.notes)] == ["family"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("missing", ["refuse", "drop", "mean", "category"])
 def test_longitudinal_export_is_explained(load, missing):
     is_baseline = np.arange(600) % 2 == 0
@@ -188,6 +190,7 @@ def test_date_of_an_unclear_century_is_refused(load):
         load({"born": ["3/15/68", "4/20/85"] * 300})
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("text", "days"), [("1970-02-01", 31), ("31.1.1970", 30), ("1/2/1970", None), ("soon", None)])
 def test_typed_date_is_read_or_refused_with_an_example(load, text, days):
     dates = np.datetime64("2024-01-01") + np.arange(600) % 90 * DAY

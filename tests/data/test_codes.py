@@ -45,6 +45,7 @@ def test_each_code_has_its_own_hash_and_is_no_quantity(load, name, codes):
     assert len(data.train.inputs[:, -2:].unique(dim=0)) == len(codes)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("name", "values"), [("icd", [0, 1]), ("days_since_diagnosis", [120, 365]), ("dx", [0.5, 2])])
 def test_measurement_with_a_similar_name_stays_a_number(load, name, values):
     assert load({name: values}).input_shape == (2,)
@@ -85,6 +86,7 @@ def test_code_of_nine_patients_is_neither_sent_nor_saved(load, options):
     assert not build_peer_schema(data, public=True).codes
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("group", ["family_id", "none"])
 def test_every_repeated_id_among_the_inputs_is_noted(load, group):
     notes = " ".join(load({"subject_id": ROWS // 3, "family_id": ROWS // 9, "siteid": ROWS % 4}, group=group).notes)

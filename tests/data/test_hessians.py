@@ -123,6 +123,7 @@ def test_singular_hessian_is_accepted_if_minimum_exists(tmp_path: Path):
 IDENTITIES, ZEROS = np.stack([np.eye(2)] * 2), np.zeros((2, 2))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("arrays", "facts"),
     [

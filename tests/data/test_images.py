@@ -92,6 +92,7 @@ def test_transparent_areas_contrast_with_content(tmp_path: Path, pixels: Any, ex
     assert (values, remarks.rpartition(" ")[2]) == (expected, remark)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("white", "dtype"), [(65535, "u2"), (4095, "u2"), (255, "i4"), (1, "f4")])
 def test_deep_images_share_one_range_in_training_and_prediction(tmp_path: Path, white: int, dtype: str) -> None:
     for name, fraction in (("dark", 0.02), ("bright", 0.8)):
@@ -121,6 +122,7 @@ def test_range_of_deep_images_is_not_inferred_with_declared_shape(tmp_path: Path
     assert mentions(remarks, "white = 4095")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("options", [{}, {"private": True, "image_size": 2}])
 @pytest.mark.parametrize(
     ("low", "high", "expected"),
@@ -262,6 +264,7 @@ def test_missing_markers_in_inferred_target_are_not_classes(tmp_path: Path, sour
     assert load_data(tmp_path / source).labels == ("cat", "dog")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("folder", [".", "images"])
 def test_error_of_label_table_is_reported(tmp_path: Path, folder: str) -> None:
     rows = [f"{save(tmp_path / folder / f'{index:03}.png', index).name},{'ab'[index % 2]}" for index in range(20)]
@@ -302,6 +305,7 @@ def test_table_beside_images_remains_table(tmp_path: Path) -> None:
     assert load_data(tmp_path / "rows.csv", target="label", ignore=["photo"]).input_shape == (2,)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("names", "cause"),
     [

@@ -125,7 +125,6 @@ def test_impossible_min_samples_error_gives_max_partitions() -> None:
         split_dirichlet(np.arange(10) % 2, 4, 1.0, key=0, min_samples=3)
 
 
-@pytest.mark.slow
 def test_dirichlet_partitions_that_would_be_empty_get_two_samples() -> None:
     notes: list[str] = []
     partitions = split_dirichlet(TEN_CLASSES, 100, 0.01, key=0, notes=notes)
@@ -235,7 +234,6 @@ def test_dirichlet_sampling_gives_fixed_size_and_label_skew() -> None:
     assert {len(classes_of(partition)) for partition in even} == {10}
 
 
-@pytest.mark.slow
 @settings(max_examples=30, deadline=None)
 @given(n=st.integers(1, 50), parts=st.integers(1, 9), each=st.integers(1, 3), key=st.integers(0, 2**63 - 1))
 def test_every_split_assigns_each_sample_once(n: int, parts: int, each: int, key: int) -> None:

@@ -13,6 +13,7 @@ def column(make):
     return pd.Series([make(row) for row in range(ROWS)])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("name", "make", "kind"),
     [

@@ -107,7 +107,6 @@ def test_bool_target_implies_classification(people: Path) -> None:
     assert load_data(people, target="member").labels == ("False", "True")
 
 
-@pytest.mark.slow
 def test_preprocessing_round_trips_through_json(people: Path, tmp_path: Path) -> None:
     data = load_data(people, target="buys")
     preprocessing = json.loads(json.dumps(data.preparation))
@@ -123,7 +122,6 @@ def test_preprocessing_round_trips_through_json(people: Path, tmp_path: Path) ->
     assert foreign.train.targets.tolist() == [1] * len(foreign.train)
 
 
-@pytest.mark.slow
 def test_test_split_is_independent_of_seed_and_partition(people: Path) -> None:
     full = load_data(people, target="buys", seed=1)
     part = load_data(people, target="buys", seed=2, part=(2, 4))
@@ -193,6 +191,7 @@ def test_constant_column_stays_finite(tmp_path: Path) -> None:
     assert data.train.inputs.abs().max() < 1e-6
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("text", "options", "facts"),
     [

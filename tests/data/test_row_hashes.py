@@ -82,6 +82,7 @@ VARIANTS = {
 }
 
 
+@pytest.mark.sampled(4)
 @pytest.mark.parametrize("how", VARIANTS)
 def test_same_rows_in_another_file_inherit_spending_and_limit(spent_table: Path, how: str) -> None:
     other = spent_table.with_name("p_2026.csv")

@@ -33,7 +33,6 @@ def patients(tmp_path):
     return load_data(tmp_path / "rows.csv", target="ill")
 
 
-@pytest.mark.slow
 def test_conversion_matches_loading_with_agreed_preprocessing(patients, tmp_path):
     common = TablePreprocessing(
         (
@@ -188,6 +187,7 @@ def test_images_are_converted_to_agreed_size_and_channels():
     assert color.train.inputs.shape == (5, 3, 8, 8)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("changed", "facts"),
     [

@@ -103,6 +103,7 @@ def test_stored_scale_is_dropped_after_a_change_of_unit(export):
     assert fitting_scales(load_data(export, **OPTIONS), scales).keys() == {"age", "height"}
 
 
+@pytest.mark.slow
 def test_option_that_changes_no_cell_is_reported(export):
     data = load_data(export, **{**OPTIONS, "recode": ["ill:b=no,X=yes"]})
     assert mentions(" ".join(data.notes), "'X'")
@@ -116,6 +117,7 @@ def test_absent_column_is_an_error_unless_it_is_optional(export):
     assert mentions(" ".join(load_data(export, **OPTIONS, group="patient", if_present=True).notes), "patient")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("options", "named"),
     [

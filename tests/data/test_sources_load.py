@@ -117,7 +117,6 @@ def test_mnist10k_order_matches_reference_values(digits: Data) -> None:
     assert digits.test.fingerprint() == "66c3e12511d53b176e5706e4d2476247"
 
 
-@pytest.mark.slow
 def test_seed_changes_partitions_but_not_test_split(digits: Data) -> None:
     parts = [load_data("mnist10k", part=(i, 3), alpha=0.3, seed=1) for i in (1, 2, 3)]
     assert sum(len(part.train) for part in parts) == 8000
@@ -138,6 +137,7 @@ def test_partitions_are_equal_sized_without_alpha() -> None:
     assert len(load_data("mnist10k", part=(5, 5)).train) == 1600
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("options", "facts"),
     [
@@ -261,6 +261,7 @@ def test_pixels_option_resizes_images(tmp_path: Path, no_downloads: None) -> Non
     assert data.train.targets.tolist() == [0, 1, 2, 0, 1, 2]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("name", "facts"),
     [
@@ -397,6 +398,7 @@ def test_npz_with_four_arrays_keeps_its_test_split(tmp_path: Path) -> None:
     assert data.train.targets.tolist() == [[0.5], [1.5], [2.5]]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("arrays", "facts"),
     [

@@ -27,6 +27,7 @@ def values(table: TableFile) -> list[object]:
     return [cell if cell == cell else None for cell in table.frame["x"].tolist()]  # NaN becomes None
 
 
+@pytest.mark.sampled(4)
 @pytest.mark.parametrize(
     ("cell", "value"),
     [
@@ -79,6 +80,7 @@ def test_string_columns_stay_as_written(tmp_path: Path) -> None:
     ]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("classes", "is_missing"),
     [
@@ -101,6 +103,7 @@ def test_missing_target_is_not_a_class(tmp_path: Path, classes: str, is_missing:
     assert values(read_column(tmp_path, cells, target="x", classes=cells)) == cells
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("code", "others", "is_reported"),
     [
@@ -141,6 +144,7 @@ def test_prices_with_three_decimals_are_ambiguous(tmp_path: Path) -> None:
     assert mentions(read_column(tmp_path, ["$3.459", "$3.599"]).column_errors["x"], "'$3.459'", "ambiguous")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("unit", [" kg", "kg", " mg/dL", " °C", " kg/m2"])
 def test_measurements_with_one_unit_are_numbers(tmp_path: Path, unit: str) -> None:
     cells = [age + unit for age in AGES]
@@ -164,6 +168,7 @@ def test_case_coded_values_stay_apart(tmp_path: Path, classes: str) -> None:
     assert mentions(" ".join(data.notes), "--recode")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("cells", [["yes", "no", "n.a."], ["1", "2", "?"]])
 def test_error_about_empty_cells_names_marker(tmp_path: Path, cells: list[str]) -> None:
     read_column(tmp_path, cells * 5)

@@ -53,6 +53,7 @@ VARIANTS: Mapping[str, str | bytes] = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("how", VARIANTS)
 def test_file_variants_give_same_columns_and_rows(tmp_path: Path, how: str) -> None:
     clean, other = write_and_read(tmp_path, CLEAN), write_and_read(tmp_path, VARIANTS[how], "other.csv")
@@ -62,6 +63,7 @@ def test_file_variants_give_same_columns_and_rows(tmp_path: Path, how: str) -> N
     assert (clean.notes, clean.column_errors, other.column_errors) == ((), {}, {})
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("how", "facts"),
     [

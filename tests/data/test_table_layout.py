@@ -20,6 +20,7 @@ def read_lines(folder: Path, lines: Sequence[str], **options: Any) -> TableFile:
     return read_table(folder / "a.csv", **options)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("position", "extra", "kind"),
     [
@@ -50,6 +51,7 @@ def test_unusual_last_sample_is_kept(tmp_path: Path, last: str) -> None:
     assert len(read_lines(tmp_path, [f"{HEADER},stage", *lines]).frame) == 13
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("lines", [ROWS, [row[2:] for row in ROWS], ["x,p", "y,q", "x,q"] * 4])
 def test_missing_header_is_refused(tmp_path: Path, lines: list[str]) -> None:
     with pytest.raises(DataError, match=naming("no header", "--header-row 0", "--header-row 1")):

@@ -167,11 +167,13 @@ def test_groups_that_begin_last_are_held_out(table):
     assert cells(data.test, "who") == {"P8", "P9"}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("days", "warns"), [(DAYS, True), (DAYS[::-1], True), (DAYS[1::2] + DAYS[::2], False)])
 def test_sorted_dates_prompt_a_warning(table, days, warns):
     assert ("--time day" in " ".join(load_data(table(day=days), target="y", ignore=["day"]).notes)) == warns
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("options", "named"),
     [

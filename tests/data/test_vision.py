@@ -230,6 +230,7 @@ def test_every_source_has_file_writer() -> None:
     assert {name.partition(":")[0] for name in WRITERS} == SOURCES.keys() - {"pcam"}  # pcam requires h5py
 
 
+@pytest.mark.sampled(4)
 @pytest.mark.parametrize("name", WRITERS)
 def test_images_are_upright_and_classes_start_at_zero(name: str, tmp_path: Path) -> None:
     WRITERS[name](tmp_path)

@@ -169,6 +169,7 @@ def test_local_run_is_listed_with_its_recipients(overview):
     assert "column names" in release["notes"][-1]
 
 
+@pytest.mark.slow
 def test_budget_shows_usage_and_limit_can_be_changed(overview):
     set_limit("scans", Limit(epsilon=10.0))
     log_release(queue_request())
@@ -231,6 +232,7 @@ def test_tampered_log_is_reported_without_raising():
     assert mentions(state["trouble"], "line 1", "modified")
 
 
+@pytest.mark.slow
 def test_entries_are_grouped_by_request_and_exported_individually():
     entry = ReleaseLogEntry(
         time=NOW.isoformat(), request="r", data="scans", proposer=SCIENTIST, round=0, recipients=(BEN,)

@@ -226,6 +226,7 @@ def test_request_cannot_be_approved_after_policy_expires() -> None:
 class TestRequestsTab:
     """The actions that the browser sends, and the state that it receives."""
 
+    @pytest.mark.slow
     def test_decision_is_returned_immediately_and_streamed(self, tmp_path) -> None:
         queued, tab = queue_request(data=publish_scans(tmp_path)), RequestsTab(ConsoleContext())
         summary = tab.actions["ask"]({"id": queued.id, "text": " Who pays? "})["request"]

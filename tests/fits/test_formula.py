@@ -36,6 +36,7 @@ def test_columns_include_every_part():
     assert parse("y ~ a:b + offset(log(t)) + complete(c)", "poisson").columns == ("y", "a", "b", "t", "c")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("method", "text", "fact"),
     [

@@ -49,8 +49,7 @@ def indicators(table, column, *values):
     return {f"{column} = {value}": (table[column] == value).where(table[column].notna()) for value in values}
 
 
-@pytest.mark.system
-@pytest.mark.sampled(1)
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("method", ["linear", "logistic", "poisson"])
 def test_four_hospitals_equal_pooled_fit(method):
     table = heart_table()
@@ -89,7 +88,6 @@ def test_interactions_references_and_transforms_equal_pooled_fit(method, outcome
     assert any(mentions(note, "Reference", "arm = low") for note in result.notes)
 
 
-@pytest.mark.slow
 def test_interaction_without_main_effect_has_one_slope_per_category():
     table = survival_table(400)
     arms = indicators(table, "arm", "control", "high", "low")
@@ -185,6 +183,7 @@ def test_impossible_fit_names_its_cause(method, formula, facts):
         run_fit(troubled_table(), method, formula)
 
 
+@pytest.mark.slow
 def test_non_convergence_names_the_changing_term(monkeypatch):
     monkeypatch.setattr(newton, "MAX_ITERATIONS", 2)
     with pytest.raises(FitError, match=naming("did not converge", "2 iterations", "'age'")):

@@ -13,7 +13,6 @@ def curves(table, group, times):
     return run_fit(table, "kaplan-meier", f"Surv(months, died) ~ {group}", times)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("unit", [1, 10])
 def test_whole_times_without_small_counts_give_the_exact_result(unit):
     from statsmodels.duration.survfunc import SurvfuncRight, survdiff

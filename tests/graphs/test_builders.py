@@ -250,6 +250,7 @@ def test_canonical_name_rebuilds_same_topology(spec: str, name: str) -> None:
     assert build(name, 12) == topology
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("spec", "nodes", "facts"),
     [
@@ -501,6 +502,7 @@ def _integer_options() -> list[tuple[str, str]]:
     ]
 
 
+@pytest.mark.slow
 @pytest.mark.sampled(104)
 @pytest.mark.parametrize("nodes", [1, 2, 20])
 @pytest.mark.parametrize("value", [10**12, 10**20, -(10**20), int("9" * 4000)])

@@ -165,7 +165,6 @@ def assert_rows_match_live_weights(topology: Topology) -> None:
         assert stored == mixing_weights(topology, node)  # exact equality, without a tolerance
 
 
-@pytest.mark.slow
 @settings(max_examples=60, deadline=None)
 @given(st.one_of(undirected_topologies(), circulant()))
 def test_sparse_rows_match_live_peer_weights_exactly(topology: Topology) -> None:

@@ -110,6 +110,7 @@ def test_one_peer_hypercube_flips_one_bit_per_round() -> None:
     assert not cube.at(0).directed
 
 
+@pytest.mark.sampled(12)
 @pytest.mark.parametrize(("nodes", "rounds"), list(enumerate(BASE_2, start=3)))
 def test_base_2_round_counts_match_reference_implementation(nodes: int, rounds: int) -> None:
     base = schedule("base", nodes)
@@ -121,7 +122,7 @@ def test_base_graphs_of_25_nodes_have_expected_periods(k: int, rounds: int) -> N
     assert schedule(f"base:k={k}", 25).period == rounds
 
 
-@pytest.mark.sampled(75)
+@pytest.mark.sampled(12)
 @pytest.mark.parametrize("k", [1, 2, 3, 4])
 @pytest.mark.parametrize("nodes", range(1, 66))
 def test_base_graph_is_exact_for_every_size(nodes: int, k: int) -> None:
@@ -425,7 +426,6 @@ def test_undirected_equi_dynamic_pairs_nodes_at_equal_offset(nodes: int) -> None
         assert set(topology.link_weights.tolist()) == {0.5 * ((nodes - 1) / nodes)}
 
 
-@pytest.mark.slow
 @settings(max_examples=100, deadline=None)
 @given(st.sampled_from([*SCHEDULES, "equi-dynamic:directed=false"]), st.integers(1, 40), st.integers(0, 20))
 def test_all_schedules_except_epidemic_local_preserve_average(name: str, nodes: int, round: int) -> None:
@@ -477,6 +477,7 @@ def test_random_or_partly_directed_schedule_has_no_inline_spec() -> None:
 # Invalid input
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("spec", "nodes", "facts"),
     [

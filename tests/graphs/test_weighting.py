@@ -271,6 +271,7 @@ def test_single_node_has_self_weight_one(mixing: str) -> None:
     assert mixing_matrix(apply_mixing_method(schedule("ring", 1), mixing).at(0)).tolist() == [[1.0]]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("spec", "nodes", "mixing", "facts"),
     [

@@ -70,6 +70,7 @@ async def network_with_attacker() -> AsyncIterator[tuple[GridNode, GridNode, Mal
         assert await bob.ask(alice.id, Double(4)) == 8
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("frame", "reason"),
     [

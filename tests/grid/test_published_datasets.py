@@ -275,6 +275,7 @@ def test_missing_policy_file_locks_dataset(patients: Path) -> None:
     assert dataset.policy_name == "locked"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("overrides", "facts"),
     [

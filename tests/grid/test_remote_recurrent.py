@@ -60,6 +60,7 @@ def test_remote_layer_matches_local_outputs_and_gradients(name: str) -> None:
         assert all(torch.allclose(result, expected, atol=1e-5) for result, expected in zip(remote, local, strict=True))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", CELLS)
 def test_remote_cell_matches_local_outputs_and_gradients(name: str) -> None:
     torch.manual_seed(0)

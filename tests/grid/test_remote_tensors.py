@@ -195,6 +195,7 @@ def test_unused_tensors_are_freed() -> None:
     assert (len(store), store.used_bytes) == (0, 0)
 
 
+@pytest.mark.slow
 def test_group_loss_is_fetched_together_with_gradients() -> None:
     channels = [CountingChannel(TensorStore(name)) for name in ("alice", "bob")]
     workers = [RemoteWorker(name, channel) for name, channel in zip(("alice", "bob"), channels, strict=True)]
@@ -276,6 +277,7 @@ def test_sendable_model_keeps_its_class_and_tied_weights() -> None:
     assert p2pfl.sendable(model) is model
 
 
+@pytest.mark.slow
 def test_failed_operation_is_reported_later_and_keeps_weights() -> None:
     (alice,) = p2pfl.workers("alice")
     model = p2pfl.sendable(nn.Linear(2, 3)).send(alice)
@@ -311,6 +313,7 @@ UNSUPPORTED_OPERATIONS: dict[str, tuple[Callable[[Any, Any], object], str]] = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", UNSUPPORTED_OPERATIONS)
 def test_unsupported_operation_is_rejected_with_hint(name: str) -> None:
     operation, pattern = UNSUPPORTED_OPERATIONS[name]

@@ -28,7 +28,6 @@ def test_loss_of_a_sample_is_multiplied_by_its_weight(spec: str, names: tuple[st
     assert weights == pytest.approx(expected)
 
 
-@pytest.mark.slow
 def test_training_is_weighted_but_evaluation_is_not() -> None:
     model = nn.Linear(1, 2)
     learner = TorchLearner(model, EXAMPLES, EXAMPLES, lr=0.5, steps=60, class_weight="yes=9", class_names=NAMES)

@@ -72,7 +72,6 @@ class ReusedLayer(nn.Module):
         return outputs
 
 
-@pytest.mark.slow
 def test_clipping_without_noise_matches_noiseless_dp_sgd_step() -> None:
     inputs, targets = make_data(16)
     model = linear()
@@ -170,7 +169,6 @@ class TestStep:
         assert torch.allclose(moves[0], moves[1], atol=1e-6)
         assert torch.allclose(moves[0], moves[2], atol=1e-6)
 
-    @pytest.mark.slow
     def test_batches_are_poisson_sampled(self) -> None:
         trainer = DPSGDTrainer(
             linear(), torch.optim.SGD(linear().parameters(), 0.1), self.plan(), 16, secure_generator(1)
@@ -269,7 +267,6 @@ def test_model_inspection_changes_neither_weights_nor_rng() -> None:
     assert torch.equal(torch.get_rng_state(), state)
 
 
-@pytest.mark.slow
 def test_target_epsilon_holds_over_all_rounds() -> None:
     learner = make_learner(privacy=privacy_settings(noise=0.0, epsilon=3.0), rounds=4)
     assert learner.plan is not None
@@ -286,14 +283,12 @@ def test_interrupted_round_is_charged_only_for_completed_steps() -> None:
     assert learner.evaluate().metrics["epsilon"] == compute_epsilon([Spend(1.0, 0.25, 1)], 1e-4)
 
 
-@pytest.mark.slow
 def test_resumed_learner_is_charged_for_all_earlier_rounds() -> None:
     learner = make_learner()
     learner.train(3, None, lambda: False)
     assert learner.evaluate().metrics["epsilon"] == compute_epsilon([Spend(1.0, 0.25, 16)], 1e-4)
 
 
-@pytest.mark.slow
 def test_noise_is_reproducible_only_with_noise_seed() -> None:
     assert torch.equal(trained_vector(make_learner()), trained_vector(make_learner()))
     assert not torch.equal(trained_vector(make_learner(noise_seed=None)), trained_vector(make_learner(noise_seed=None)))

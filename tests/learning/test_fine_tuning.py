@@ -115,7 +115,6 @@ def personalized(train: Examples, validation: Examples | None, **options: Any) -
     return None if vector is None else vector[1::2] - vector[::2]
 
 
-@pytest.mark.slow
 def test_personalize_shifts_outputs_for_different_prevalence() -> None:
     result = personalized(site(300, 2, 2), site(40, 2, 2, seed=1))
     assert result is not None
@@ -135,7 +134,6 @@ def test_personalize_needs_support_from_validation_samples(validation: Examples 
     assert personalized(site(300, 2, 2), validation) is None
 
 
-@pytest.mark.slow
 def test_personalize_keeps_common_model_that_fits() -> None:
     assert personalized(site(1000, 2, 0), site(200, 2, 0, seed=1)) is None
 

@@ -24,7 +24,6 @@ def file(tmp_path: Path) -> Path:
     return tmp_path / "model.safetensors"
 
 
-@pytest.mark.slow
 def test_frame_and_file_give_known_probabilities(file: Path) -> None:
     model = p2pfl.load_model(write_clinic_model(file))
     ROWS.to_csv(table := file.with_suffix(".csv"), index=False)

@@ -103,7 +103,6 @@ def dropout_learner(optimizer: str = "adam") -> TorchLearner:
     return TorchLearner(model, (INPUTS, CLASSES), optimizer=make, schedule=schedule, seat="3")
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("optimizer", OPTIMIZERS)
 def test_resume_from_state_is_bit_identical(optimizer: str) -> None:
     uninterrupted, original, resumed = (dropout_learner(optimizer) for _ in range(3))
@@ -465,7 +464,6 @@ def test_dataset_and_tensors_give_same_evaluation() -> None:
     assert by_dataset.evaluate() == by_tensors.evaluate()
 
 
-@pytest.mark.slow
 def test_dataset_is_iterated_once_per_epoch() -> None:
     learner = TorchLearner(linear(), PairDataset(), (INPUTS, CLASSES), batch_size=8, epochs=20)
     before = learner.evaluate()

@@ -114,6 +114,7 @@ def test_saved_model_loads_without_download(weights: Path, tmp_path: Path) -> No
         build_model(MODEL, SHAPE, 2)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("spec", "problem"),
     [

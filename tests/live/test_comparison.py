@@ -25,7 +25,6 @@ def linear() -> nn.Module:
     return build_model("logistic", (4,), 4, 0)
 
 
-@pytest.mark.exhaustive
 def test_baseline_of_custom_module_is_trained_on_request_and_leaves_the_model_unchanged():
     plain, compared = run(linear), run(linear, alone=True)
     assert plain.verdict is None

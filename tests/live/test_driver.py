@@ -184,7 +184,6 @@ def test_model_build_error_ends_peer() -> None:
     run_scenario(scenario())
 
 
-@pytest.mark.slow
 def test_non_finite_loss_raises_training_error(one_thread: None) -> None:
     inputs = torch.ones(8, 6)
 

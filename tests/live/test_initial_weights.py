@@ -40,7 +40,6 @@ def pretrained_parameters(network: p2pfl.LocalNetwork, rounds: int = 1) -> list[
     ]
 
 
-@pytest.mark.slow
 def test_weights_and_frozen_parameters_reach_lower_seat_through_gate(weights: Path) -> None:
     network = p2pfl.LocalNetwork(lr=1e-5)
     first = network.add("a", frozen_base(), DATA)

@@ -36,6 +36,7 @@ def test_string_is_no_flag(name):
         LocalNetwork(**{name: "false"})
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", KEYWORDS)
 def test_peer_accepts_no_meaningless_argument(name):
     for value in (object(), -0.5):

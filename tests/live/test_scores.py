@@ -93,6 +93,7 @@ def body(**fields) -> bytes:
     return msgspec.msgpack.encode({"event": "ScoreShared", "peer": "", "other": "", **fields})
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "invalid",
     [

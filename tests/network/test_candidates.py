@@ -194,6 +194,7 @@ def test_addresses_per_candidate_are_capped() -> None:
     assert len(parse_candidate("peer", VALID_TXT, 7700, hosts).addresses) == 16
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("reason", "instance", "text", "port", "hosts"),
     [

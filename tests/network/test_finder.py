@@ -289,6 +289,7 @@ def test_connections_are_limited_per_identity_and_not_per_address():
     run(scenario())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "text", ["", "{", '{"type":"Later"}', '{"type":"CallBack","ticket":"x"}', "[" * 5000], ids=range(5)
 )
@@ -304,6 +305,7 @@ def test_invalid_and_unknown_signals_are_ignored(text):
     run(scenario())
 
 
+@pytest.mark.slow
 def test_indirect_address_of_an_unknown_peer_is_unreachable():
     async def scenario():
         async with members() as start:
@@ -332,6 +334,7 @@ def test_tickets_are_accepted_on_event_loops_that_cannot_watch_sockets(monkeypat
     run(scenario())
 
 
+@pytest.mark.slow
 def test_download_is_called_back_if_a_probed_address_stops_working():
     async def scenario():
         async with members() as start:

@@ -76,6 +76,7 @@ def test_peer_server_rejects_malformed_urls() -> None:
     run(scenario())
 
 
+@pytest.mark.slow
 def test_relay_server_rejects_malformed_urls(tmp_path: Path) -> None:
     async def scenario() -> None:
         async with RelayServer(tmp_path, print).serve("127.0.0.1", 0) as address:

@@ -87,6 +87,7 @@ def test_proxy_url_is_read_as_people_write_it(monkeypatch, url, address, login):
     assert "ann" not in f"{configured_proxy()} {configured_proxy()!r}"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("no_proxy", "address", "uses_proxy"),
     [
@@ -194,6 +195,7 @@ def test_neither_route_holds_up_the_other(monkeypatch, proxy_s, refuses, direct_
     assert run_with_simulated_clock(scenario()) == expected
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("response", "cause"),
     [

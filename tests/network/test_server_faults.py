@@ -126,6 +126,7 @@ REQUESTS: dict[str, tuple[bytes, int]] = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.fault(24)
 @pytest.mark.fault(25)
 @pytest.mark.parametrize("method", [b"GET", b"POST"])

@@ -33,6 +33,7 @@ def route_selector(*chosen: Interface) -> RouteSelector:
     return RouteSelector((WIRED, WIFI, LO), chosen, lambda host: SOURCES.get(host, ""))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("host", "route"),
     [

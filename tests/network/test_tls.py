@@ -141,7 +141,6 @@ def test_contexts_require_mutual_tls_1_3_without_session_tickets() -> None:
 # Authentication
 
 
-@pytest.mark.exhaustive
 def test_both_ends_authenticate_each_other() -> None:
     async def scenario() -> None:
         async with hosts(lambda: HttpTransport(("127.0.0.1",), 0, credentials=credentials(1)), 1) as (a,):
@@ -156,7 +155,6 @@ def test_both_ends_authenticate_each_other() -> None:
     run(scenario())
 
 
-@pytest.mark.slow
 def test_fetch_sends_no_request_to_wrong_peer() -> None:
     """If a Byzantine peer advertises another peer's address, no token is sent there and no body is accepted."""
 
@@ -328,7 +326,6 @@ def test_banned_peer_rejection_records_peer_id() -> None:
     run(scenario())
 
 
-@pytest.mark.slow
 def test_connected_peer_is_disconnected_when_banned() -> None:
     async def scenario() -> None:
         server_credentials = credentials(1)

@@ -278,6 +278,7 @@ LENGTHS: dict[str, tuple[bytes, list[bytes], set[str]]] = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.fault(24)
 @pytest.mark.parametrize(("field", "body", "reasons"), LENGTHS.values(), ids=LENGTHS)
 def test_response_with_wrong_length_is_rejected_by_header(field: bytes, body: list[bytes], reasons: set[str]) -> None:

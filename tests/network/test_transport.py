@@ -129,6 +129,7 @@ def test_link_reports_remote_address(make_transport: TransportFactory) -> None:
     run(scenario())
 
 
+@pytest.mark.slow
 def test_address_without_listener_is_unreachable_and_refused(make_transport: TransportFactory) -> None:
     async def scenario() -> None:
         async with hosts(make_transport) as (a, b):
@@ -146,6 +147,7 @@ def test_address_without_listener_is_unreachable_and_refused(make_transport: Tra
     run(scenario())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("address", ["", "nonsense", "host:0", "host/path?x=:80", "a@b:80", "a b:80"])
 def test_malformed_address_is_unreachable(make_transport: TransportFactory, address: str) -> None:
     async def scenario() -> None:
@@ -185,6 +187,7 @@ def test_body_is_generated_in_pieces() -> None:
     assert b"".join(body.pieces()) == b"head" + content  # can be iterated again for a second receiver
 
 
+@pytest.mark.sampled(4)
 @pytest.mark.parametrize("token", ["3.abc", "a b/c?d=e#f", "../status", "ü%2F%", "x" * 128])
 def test_token_and_peer_name_arrive_unchanged(make_transport: TransportFactory, token: str) -> None:
     async def scenario() -> None:

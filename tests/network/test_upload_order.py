@@ -57,6 +57,7 @@ async def start_waiting(order, upload):
     return task
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("phase", "sent_bytes", "host", "queued_bytes", "pauses"),
     [
@@ -139,6 +140,7 @@ def test_uploads_never_all_pause(clock, full_queue):
     run(scenario())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("urgent_bytes", "max_pause_s"), [pytest.param(500, 3600, id="half the rate"), pytest.param(MIB, 10, id="limit")]
 )

@@ -141,6 +141,7 @@ def test_headline_shows_progress_of_running_baseline(simulation_folder, simulati
     assert load_snapshot(simulation_copy).run["headline"] == headline
 
 
+@pytest.mark.slow
 def test_killed_simulation_is_shown_as_interrupted(simulation_copy) -> None:
     mark_killed(simulation_copy)
     with (simulation_copy / "metrics.csv").open("ab") as file:

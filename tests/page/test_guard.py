@@ -69,6 +69,7 @@ PROXIED = {"Origin": "https://lab.example.org:8443"}
 SAME_ORIGIN_FETCH = {"Sec-Fetch-Site": "same-origin", "Sec-Fetch-Mode": "cors"}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("allowed", "headers", "status"),
     [

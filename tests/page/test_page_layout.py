@@ -29,6 +29,7 @@ def test_grid_fills_rows_from_top() -> None:
     assert positions_of("grid", 4) == [(0.0, 0.0), (1.0, 0.0), (0.0, 1.0), (1.0, 1.0)]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("nodes", [4, 6, 16])
 @pytest.mark.parametrize("spec", ["ring", "chain", "star", "complete", "grid", "tree", "barbell", "random-matching"])
 def test_positions_are_in_unit_square_and_do_not_overlap(spec: str, nodes: int) -> None:
@@ -38,6 +39,7 @@ def test_positions_are_in_unit_square_and_do_not_overlap(spec: str, nodes: int) 
     assert all(distance(a, b) > 0.05 for i, a in enumerate(positions) for b in positions[:i])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("spec", ["ring", "chain", "star", "complete", "small-world", "exponential"])
 def test_large_graph_is_spread_out(spec: str) -> None:
     positions = positions_of(spec, 300)

@@ -66,6 +66,7 @@ def test_sums_on_ring_never_separate_equidistant_peers() -> None:
     assert leakage.recovered[0, [1, 3, 7, 15]] == pytest.approx([0.5] * 4)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("sums", [False, True])
 @pytest.mark.parametrize(
     ("name", "peers"),

@@ -41,7 +41,6 @@ class TestShamir:
         assert [int.from_bytes(share, "little") for share in shares] == [12, 19, 26]
         assert reconstruct_secret({1: shares[0], 3: shares[2]}, 2) == secret
 
-    @pytest.mark.slow
     @given(st.binary(min_size=16, max_size=16), st.integers(1, 7), st.randoms(use_true_random=False))
     @settings(max_examples=50, deadline=None)
     def test_any_threshold_subset_reconstructs_secret(self, secret: bytes, threshold: int, rng: object) -> None:

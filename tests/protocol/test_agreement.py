@@ -123,7 +123,7 @@ def test_member_defers_to_one_that_has_compared_both_rounds(offers, chosen):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("silent", [False, True])
+@pytest.mark.parametrize("silent", [pytest.param(False, marks=pytest.mark.fast), True])
 def test_outage_pauses_the_run(silent):
     net = VirtualNetwork(min_peers=3, rounds=20, topology="complete", common_model=True)
     for index in range(3):
@@ -167,7 +167,6 @@ def test_survivor_of_two_keeps_its_own_model_after_the_limit():
     assert mentions(outcome(first)["text"], "n1.safetensors")
 
 
-@pytest.mark.slow
 def test_survivor_of_two_continues_when_the_other_resumes():
     net = network(2, rounds=10, common_model=True)
     net.run_to_round(3)

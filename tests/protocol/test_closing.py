@@ -59,7 +59,6 @@ def ring_with_examples(counts):
     return net
 
 
-@pytest.mark.slow
 @pytest.mark.sampled(1)
 @pytest.mark.parametrize("in_pairs", [False, True])
 @pytest.mark.parametrize("peers", [5, 4, 7])

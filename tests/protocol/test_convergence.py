@@ -27,7 +27,6 @@ def is_report(message) -> bool:
     return isinstance(message, Extension) and message.kind == VALIDATION_LOSS
 
 
-@pytest.mark.slow
 @pytest.mark.sampled(1)
 @pytest.mark.parametrize(
     "settings",

@@ -55,7 +55,6 @@ def test_ring_shrinks_after_peer_is_killed_mid_round(silent: bool) -> None:
         assert {reason for _, _, reason in node.count_rejections()} <= {"missing", "broken off", "late"}
 
 
-@pytest.mark.slow
 def test_joiner_starts_from_snapshot_and_no_peer_repeats_rounds() -> None:
     net = network(3, rounds=15)
     net.run_to_round(5)
@@ -167,7 +166,6 @@ def test_joiner_fails_if_all_members_are_gone() -> None:
     assert mentions(late.done.error, "ended without")
 
 
-@pytest.mark.slow
 def test_graceful_exit_is_reported_as_left() -> None:
     net = network(4, rounds=12)
     net.run_to_round(4)
@@ -292,7 +290,6 @@ def test_peer_with_different_model_becomes_observer_and_is_warned() -> None:
     assert net.now < 700
 
 
-@pytest.mark.slow
 def test_finished_peer_serves_last_share_until_neighbors_finish() -> None:
     net = network(3, rounds=2, patience=100.0)
     net[2].train_s = lambda round: 30.0

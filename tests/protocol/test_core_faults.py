@@ -53,7 +53,6 @@ def test_power_loss_is_detected_within_6_s_without_false_positives(peers: int) -
         assert len(table_digests(net)) == 1
 
 
-@pytest.mark.slow
 @pytest.mark.fault(1)
 def test_reset_and_refused_dial_mark_peer_dead_immediately() -> None:
     net = network(8, rounds=0)

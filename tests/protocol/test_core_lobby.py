@@ -12,7 +12,6 @@ from tests.support.virtual_peer import VirtualPeer
 # Starting a run
 
 
-@pytest.mark.slow
 def test_lowest_seat_starts_run_once_min_peers_are_present() -> None:
     net = VirtualNetwork(min_peers=3)
     net.add(0)
@@ -26,7 +25,6 @@ def test_lowest_seat_starts_run_once_min_peers_are_present() -> None:
     assert net.links.sent["Start"] == 2  # sent by one peer to the other two
 
 
-@pytest.mark.slow
 def test_start_waits_for_peer_with_slow_setup() -> None:
     net = network(3)
     net[0].prepare_s = 30.0
@@ -186,7 +184,6 @@ def test_conflicting_settings_stop_higher_seat_with_both_values() -> None:
     assert net[0].rounds() == net[2].rounds() == [0, 1, 2]
 
 
-@pytest.mark.slow
 def test_late_joiner_with_conflicting_settings_reports_both_values() -> None:
     net = network(2, rounds=20)
     late = net.add(2, at=3.0, asked={"rounds": 7})
@@ -195,7 +192,6 @@ def test_late_joiner_with_conflicting_settings_reports_both_values() -> None:
     assert mentions(late.done.error, "network 'test'", "rounds=20", "rounds=7", "--rounds", "--run")
 
 
-@pytest.mark.slow
 def test_peers_adopt_initial_model_of_starter() -> None:
     net = VirtualNetwork(min_peers=3, rounds=4)
     for index in range(3):
@@ -273,6 +269,7 @@ def test_topology_invalid_for_min_peers_stops_all_peers() -> None:
         assert mentions(node.done.error, "--topology", "--mixing", "--min-peers")
 
 
+@pytest.mark.slow
 def test_topology_invalid_for_present_peers_stops_starter() -> None:
     net = VirtualNetwork(topology="pairs", min_peers=2, rounds=3)
     net.add(0, prepare_s=1.0)

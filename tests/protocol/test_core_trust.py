@@ -35,7 +35,6 @@ def test_new_key_reaches_current_and_later_members_once() -> None:
     assert not any(node.find_events(PeerGone) for node in net.nodes)
 
 
-@pytest.mark.system
 @pytest.mark.fault(39)
 def test_banned_peer_is_disconnected_gets_no_key_and_cannot_rejoin() -> None:
     net = network(5, rounds=0)
@@ -54,7 +53,6 @@ def test_banned_peer_is_disconnected_gets_no_key_and_cannot_rejoin() -> None:
     assert len({node.core._components.table.digest for node in net.nodes[:4]}) == 1
 
 
-@pytest.mark.slow
 def test_key_is_not_sent_or_accepted_over_unauthenticated_link() -> None:
     net = VirtualNetwork(min_peers=3, rounds=0)
     net.links.secure = False
@@ -68,7 +66,6 @@ def test_key_is_not_sent_or_accepted_over_unauthenticated_link() -> None:
     assert {refusal.reason for refusal in net[1].find_events(Refusal)} == {"no TLS"}
 
 
-@pytest.mark.slow
 def test_forged_key_change_is_rejected() -> None:
     net = network(3, rounds=0)
     net.run_to_round(2)

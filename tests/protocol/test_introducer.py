@@ -218,6 +218,7 @@ def test_forged_or_unrequested_introduction_is_not_accepted() -> None:
     assert all(member.name != "ghost" for member in net[2].core.members)  # no peer requested this introduction
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "kind", [UNREACHABLE_PEERS, INTRODUCTION_REQUEST, INTRODUCTION, CONNECTIVITY_QUERY, CONNECTIVITY_REPLY]
 )

@@ -27,6 +27,7 @@ def test_runs_stay_apart_and_a_ban_reaches_all_of_them() -> None:
     assert net[2].member_state(net[4]) == "dead"
 
 
+@pytest.mark.slow
 def test_lone_peer_names_the_other_run_and_keeps_few_bridges() -> None:
     net = VirtualNetwork(rounds=0)
     for index in range(4):

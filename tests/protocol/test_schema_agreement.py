@@ -153,7 +153,6 @@ def record_ready_messages(net: VirtualNetwork) -> list[ModelReady]:
     return ready_messages
 
 
-@pytest.mark.slow
 def test_three_tables_get_pooled_scale_without_revealing_local_scales() -> None:
     net = VirtualNetwork(min_peers=3)
     ready_messages = record_ready_messages(net)
@@ -167,7 +166,6 @@ def test_three_tables_get_pooled_scale_without_revealing_local_scales() -> None:
     assert [len(node.scale_sums) for node in net.nodes] == [1, 1, 1]
 
 
-@pytest.mark.slow
 def test_two_tables_use_scale_of_lower_seat() -> None:
     net = VirtualNetwork(min_peers=2)
     for index in range(2):

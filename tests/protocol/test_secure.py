@@ -89,7 +89,6 @@ def test_training_effect_carries_minimum_sum_size(settings: dict[str, bool], min
     assert {effect.min_sum_size for node in net.nodes for effect in node.trains.values()} == {min_size}
 
 
-@pytest.mark.slow
 def test_receiver_downloads_masked_integers_instead_of_model() -> None:
     net, seen = secure_network(rounds=2), []
 

@@ -112,7 +112,6 @@ def test_run_matches_dense_mixing_matrix_product(spec: str, peers: int) -> None:
     assert np.abs(dense).max() > 1
 
 
-@pytest.mark.slow
 def test_ring_order_follows_seats_not_ids_or_arrival() -> None:
     net = VirtualNetwork(min_peers=4, rounds=1, network="seats")
     for index, seat in enumerate(["10", "9", "lab", "2"]):
@@ -159,7 +158,6 @@ def test_uniformly_slow_neighbors_are_awaited_until_max_wait() -> None:
     assert wait_times(net[0]) == [59.0]
 
 
-@pytest.mark.slow
 def test_peer_that_misses_twice_is_not_awaited_until_it_is_on_time() -> None:
     net = three_peer_ring(rounds=8)
     net[2].train_s = lambda round: 0.5
@@ -287,7 +285,6 @@ def test_mismatched_share_is_rejected_without_effect(reason: str, models_without
     assert_rejected_without_effect(net, reason, models_without_share)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("value", [float("nan"), float("inf")])
 def test_non_finite_share_is_rejected_without_effect(value: float, models_without_share: list[list[float]]) -> None:
     def poison(owner: VirtualPeer, fetcher: VirtualPeer, offer: ModelOffer, vector: Vector) -> Vector | str:
@@ -336,7 +333,6 @@ def record_offers(net: VirtualNetwork) -> dict[tuple[str, int], ModelOffer]:
     return offers
 
 
-@pytest.mark.slow
 def test_late_share_is_rejected_once_without_effect() -> None:
     net, reference = three_peer_ring(rounds=4), three_peer_ring(rounds=4)
     offers = record_offers(net)
@@ -368,7 +364,6 @@ def test_repeated_offer_is_not_counted_as_second_share() -> None:
     assert model_bytes(net) == model_bytes(reference)
 
 
-@pytest.mark.slow
 def test_second_share_in_round_is_rejected_and_first_is_used() -> None:
     net, reference = three_peer_ring(rounds=3), three_peer_ring(rounds=3)
 
@@ -401,7 +396,6 @@ def test_share_from_non_neighbor_is_rejected(ahead: int) -> None:
     assert model_bytes(net) == model_bytes(reference)
 
 
-@pytest.mark.slow
 def test_early_share_is_held_until_its_round() -> None:
     net = three_peer_ring(rounds=3)
     for node, seconds in zip(net.nodes, (0.1, 0.1, 1.0), strict=True):

@@ -35,6 +35,7 @@ def test_lobby_counts_missing_peers(peers, facts):
     assert mentions(wait_of(net[0]).text, *facts)
 
 
+@pytest.mark.slow
 def test_lobby_names_the_peer_without_a_model():
     net = network(3)
     net[1].prepare_s = 100.0

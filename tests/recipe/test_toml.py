@@ -49,6 +49,7 @@ def test_plain_recipe_is_sweep_with_one_run(tmp_path: Path) -> None:
     assert len(Sweep({})) == 1
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("text", "facts"),
     [

@@ -278,6 +278,7 @@ def test_disconnected_cycle_is_rejected(tmp_path: Path) -> None:
         load_schedule(f"cycle:files={path}+{path}", None)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("text", "facts"),
     [

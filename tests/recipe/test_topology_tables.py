@@ -29,6 +29,7 @@ def test_edge_list_with_comments_is_loaded(tmp_path: Path, suffix: str) -> None:
     assert load_topology(path, 4) == Topology("mine", 4, ((0, 1), (1, 3), (2, 3)))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "text",
     [
@@ -146,6 +147,7 @@ def test_distance_weights_are_ignored_with_warning(tmp_path: Path) -> None:
     assert topology == Topology("t", 3, ((0, 1), (1, 2)))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("matrix", "weighted"), [(RING_WEIGHTS, True), (RING_ADJACENCY, False)])
 def test_matrix_saved_by_numpy_scipy_or_pandas_is_loaded(
     tmp_path: Path, matrix: list[list[float]], weighted: bool

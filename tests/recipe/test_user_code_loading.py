@@ -96,6 +96,7 @@ def test_user_file_does_not_shadow_installed_module(tmp_path: Path) -> None:
     assert sys.modules["json"].__name__ == "json"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("text", "facts"),
     [
@@ -145,6 +146,7 @@ def test_same_size_edit_within_one_second_is_detected(tmp_path):
     assert results == [41, 42]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("text", "facts"),
     [

@@ -148,6 +148,7 @@ MALICIOUS_GRAPHS: dict[str, tuple[bytes, str]] = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("attack", MALICIOUS_GRAPHS)
 def test_malicious_graph_is_rejected_quickly_with_little_memory(attack: str) -> None:
     text, reason = MALICIOUS_GRAPHS[attack]

@@ -99,6 +99,7 @@ def test_dp_sgd_clips_per_sample_gradients_of_all_parameters(kind: str) -> None:
     torch.testing.assert_close(update_after_empty_batch, update, atol=1e-6, rtol=0)
 
 
+@pytest.mark.slow
 def test_sample_level_privacy_rejects_graph_that_mixes_samples() -> None:
     mixing_call = GraphCall("mean.dim", ("%0", (0,), True))
     calls = (GraphCall("linear", ("#0", "@w")), mixing_call, GraphCall("sub.Tensor", ("%0", "%1")))

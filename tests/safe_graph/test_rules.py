@@ -247,6 +247,7 @@ def test_every_operation_has_example() -> None:
     }
 
 
+@pytest.mark.slow
 @pytest.mark.sampled(77)
 @pytest.mark.parametrize("example", EXAMPLES, ids=lambda example: example[0])
 def test_inferred_shapes_dtypes_and_samples_match_pytorch(example: tuple[Any, ...]) -> None:
@@ -267,6 +268,7 @@ def test_inferred_shapes_dtypes_and_samples_match_pytorch(example: tuple[Any, ..
         assert "loss" in example[0] or "entropy" in example[0] or example[0] in ("sum", "mean", "kl_div")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("example", MIXING_EXAMPLES, ids=lambda example: example[0])
 def test_mixing_operations_are_detected(example: tuple[Any, ...]) -> None:
     graph, tensors = single_call_graph(*example)

@@ -115,6 +115,7 @@ def keywords(function):
     return [name for name in inspect.signature(function).parameters if name not in ("out", "settings")]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "value", ["nonsense", Path("nonsense"), ["nonsense"], object()], ids=lambda v: type(v).__name__
 )
@@ -124,6 +125,7 @@ def test_simulate_accepts_no_meaningless_argument(name, value):
         p2pfl.simulate(**PAIR | {name: value})
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("value", ["nonsense", Path("nonsense"), 0.5, object()], ids=lambda v: type(v).__name__)
 @pytest.mark.parametrize("name", keywords(p2pfl.sweep))
 def test_sweep_accepts_no_meaningless_argument(tmp_path, name, value):
@@ -131,6 +133,7 @@ def test_sweep_accepts_no_meaningless_argument(tmp_path, name, value):
         p2pfl.sweep(**PAIR | {"out": tmp_path, "workers": 1, name: value})
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", sorted(SETTINGS.keys() - {"classes"}))  # any text is a class, and gets a warning
 def test_simulate_accepts_no_meaningless_setting(name):
     with pytest.raises((P2pflError, UnusedInput)):

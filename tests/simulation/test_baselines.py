@@ -62,7 +62,6 @@ def plain_fedavg(run, weighting="peers", prox=0.0, share=""):
     return models
 
 
-@pytest.mark.slow
 @pytest.mark.sampled(2)
 @pytest.mark.parametrize(
     "engine", [{}, {"model": network}, {"model": network, "batched": False}, {"workers": 2}, {"participation": 0.1}]
@@ -106,6 +105,7 @@ def test_server_leaves_out_a_diverged_client(settings):
     assert any(mentions(warning, "c5", "diverged") for warning in run.summary["warnings"])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("settings", "facts"),
     [

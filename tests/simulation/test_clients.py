@@ -335,6 +335,7 @@ def test_resume_rejects_other_indices(tmp_path):
         p2pfl.simulate(model=linear, train=WHOLE, clients=PARTS | {"north": [1]}, out=tmp_path, resume=True, rounds=2)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("arguments", "kind", "facts"),
     [

@@ -38,6 +38,7 @@ def test_logistic_minimum_matches_scikit_learn():
     assert float(minimum.objective.gradient(minimum.x).norm()) < 1e-14
 
 
+@pytest.mark.slow
 def test_squared_error_minimum_matches_ridge_regression():
     from sklearn.linear_model import Ridge
 

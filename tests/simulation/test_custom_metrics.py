@@ -104,6 +104,7 @@ def test_metric_failure_in_later_round_does_not_stop_run() -> None:
     assert any("ZeroDivisionError" in text and "run continues" in text for text in messages)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("name", "argument"), [("steps", "model"), ("norm", "average")])
 def test_metric_named_like_existing_column_is_rejected(name: str, argument: str) -> None:
     function = {"model": lambda model: 1.0, "average": lambda average: 1.0}[argument]

@@ -166,7 +166,6 @@ def test_model_with_mutable_attribute_trains_sequentially() -> None:
     assert run(with_dropout)[0].facts["trained"] == "one by one"  # batched dropout would draw other masks
 
 
-@pytest.mark.slow
 def test_simulated_time_sums_steps_latency_and_transfers() -> None:
     _, recorder = run(problem(rounds=2, steps=3, step_s="0.1", latency="0.01", bandwidth="0.001"))
     size = recorder.reports[0].share_bytes
@@ -177,7 +176,6 @@ def test_simulated_time_sums_steps_latency_and_transfers() -> None:
     assert recorder.reports[1].wait_s.tolist() == pytest.approx([round_s - 0.3] * 6)
 
 
-@pytest.mark.slow
 def test_report_counts_shares_and_bytes() -> None:
     _, recorder = run(problem(rounds=1))
     report = recorder.reports[0]

@@ -191,7 +191,6 @@ def test_results_are_independent_of_worker_count(name: str, has_fork: bool, monk
             np.testing.assert_array_equal(getattr(a, metric), getattr(b, metric))
 
 
-@pytest.mark.slow
 @pytest.mark.sampled(2)
 @pytest.mark.parametrize("name", RUNS)
 def test_resume_matches_uninterrupted_run(name: str) -> None:

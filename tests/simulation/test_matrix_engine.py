@@ -72,7 +72,6 @@ def initial_vector(case: Problem) -> torch.Tensor:
     return torch.cat([p.detach().reshape(-1) for p in case.build().parameters()])
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("path", PATHS)
 def test_one_round_matches_reference_in_float32(path: str) -> None:
     case = problem(rounds=1, dtype="float32")
@@ -307,7 +306,6 @@ def test_stopped_run_finishes_current_round() -> None:
     assert [report.evaluated for report in recorder.reports] == [False, False, True]  # the final round is evaluated
 
 
-@pytest.mark.slow
 def test_report_metrics_match_formulas() -> None:
     case = problem(rounds=1, schedule=Schedule.of(Topology.from_networkx(nx.star_graph(5), "star")))
     final, recorder = run(case)
@@ -327,7 +325,6 @@ def test_report_metrics_match_formulas() -> None:
     np.testing.assert_allclose(report.neighbor_distance, [distances.mean(), *distances], rtol=1e-10)
 
 
-@pytest.mark.slow
 def test_evaluation_runs_at_interval_and_in_last_round() -> None:
     _, recorder = run(problem(rounds=5, evaluate_every=2))
     assert [report.evaluated for report in recorder.reports] == [False, True, False, True, True]
@@ -335,7 +332,6 @@ def test_evaluation_runs_at_interval_and_in_last_round() -> None:
     assert recorder.reports[0].mean_loss is None
 
 
-@pytest.mark.slow
 def test_averaged_model_is_evaluated() -> None:
     case = problem(rounds=2)
     final, recorder = run(case)

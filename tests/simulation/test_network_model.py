@@ -212,6 +212,7 @@ def test_random_crash_after_join_is_retained() -> None:
     assert [event.kind for event in events if event.peer == 3] == ["join", "crash"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("text", "facts"),
     [

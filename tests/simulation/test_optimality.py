@@ -210,6 +210,7 @@ def test_diagnostics_can_be_turned_off_without_changing_the_models():
     assert skipped.summary["mean_model"]["gradient_norm"] is None
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("fraction", "is_named"), [(0.09, False), (0.11, True)])
 def test_expensive_diagnostics_name_their_switch(monkeypatch, fraction, is_named):
     now, lines = [0.0], []

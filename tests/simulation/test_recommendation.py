@@ -25,6 +25,7 @@ def topology_names(peers, requested=()):
     return [candidate.name for candidate in select_topologies(lambda name: schedule(name, peers, 0), peers, requested)]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("peers", "expected"),
     [
@@ -57,6 +58,7 @@ def test_each_fold_holds_out_different_fifth_of_every_partition():
     assert sorted(np.concatenate(held_out)) == list(range(1438))
 
 
+@pytest.mark.slow
 def test_grouped_folds_hold_out_entire_hospital():
     problem = resolve(Recipe(data="heart", peers=4, alpha=1.0, fold="1/4", model="logistic"))
     train = problem.data.train
@@ -116,6 +118,7 @@ def test_cost_model_with_overlap_takes_longer_of_training_and_exchange():
     assert 5 * costs.round_s(TrialConfig("ring", "gossip", "none", 0.1)) == pytest.approx(run.summary["simulated_s"])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["ring", "exponential", "one-peer-exponential"])
 def test_noise_floor_matches_round_by_round_mixing(name):
     topologies, identity = schedule(name, 8, 0), np.eye(8)
@@ -278,6 +281,7 @@ def test_rounds_fit_time_budget_on_slow_links():
     assert result.round_s * result.recipe.rounds <= 10
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("settings", "pattern"),
     [

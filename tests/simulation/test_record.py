@@ -278,7 +278,6 @@ def save_checkpointed_run(folder: Path, round: int, **settings: Any) -> Problem:
     return resolved
 
 
-@pytest.mark.slow
 def test_checkpoint_round_trips_and_later_rows_are_truncated(tmp_path: Path) -> None:
     resolved = save_checkpointed_run(tmp_path, 2)
     layout = module_layout(resolved.build())

@@ -32,7 +32,6 @@ def class_counts(resolved: Problem, peer: int) -> Counter[int]:
     return Counter(resolved.examples(peer).targets.tolist())
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("alpha", [0.0, 0.3])
 def test_partitions_match_those_of_live_peers(alpha: float) -> None:
     resolved = problem(alpha=alpha, seed=3)
@@ -41,7 +40,6 @@ def test_partitions_match_those_of_live_peers(alpha: float) -> None:
         assert resolved.examples(peer).fingerprint() == live.train.fingerprint()
 
 
-@pytest.mark.slow
 def test_data_seed_affects_only_split_and_init_seed_only_weights() -> None:
     def partition_and_weights(**seeds: int) -> tuple[list[int], float]:
         resolved = problem(seed=5, **seeds)
@@ -103,7 +101,6 @@ def test_column_split_gives_each_peer_one_site(tmp_path: Path) -> None:
     assert [*map(len, sites), len(set().union(*sites))] == [1, 1, 1, 3]
 
 
-@pytest.mark.slow
 def test_pooled_baseline_is_one_peer_with_union_of_partitions() -> None:
     assert [part.tolist() for part in problem(algorithm="pooled").parts] == [list(range(8000))]
     sampled = problem(samples=10)
@@ -274,6 +271,7 @@ def test_column_split_rejects_unknown_column_and_too_few_groups(tmp_path: Path) 
         problem(data=str(file), target="price", split="column:name=site")
 
 
+@pytest.mark.slow
 def test_topology_size_mismatch_and_test_without_train_are_rejected() -> None:
     with pytest.raises(TopologyError, match=naming("10 nodes", "4 peers", "peers=10")):
         resolve(Recipe(peers=4), topology=nx.petersen_graph())

@@ -214,6 +214,7 @@ def test_adaptive_run_resumes_exactly(tmp_path):
     assert torch.equal(whole.vectors, resumed.vectors)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("settings", "facts"),
     [

@@ -66,6 +66,7 @@ def test_all_reduce_without_failures_takes_one_round() -> None:
     assert set(average("all-reduce", peers=512, rounds=50, restarts=20).rounds_below(1e-9)) == {1}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("scheme", "peers", "failure", "exact", "rough"), PUBLISHED)
 def test_groups_and_moshpit_match_published_round_counts(
     scheme: str, peers: int, failure: float, exact: float, rough: float
@@ -260,6 +261,7 @@ def test_million_peer_torus_contracts_variance_as_predicted() -> None:
     assert result.variance[0, 2] / result.variance[0, 0] == pytest.approx(61 / 625, rel=0.02)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("scheme", "topology", "peers", "options", "facts"),
     [

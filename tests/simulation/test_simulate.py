@@ -438,7 +438,6 @@ def test_simulate_works_outside_main_thread() -> None:
     assert len(runs) == 1
 
 
-@pytest.mark.slow
 def test_existing_run_folder_is_not_overwritten(tmp_path: Path) -> None:
     simulate(out=tmp_path)
     with pytest.raises(UsageError, match=naming("already", "output folder", "resume")):
@@ -456,6 +455,7 @@ def test_training_failure_closes_files_and_records_error_in_summary(tmp_path: Pa
     assert simulate().summary["error"] is None
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("settings", "facts"),
     [

@@ -37,6 +37,7 @@ def test_views_of_shared_tensors_stay_shared(shared, snapshot):
     assert rows.data_ptr() % 64 == 0
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("size", [4, 100_000])
 def test_other_tensors_are_private_to_each_copy_and_keep_their_views(snapshot, size):
     values = torch.zeros(size, dtype=torch.bfloat16)
@@ -54,6 +55,7 @@ def test_many_arrays_need_few_descriptors(shared):
     assert len(shared.descriptors) < 25
 
 
+@pytest.mark.slow
 def test_module_keeps_parametrizations_and_gradient_hooks(snapshot):
     layer = nn.utils.parametrizations.weight_norm(nn.Linear(3, 2))
     layer.bias.register_hook(lambda gradient: 3 * gradient)
@@ -68,6 +70,7 @@ def test_function_keeps_its_file_name(snapshot):
     assert snapshot(lambda: 0).load().__code__.co_filename == __file__
 
 
+@pytest.mark.slow
 def test_views_and_mapped_files_are_not_expanded(snapshot, tmp_path):
     table = np.arange(40_000.0).reshape(200, 200)
     np.save(tmp_path / "table.npy", np.asfortranarray(table))
@@ -119,6 +122,7 @@ def has_lock():
 """
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["cached", "imports", "imports_relatively", "looks_up", "assigns", "has_lock"])
 def test_user_modules_are_copied_with_their_current_globals(name, snapshot, tmp_path, monkeypatch, request):
     def unload():

@@ -136,7 +136,6 @@ except OSError as error:
 """
 
 
-@pytest.mark.slow
 @needs_resource_limits
 def test_full_disk_during_write_keeps_old_file(tmp_path: Path) -> None:
     path = tmp_path / "file"

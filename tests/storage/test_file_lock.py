@@ -37,7 +37,6 @@ def test_concurrent_readers_do_not_mistake_each_other_for_holder(tmp_path, share
     assert read_lock_note(tmp_path / "lock") is None
 
 
-@pytest.mark.slow
 def test_held_lock_cannot_be_acquired_and_exposes_its_note(tmp_path):
     holder, other = FileLock(tmp_path / "lock"), FileLock(tmp_path / "lock")
     assert holder.acquire()

@@ -74,6 +74,7 @@ def test_tensors_saved_from_gpu(tmp_path: Path, model: nn.Module, monkeypatch: p
     assert_matches(tmp_path / "w.pt", model)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("content", "facts"),
     [

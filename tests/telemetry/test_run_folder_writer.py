@@ -419,6 +419,7 @@ def test_folder_creation_is_retried(tmp_path: Path) -> None:
     assert p2pfl.load_run(tmp_path / "runs" / "one").events == EVENTS
 
 
+@pytest.mark.slow
 @needs_resource_limits
 def test_sufficient_disk_space_causes_no_warning(tmp_path: Path) -> None:
     assert write_with_size_limit(tmp_path, 1 << 20)[1] == []
