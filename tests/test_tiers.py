@@ -1,10 +1,29 @@
 """Tests for assigning tests to tiers, and for the lock that keeps workers in different phases from overlapping."""
 
+import re
+from pathlib import Path
+
 import pytest
 
 from tests.support.platforms import needs_flock
 from tests.support.scheduling import Phase, PhaseLock
-from tests.support.tiers import evenly_spaced, get_tier
+from tests.support.tiers import COLLECTED_TIERS, evenly_spaced, get_tier
+
+TESTS = Path(__file__).parent
+
+
+def test_every_promise_names_a_fast_test(pytestconfig):
+    """The tier is known only for collected tests. Plain `pytest` collects all of them."""
+    section = (TESTS / "README.md").read_text(encoding="utf-8").partition("\n## Promises\n")[2].partition("\n## ")[0]
+    rows = [line for line in section.splitlines() if line.startswith("| ")][1:]
+    assert rows
+    collected = pytestconfig.stash[COLLECTED_TIERS]
+    for row in rows:
+        tests = re.findall(r"`([\w/]+\.py)::(\w+)`", row)
+        assert tests, f"this promise names no test: {row}"
+        for file, name in tests:
+            assert f"def {name}(" in (TESTS / file).read_text(encoding="utf-8"), f"{file} has no {name}"
+            assert "fast" in collected.get((TESTS / file, name), {"fast"}), f"{name} is not in the fast tier"
 
 
 @pytest.mark.exhaustive

@@ -6,6 +6,7 @@ from pathlib import Path
 import pytest
 
 TIERS = ("fast", "system", "exhaustive")
+COLLECTED_TIERS = pytest.StashKey[dict[tuple[Path, str], set[str]]]()  # of a test's cases, by its file and name
 
 
 def has_file_arguments(config: pytest.Config) -> bool:
@@ -55,6 +56,9 @@ def select_tests(config: pytest.Config, items: list[pytest.Item]) -> None:
             f"these tests have a fault marker but are in the exhaustive tier: {misplaced}. Move them to the fast or "
             "system tier."
         )
+    collected = config.stash.setdefault(COLLECTED_TIERS, {})
+    for item, tier in tiers.items():
+        collected.setdefault((item.path, item.name.partition("[")[0]), set()).add(tier)
     selected = requested_tiers(config)
     config.hook.pytest_deselected(items=[item for item in items if tiers[item] not in selected])
     items[:] = [item for item in items if tiers[item] in selected]
