@@ -45,6 +45,7 @@ def test_each_group_uses_its_best_learning_rate(runs):
     assert [plot.name for plot in setting_sweeps.plot_numeric_settings(result)] == ["over-lr"]
 
 
+@pytest.mark.slow
 def test_best_value_at_grid_boundary_warns(runs):
     result = study([run for run in runs if run.recipe.lr < 1], best="lr")
     assert len(result.best.at_edge) == 2

@@ -18,6 +18,8 @@ from p2pfl.data.sources.load import load_data
 from p2pfl.learning.learner import default_loss
 from p2pfl.learning.models.named import build_model
 
+pytestmark = pytest.mark.slow
+
 
 def observe_step(model: nn.Module, inputs: torch.Tensor, targets: torch.Tensor, **options: float) -> ObservedStep:
     """Return the training step on these samples, observed without noise."""
@@ -91,7 +93,6 @@ class TestFirstLayer:
 
 
 class TestLabels:
-    @pytest.mark.slow
     @pytest.mark.parametrize("bias", [True, False])
     def test_every_class_is_inferred(self, bias: bool) -> None:
         torch.manual_seed(0)
@@ -183,7 +184,6 @@ class TestSimilarity:
 
 
 class TestMembership:
-    @pytest.mark.slow
     def test_auc_matches_scikit_learn(self) -> None:
         from sklearn.metrics import roc_auc_score  # imported here because the import takes seconds
 

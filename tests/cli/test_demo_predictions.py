@@ -15,6 +15,8 @@ from p2pfl.learning.models.named import build_model
 from p2pfl.storage.models.model_files import save_model
 from p2pfl.vectors.layout import module_layout
 
+pytestmark = pytest.mark.slow
+
 PAIN = ("asymptomatic", "atypical angina", "non-anginal", "typical angina")
 
 
@@ -83,14 +85,12 @@ def test_entered_patient_gets_predictions_alone_and_together(tmp_path, monkeypat
     assert "not medical advice" in output
 
 
-@pytest.mark.slow
 def test_unknown_patient_values_are_treated_as_missing(tmp_path):
     folder = write_finished_demo(tmp_path, "north", "North Hospital", load_data("heart"))
     alone, together = predict_probabilities(folder, {"age": 58.0, "cholesterol": None, "ecg": None})["North Hospital"]
     assert (alone, together) == (pytest.approx(0.5), pytest.approx(0.8808, abs=1e-4))
 
 
-@pytest.mark.slow
 def test_custom_models_are_used_for_predictions(tmp_path):
     code = "from torch import nn\ndef f(shape, outputs): return nn.Sequential(nn.Flatten(), nn.Linear({}, outputs))\n"
     (tmp_path / "own.py").write_text(code.format("__import__('math').prod(shape)"))
@@ -112,7 +112,6 @@ def test_range_of_predictions_is_printed():
     assert re.search(r"(?s)\b70 percentage points\D*alone\D*\b1\b\D*together", console.file.getvalue())
 
 
-@pytest.mark.slow
 def test_confused_digits_are_printed_per_voice(tmp_path):
     data = load_data("spoken-digits:each=20")
     folder = write_finished_demo(tmp_path, "voice-1", "voice 1", data)

@@ -331,6 +331,7 @@ def test_regression_errors_are_in_target_units(run: Run, houses: TrainedModel, t
     assert "".join(out.split()).startswith("".join(expected.split()))  # the path may be wrapped
 
 
+@pytest.mark.slow
 def test_regression_reports_r_squared(run: Run, houses: TrainedModel, tmp_path: Path) -> None:
     table = tmp_path / "many.csv"
     rows = [(a, b) for a in range(10) for b in range(1, 5)]
@@ -381,6 +382,7 @@ def test_file_declaring_oversized_model_is_rejected(run: Run, digits: TrainedMod
 # predict
 
 
+@pytest.mark.slow
 def test_paper_scan_is_inverted_with_notice(run: Run, digits: TrainedModel, digit: tuple[Path, Path, str]) -> None:
     mnist, scan, label = digit
     code, out, err = run("predict", digits.file, mnist, scan, "--json")

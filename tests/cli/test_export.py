@@ -18,6 +18,8 @@ from p2pfl.budget.source import ReleaseSource
 from tests.support.clinic import SEEN, write_clinic_model, write_image_model
 from tests.support.messages import mentions
 
+pytestmark = pytest.mark.slow
+
 Run = Callable[..., tuple[int, str, str]]
 MODEL = Path("run/models/alice.safetensors")
 ROWS = {

@@ -9,6 +9,8 @@ from typer.testing import CliRunner
 from p2pfl.cli.app import app
 from p2pfl.recipe.settings import SETTINGS
 
+pytestmark = pytest.mark.slow
+
 COMMANDS_WITH_MANY_OPTIONS = ("start", "demo", "simulate", "sweep", "propose")
 
 OutputOf = Callable[..., str]
@@ -46,14 +48,12 @@ def test_short_help_fits_two_screens_and_counts_hidden_options(output_of: Output
     assert "more options" not in full
 
 
-@pytest.mark.slow
 def test_simulate_full_help_describes_every_setting(output_of: OutputOf) -> None:
     full = output_of("simulate", "--help-all", columns=400)
     assert flags(full) >= {name.replace("_", "-") for name in SETTINGS}
     assert [entry.name for entry in SETTINGS.values() if entry.about.text.removesuffix(".") not in full] == []
 
 
-@pytest.mark.slow
 def test_short_help_shows_first_sentence_and_default(output_of: OutputOf) -> None:
     first = "Passes over the local data per round"
     assert f"{first} [default: 1].\n" in output_of("start", "--help", columns=200)

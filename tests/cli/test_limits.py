@@ -20,6 +20,8 @@ from p2pfl.recipe.text_files import TomlLimitError, parse_toml
 from p2pfl.recipe.topology_files import load_topology
 from tests.support.containers import use_container
 
+pytestmark = pytest.mark.slow
+
 Run = Callable[..., tuple[int, str, str]]
 
 DEEP = "[" * 5000 + "]" * 5000
@@ -121,7 +123,6 @@ def test_parse_toml_rejects_deep_nesting_and_long_integers(text: str) -> None:
         parse_toml(text)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     "template",
     [
@@ -159,7 +160,6 @@ def test_edge_list_size_is_limited_by_memory(monkeypatch: pytest.MonkeyPatch, tm
         load_topology(file)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     "spec",
     [
@@ -203,7 +203,6 @@ def test_deeply_nested_preprocessing_file_error_names_the_file(tmp_path: Path) -
         read_preprocessing_file(tmp_path / "deep.toml")
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("name", named.NAMES)
 def test_every_topology_rejects_too_many_peers(name: str) -> None:
     with pytest.raises(TopologyError, match="50,000,000"):
@@ -239,13 +238,11 @@ def test_python_api_has_the_same_limits(tmp_path: Path) -> None:
         p2pfl.sweep(grid={name: list(range(1, 64)) for name in ("seed", "rounds", "epochs")}, out=tmp_path)
 
 
-@pytest.mark.slow
 def test_shard_count_is_limited_by_sample_count(run: Run) -> None:
     status, _, err = run("simulate", "--data", "digits", "--peers", "2", "--split", f"shards:each={10**12}")
     assert (status, "1438" in err) == (2, True)
 
 
-@pytest.mark.slow
 @pytest.mark.sampled(1)
 @pytest.mark.parametrize("peers", [2, 64])
 def test_huge_batch_size_trains_on_the_full_batch(peers: int) -> None:

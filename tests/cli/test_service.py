@@ -29,6 +29,8 @@ from p2pfl.vectors.layout import module_layout
 from tests.support.messages import naming
 from tests.support.platforms import IS_WINDOWS, needs_service_manager
 
+pytestmark = pytest.mark.slow
+
 SPEC_WITH_SPECIAL_CHARACTERS = ServiceSpec(
     name="p2pfl-lab-ann",
     description="p2pfl: ann, 100 %",
@@ -98,7 +100,6 @@ def test_service_names_are_ascii_and_unique() -> None:
     assert all(name.isascii() and " " not in name and "/" not in name for name in names)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("manager", "usage_status", "retry_status"),
     [(None, 2, 2), ("systemd", 2, 1), ("launchd", 0, 1)],
@@ -115,7 +116,6 @@ def test_retryable_errors_have_distinct_exit_status_in_service(
     assert status_of("start", "--insecure", "--data", "/not/mounted/yet.csv") == retry_status
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(("manager", "status"), [(None, 0), ("systemd", 143), ("launchd", 143)])
 def test_service_stopped_by_signal_exits_with_restart_status(
     monkeypatch: pytest.MonkeyPatch, tmp_path: Path, manager: str | None, status: int

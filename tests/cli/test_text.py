@@ -14,6 +14,8 @@ from p2pfl.storage.models.model_files import ModelMetadata, save_model
 from p2pfl.vectors.layout import module_layout
 from tests.support.messages import mentions
 
+pytestmark = pytest.mark.slow
+
 WORDS = ["i", "you", "like", "drink", "tea", "coffee", "good", "bad", "is", "not"]
 
 
@@ -75,7 +77,6 @@ def test_predict_returns_next_words(run, next_word_model):
     assert len(predictions[0]["top"]) == 3
 
 
-@pytest.mark.slow
 def test_predict_accepts_text_that_is_not_valid_path(run, next_word_model):
     predictions = run_json(run, "predict", next_word_model, f"{'You drink coffee, ' * 50} I like", "~ I like")[
         "predictions"
@@ -83,7 +84,6 @@ def test_predict_accepts_text_that_is_not_valid_path(run, next_word_model):
     assert [entry["label"] for entry in predictions] == ["tea", "tea"]
 
 
-@pytest.mark.slow
 def test_predict_continues_text_from_end_of_file(run, next_word_model, folder):
     (folder / "begun.txt").write_bytes("Not tea.\r\nI like\r\n".encode("utf-16"))
     (prediction,) = run_json(run, "predict", next_word_model, str(folder / "begun.txt"), "--top", "1")["predictions"]
@@ -97,7 +97,6 @@ def test_predict_classifies_strings_and_table_rows(run, classifier, folder):
     assert (predictions[0]["input"], predictions[1]["row"], len(predictions)) == ("tea is BAD", 2, 81)
 
 
-@pytest.mark.slow
 def test_evaluate_reports_next_word_accuracy(run, next_word_model, folder):
     result = run_json(run, "evaluate", next_word_model, "--data", f"{folder}/notes.txt")
     assert result["task"] == "next word"
@@ -109,7 +108,6 @@ def test_evaluate_reports_next_word_accuracy(run, next_word_model, folder):
     assert "top-3 accuracy 100.0 %" in " ".join(out.split())
 
 
-@pytest.mark.slow
 def test_evaluate_scores_text_classifier(run, classifier, folder):
     result = run_json(run, "evaluate", classifier, "--data", f"{folder}/reviews.csv:text=text", "--target", "kind")
     assert (result["accuracy"], result["labels"]) == (1, ["bad", "good"])

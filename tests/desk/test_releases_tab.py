@@ -24,6 +24,8 @@ from p2pfl.privacy.release_chain import Release
 from tests.support.messages import mentions
 from tests.support.proposals import NO_NOISE_POLICY, NOW, OTHER, SCIENTIST, WEIGHTS, proposal, request
 
+pytestmark = pytest.mark.slow
+
 BEN, CLEO = "b" * 52, "c" * 52
 MANUAL_APPROVAL_POLICY = 'recipes = ["train"]\nnoise = false\n'
 
@@ -169,7 +171,6 @@ def test_local_run_is_listed_with_its_recipients(overview):
     assert "column names" in release["notes"][-1]
 
 
-@pytest.mark.slow
 def test_budget_shows_usage_and_limit_can_be_changed(overview):
     set_limit("scans", Limit(epsilon=10.0))
     log_release(queue_request())
@@ -192,7 +193,6 @@ def test_budget_shows_usage_and_limit_can_be_changed(overview):
             run_action("limit", data="scans", epsilon=invalid)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("policy", "texts"),
     [
@@ -232,7 +232,6 @@ def test_tampered_log_is_reported_without_raising():
     assert mentions(state["trouble"], "line 1", "modified")
 
 
-@pytest.mark.slow
 def test_entries_are_grouped_by_request_and_exported_individually():
     entry = ReleaseLogEntry(
         time=NOW.isoformat(), request="r", data="scans", proposer=SCIENTIST, round=0, recipients=(BEN,)

@@ -24,6 +24,8 @@ from tests.support.fits import (
 )
 from tests.support.messages import mentions, naming
 
+pytestmark = pytest.mark.slow
+
 SURVIVAL = "Surv(months, died)"
 OUTCOMES = {"linear": "visits", "logistic": "died", "poisson": "visits", "cox": SURVIVAL}
 
@@ -111,7 +113,6 @@ def test_criteria_derived_columns_and_strata():
     ]
 
 
-@pytest.mark.slow
 def test_site_without_events_does_not_affect_an_adjusted_model():
     table = survival_table(400)
     expected = run_study(table, ("logistic", "died ~ smoker"))["0"].table
@@ -120,12 +121,10 @@ def test_site_without_events_does_not_affect_an_adjusted_model():
     pd.testing.assert_frame_equal(result.table, expected, rtol=1e-9)
 
 
-@pytest.mark.slow
 def test_single_fit_says_that_it_does_not_adjust():
     assert mentions(" ".join(run_fit(survival_table(400), "logistic", "died ~ smoker").notes), "not adjust for site")
 
 
-@pytest.mark.slow
 def test_flow_tells_undeclared_values_from_empty_cells_and_merges_small_counts():
     table = survival_table(400)
     table.loc[:11, "arm"], table.loc[20:34, "arm"] = "typo", None
@@ -142,7 +141,6 @@ def test_flow_tells_undeclared_values_from_empty_cells_and_merges_small_counts()
     assert run_fit(table, "baseline", "~ arm").table.set_index("level")["count"]["others"] == 12
 
 
-@pytest.mark.slow
 def test_few_empty_cells_in_table_one_do_not_cost_a_model_many_patients():
     table = survival_table(400)
     for k in range(4):
@@ -152,7 +150,6 @@ def test_few_empty_cells_in_table_one_do_not_cost_a_model_many_patients():
     assert study["0"].table.query("group == 'all'")["count"].tolist() == [400, 364, 364, 364, 364]
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(("criterion", "withholds"), [("age < 76", False), ("row > 0", True)])
 def test_sensitivity_analysis_is_not_refused(criterion, withholds):
     table = survival_table(600).assign(row=np.arange(600))
@@ -162,7 +159,6 @@ def test_sensitivity_analysis_is_not_refused(criterion, withholds):
     assert len(table.query(criterion)) - study["1"].rows in (range(9, 60) if withholds else [0])
 
 
-@pytest.mark.slow
 def test_large_arm_with_few_events_is_not_merged_and_a_small_one_without_events_is():
     table = survival_table(600)
     low = table.index[table["arm"] == "low"]
@@ -174,7 +170,6 @@ def test_large_arm_with_few_events_is_not_merged_and_a_small_one_without_events_
     assert mentions(" ".join(merged.notes), "fewer than 10 patients (overall, or with died = 1)")
 
 
-@pytest.mark.slow
 def test_minimums_count_patients():
     table = survival_table(400).assign(patient=np.arange(400), flag=np.arange(400) < 5)
     visits = table.loc[table.index.repeat(4)]
@@ -196,7 +191,6 @@ def test_small_categories_are_merged_or_withheld():
     assert "secret" not in repr(run_fit(table, "linear", "age ~ arm"))
 
 
-@pytest.mark.slow
 def test_code_that_is_rare_only_at_each_site_is_not_merged_into_another():
     codes = np.repeat([0, 1, 2], [8, 12, 12])
     table = survival_table(128).assign(hospital=np.arange(128) // 32, code=np.tile(codes, 4))
@@ -206,7 +200,6 @@ def test_code_that_is_rare_only_at_each_site_is_not_merged_into_another():
     assert "fewer than 10 patients" not in study.methods
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("per_site", "terms"),
     [
@@ -227,7 +220,6 @@ def test_codes_are_merged_only_with_their_neighbors(per_site, terms):
     assert "Reference categories: stage (merged) = 1 or 2." in result.notes
 
 
-@pytest.mark.slow
 def test_cox_model_needs_ten_censored_rows_overall_and_in_each_category_of_an_interaction():
     """With tied times, a single censored row has about the value mean - coefficient / standard error ** 2."""
     table = survival_table(400).assign(smoker=np.arange(400) % 2, died=1)
@@ -246,7 +238,6 @@ def test_cox_model_needs_ten_censored_rows_overall_and_in_each_category_of_an_in
     assert "unreliable" not in repr(result)
 
 
-@pytest.mark.slow
 def test_table_one_of_a_trial_within_a_registry_has_all_its_patients():
     table = survival_table(400).assign(lab=np.cos(np.arange(400)), grade=np.arange(400) % 40 // 19)
     table.loc[300:, ["smoker", "age", "lab", "visits", "months"]] = None
@@ -256,7 +247,6 @@ def test_table_one_of_a_trial_within_a_registry_has_all_its_patients():
     assert mentions(study.methods, "merged into 'others': grade (1 or any rare value)")
 
 
-@pytest.mark.slow
 def test_complete_cases_are_tried_after_the_last_alternative(monkeypatch):
     monkeypatch.setattr("p2pfl.fits.guards.selection._MAX_ALTERNATIVES", 0)
     table = survival_table(400)
@@ -264,7 +254,6 @@ def test_complete_cases_are_tried_after_the_last_alternative(monkeypatch):
     assert run_study(table, ("linear", "visits ~ age"), ("linear", "visits ~ smoker"))["1"].rows == 398
 
 
-@pytest.mark.slow
 def test_median_survival_is_in_the_interval_of_the_pooled_one():
     table = survival_table(600)
     for each in run_fit(table, "kaplan-meier", f"{SURVIVAL} ~ arm", (0, 60, 60)).medians:
@@ -292,7 +281,6 @@ def test_median_of_a_small_group_without_survivors_has_a_wide_interval():
     assert median.low <= 50 < median.median == 90 < 140 <= median.high
 
 
-@pytest.mark.slow
 def test_median_stays_right_if_an_earlier_grid_hides_most_times():
     rng = np.random.default_rng(38)
     death, dropout = rng.exponential(20, 600), rng.uniform(0, 25, 600)
@@ -322,7 +310,6 @@ def at_one_site(**changes):
     return [first.assign(**changes), *others]
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     "recode", [lambda t: t["smoker"] + 1, lambda t: 2 * t["smoker"] - 1, lambda t: 1 + (t.index < 20)]
 )
@@ -331,7 +318,6 @@ def test_binary_column_with_two_codings_is_refused(recode):
         run_fit(at_one_site(smoker=recode), "linear", "age ~ smoker")
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("column", "change", "warning"),
     [
@@ -348,7 +334,6 @@ def test_what_an_owner_notices_reaches_the_scientist(column, change, warning):
     assert any(mentions(note, repr(column), warning) for note in notes) if warning else not notes
 
 
-@pytest.mark.slow
 def test_overlapping_declared_categories_are_united():
     parts = [
         part.assign(ward=pd.Categorical(np.resize(list(wards), len(part))))
@@ -359,7 +344,6 @@ def test_overlapping_declared_categories_are_united():
     np.testing.assert_allclose(result.table["coefficient"], [pooled["a"], *(pooled.iloc[1:] - pooled["a"])])
 
 
-@pytest.mark.slow
 def test_different_declared_units_are_refused():
     units = zip(at_one_site(), ("years", "Years", "", "months"), strict=True)
     parts = [LocalTable(part, declared={"age": Column(name="age", unit=unit)}) for part, unit in units]
@@ -367,7 +351,6 @@ def test_different_declared_units_are_refused():
         run_fit(parts, "linear", "visits ~ age")
 
 
-@pytest.mark.slow
 def test_refused_plan_names_its_analysis_and_records_nothing():
     table = survival_table(400).assign(gaps=lambda table: table["age"].where(table.index > 0))
     with pytest.raises(FitError, match=naming("'0'", "collinear", "'1'", "age > 99", "No result")):

@@ -5,6 +5,8 @@ import pytest
 
 from p2pfl.grid.catalog.column_advice import known_range, suggest_range
 
+pytestmark = pytest.mark.slow
+
 RNG = np.random.default_rng(0)
 
 

@@ -133,6 +133,7 @@ def test_common_model_gives_skewed_ring_the_accuracy_of_its_mean_model() -> None
     assert common.summary["accuracy"]["worst"] == pytest.approx(expected, abs=1e-6)
 
 
+@pytest.mark.slow
 @pytest.mark.sampled(1)
 @pytest.mark.parametrize("algorithm", ["gossip", "alone"])
 def test_resumed_simulation_keeps_a_best_round_from_before_the_stop(algorithm, tmp_path) -> None:

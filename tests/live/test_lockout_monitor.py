@@ -20,6 +20,8 @@ from tests.support.messages import mentions, naming
 from tests.support.tls_hosts import NEXT_KEY, REMOTE_IDENTITY, tls_host
 from tests.support.transports import NETWORK, RecordingHost, close_reason, credentials, run
 
+pytestmark = pytest.mark.slow
+
 LIMITS = TransportLimits(idle_s=0.4, stall_s=1, connect_s=2, retired_key_grace_s=0.8)
 MEMBER_ADDRESS = "192.0.2.1:7470"
 

@@ -73,7 +73,7 @@ def test_epochs_end_with_shared_weights_despite_overlap():
     assert_balanced(sites)
 
 
-@pytest.mark.parametrize("topology", [pytest.param(None, marks=pytest.mark.fast), "ring"])
+@pytest.mark.parametrize("topology", [None, "ring"])
 def test_weighting_by_examples_gives_the_weighted_mean(topology):
     sites, futures = run_sites(train_epochs, (30, 10), weighting="examples", topology=topology)
     assert torch.allclose(*results(*futures)) == (topology is None)

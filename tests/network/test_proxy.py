@@ -20,6 +20,8 @@ from tests.support.members import members, until
 from tests.support.skipping_clock import run_with_simulated_clock
 from tests.support.transports import credentials, random_bytes, run
 
+pytestmark = pytest.mark.slow
+
 FAR_ADDRESS = "far.invalid:443"  # only the proxy knows this name
 
 
@@ -87,7 +89,6 @@ def test_proxy_url_is_read_as_people_write_it(monkeypatch, url, address, login):
     assert "ann" not in f"{configured_proxy()} {configured_proxy()!r}"
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("no_proxy", "address", "uses_proxy"),
     [
@@ -148,7 +149,6 @@ def test_peer_behind_a_slow_proxy_is_called_back_and_forwarded(monkeypatch):
     run(scenario())
 
 
-@pytest.mark.slow
 def test_slow_name_lookup_does_not_count_against_the_limits_of_a_connection(monkeypatch):
     async def scenario():
         async with members() as start:
@@ -195,7 +195,6 @@ def test_neither_route_holds_up_the_other(monkeypatch, proxy_s, refuses, direct_
     assert run_with_simulated_clock(scenario()) == expected
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("response", "cause"),
     [
@@ -224,7 +223,6 @@ def test_proxy_is_named_as_the_cause_without_its_password(monkeypatch, response,
     run(scenario())
 
 
-@pytest.mark.slow
 def test_rejected_password_is_sent_three_times_in_half_an_hour(monkeypatch):
     clock = SimpleNamespace(now=0, monotonic=lambda: clock.now)
     monkeypatch.setattr(proxy_logins, "time", clock)
@@ -275,7 +273,6 @@ def test_address_is_dialed_directly_after_the_proxy_has_intercepted_it(monkeypat
     run(scenario())
 
 
-@pytest.mark.slow
 def test_silent_address_of_a_host_name_does_not_block_the_next_one(monkeypatch):
     async def scenario():
         async with members() as start:

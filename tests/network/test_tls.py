@@ -326,6 +326,7 @@ def test_banned_peer_rejection_records_peer_id() -> None:
     run(scenario())
 
 
+@pytest.mark.slow
 def test_connected_peer_is_disconnected_when_banned() -> None:
     async def scenario() -> None:
         server_credentials = credentials(1)

@@ -26,6 +26,8 @@ from p2pfl.page.runs.event_feed import EventFeed
 from p2pfl.page.runs.run_view import RunView, RunViewUpdate
 from tests.support.messages import mentions
 
+pytestmark = pytest.mark.slow
+
 NAMES = ("alice", "bob", "carol", "dave")
 IDS = tuple(f"id-{name}" for name in NAMES)
 RING = {"topology": "ring", "rounds": 10, "seed": 0}

@@ -15,6 +15,8 @@ from p2pfl.storage.run_lock import lock_run_folder
 from p2pfl.telemetry.run_folder.writer import RunFolderSink
 from tests.support.messages import mentions
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture(scope="module")
 def simulation_folder(tmp_path_factory):
@@ -56,7 +58,6 @@ def start_live_run(folder, *names: str) -> RunFolderSink:
     return sink
 
 
-@pytest.mark.slow
 def test_finished_simulation_has_peers_links_metrics_and_results(simulation_folder) -> None:
     update = load_snapshot(simulation_folder)
     metadata = update.run
@@ -129,7 +130,6 @@ def test_single_peer_run_is_shown_as_that_peers_page(tmp_path) -> None:
     assert update.cells["peer"] == [0.0]
 
 
-@pytest.mark.slow
 def test_headline_shows_progress_of_running_baseline(simulation_folder, simulation_copy) -> None:
     assert load_snapshot(simulation_copy).run["headline"] == ""
     baseline = simulation_copy / "references" / "alone"
@@ -141,7 +141,6 @@ def test_headline_shows_progress_of_running_baseline(simulation_folder, simulati
     assert load_snapshot(simulation_copy).run["headline"] == headline
 
 
-@pytest.mark.slow
 def test_killed_simulation_is_shown_as_interrupted(simulation_copy) -> None:
     mark_killed(simulation_copy)
     with (simulation_copy / "metrics.csv").open("ab") as file:

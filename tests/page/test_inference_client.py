@@ -27,6 +27,8 @@ from tests.support import programs
 from tests.support.messages import mentions, naming
 from tests.support.platforms import SIGKILL, needs_posix_file_names
 
+pytestmark = pytest.mark.slow
+
 SEVEN = [[[10, 10], [40, 10], [22, 50]]]  # small and off-center
 ONE = [[[200, 20], [196, 260]]]
 
@@ -135,7 +137,6 @@ def test_form_fields_match_table_columns(days_model):
     ]
 
 
-@pytest.mark.slow
 def test_single_file_with_graph_supports_inference_without_code(days_model, tmp_path):
     model, metadata = load_model(days_model), read_model_metadata(Path(days_model))
     graph, weights = export(model, torch.zeros(2, 4))
@@ -162,7 +163,6 @@ def test_predict_command_quotes_control_characters_in_path(tmp_path):
     )
 
 
-@pytest.mark.slow
 def test_digit_model_accepts_drawings_files_and_test_samples(digits_model):
     description = InferenceClient(Path(digits_model).parents[1]).describe_models()
     expected = {
@@ -189,7 +189,6 @@ def test_drawn_digit_is_recognized_at_any_size_and_position(digits_model, stroke
     assert response["seen"].startswith("data:image/png;base64,")
 
 
-@pytest.mark.slow
 def test_response_includes_local_only_prediction(digits_model, tmp_path):
     mislabeled = save_digits(tmp_path / "alice.safetensors", labels=tuple("abcdefghij"))
     response = run_query(digits_model, alone=mislabeled, strokes=SEVEN)
@@ -279,7 +278,6 @@ def heart_model(tmp_path_factory):
     return save(tmp_path_factory.mktemp("run") / "models" / "cleveland.safetensors", model, **metadata)
 
 
-@pytest.mark.slow
 def test_held_out_patient_can_be_sampled_and_resubmitted(heart_model):
     description = InferenceClient(Path(heart_model).parents[1]).describe_models()
     assert description["examples"] is True
@@ -309,7 +307,6 @@ def test_custom_table_named_heart_is_not_treated_as_built_in(tmp_path):
     assert [set(field) for field in description["fields"]] == [{"name", "mean", "std"}]
 
 
-@pytest.mark.slow
 def test_confusion_matrix_uses_recordings_of_peers_speaker(tmp_path):
     data = load_data("spoken-digits:each=20")
     model = build_model("logistic", data.input_shape, 10)
@@ -326,7 +323,6 @@ def test_confusion_matrix_uses_recordings_of_peers_speaker(tmp_path):
     assert response["together"]["right"] == pytest.approx(counts[7][7] / 480)
 
 
-@pytest.mark.slow
 def test_next_word_suggestions_come_from_counts_and_each_model(tmp_path):
     data = load_data("chats:writers=2")
     model = build_model("log-bilinear", data.input_shape, data.outputs)

@@ -14,6 +14,8 @@ from p2pfl.graphs.topology import Topology
 from p2pfl.recipe.topology_files import load_topology
 from tests.support.messages import naming
 
+pytestmark = pytest.mark.slow
+
 RING_WEIGHTS = [[0.4, 0.3, 0, 0.3], [0.3, 0.4, 0.3, 0], [0, 0.3, 0.4, 0.3], [0.3, 0, 0.3, 0.4]]
 RING_ADJACENCY = [[0, 1, 0, 1], [1, 0, 1, 0], [0, 1, 0, 1], [1, 0, 1, 0]]
 
@@ -29,7 +31,6 @@ def test_edge_list_with_comments_is_loaded(tmp_path: Path, suffix: str) -> None:
     assert load_topology(path, 4) == Topology("mine", 4, ((0, 1), (1, 3), (2, 3)))
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     "text",
     [
@@ -147,7 +148,6 @@ def test_distance_weights_are_ignored_with_warning(tmp_path: Path) -> None:
     assert topology == Topology("t", 3, ((0, 1), (1, 2)))
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(("matrix", "weighted"), [(RING_WEIGHTS, True), (RING_ADJACENCY, False)])
 def test_matrix_saved_by_numpy_scipy_or_pandas_is_loaded(
     tmp_path: Path, matrix: list[list[float]], weighted: bool

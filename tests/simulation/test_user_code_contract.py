@@ -18,6 +18,8 @@ from p2pfl.simulation.sweeps import jobs, processes
 from tests.support.messages import mentions
 from tests.support.stateful_sweep import assert_same_results, write_project
 
+pytestmark = pytest.mark.slow
+
 INPUTS = torch.randn(48, 3, generator=torch.Generator().manual_seed(0))
 SAMPLES = INPUTS, (INPUTS[:, 0] > 0).long()
 SMALL = {"train": SAMPLES, "test": SAMPLES, "model": "logistic", "peers": 4, "rounds": 2, "diagnostics": False}
@@ -99,7 +101,6 @@ class Counting:
         return {"slot": self.calls, "in_class": Counting.in_class}
 
 
-@pytest.mark.slow
 def test_every_kind_of_state_is_fresh_in_the_next_run():
     in_closure = 0
     array, tensor, graph = np.zeros(1), torch.zeros(1), nx.Graph()
@@ -125,7 +126,6 @@ def test_every_kind_of_state_is_fresh_in_the_next_run():
     assert first["value1"] == first["slot"] == in_closure
 
 
-@pytest.mark.slow
 def test_user_keeps_the_logs_of_all_runs_and_their_own_changes():
     log, by_peer, options = [], collections.defaultdict(list), {"scale": 1, "calls": 0}
 
@@ -144,7 +144,6 @@ def test_user_keeps_the_logs_of_all_runs_and_their_own_changes():
     assert by_peer == {peer: [1, 1] for peer in range(4)}
 
 
-@pytest.mark.slow
 def test_user_keeps_the_items_that_each_run_has_set():
     rows, columns, overwritten = np.zeros((2, 2)), torch.zeros(2, 2), np.zeros((2, 2))
     slots, prepared, added = [None, None], {0: None, 1: None}, {}
@@ -161,7 +160,6 @@ def test_user_keeps_the_items_that_each_run_has_set():
     assert overwritten.tolist() == [[1, 0], [0, 1]]
 
 
-@pytest.mark.slow
 def test_worker_hides_the_changes_of_a_run_from_other_functions(tmp_path):
     calls = []
 
@@ -183,7 +181,6 @@ def test_model_function_receives_its_inputs_in_any_order():
     assert run.vectors.shape == (4, 3 * 2 + 2)
 
 
-@pytest.mark.slow
 def test_other_code_reads_what_an_earlier_run_has_recorded():
     graphs = []
 
@@ -195,7 +192,6 @@ def test_other_code_reads_what_an_earlier_run_has_recorded():
     assert simulate(topology=lambda round: graphs[round]).edges.equals(recorded.edges)
 
 
-@pytest.mark.slow
 def test_two_lambdas_are_different_code():
     seen = []
     simulate(topology=lambda peers: seen.append(nx.star_graph(peers - 1)) or seen[0], rounds=1)
@@ -254,7 +250,6 @@ def test_unknown_parameter_lists_the_available_names(settings, names):
     assert mentions(str(error.value), "rond", *names)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("engine", ["matrix", "event"])
 def test_memory_survives_a_resume_between_two_evaluations(tmp_path, engine):
     def total(average, memory):
@@ -268,7 +263,6 @@ def test_memory_survives_a_resume_between_two_evaluations(tmp_path, engine):
     assert not warnings_about(resumed, "checkpoint")
 
 
-@pytest.mark.slow
 def test_resume_names_the_state_that_it_lacks(tmp_path):
     turns = [0]
 
@@ -316,7 +310,6 @@ class Remembering(nn.Linear):
         return super().forward((inputs - self.center) / self.table) * (2 if self.steps > 50 else 1)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["steps", "center", "table", "cache", "saved"])
 def test_run_names_the_model_state_that_evaluation_lacks(kind):
     run = simulate(model=Remembering(kind), rounds=1, buffers="mix")
@@ -324,7 +317,6 @@ def test_run_names_the_model_state_that_evaluation_lacks(kind):
     assert [f"model.{kind}" in text for text in found] == ([] if kind in ("cache", "saved") else [True])
 
 
-@pytest.mark.slow
 def test_state_that_peers_share_gives_one_result_with_any_number_of_workers():
     rng = np.random.default_rng(0)
 
@@ -336,13 +328,11 @@ def test_state_that_peers_share_gives_one_result_with_any_number_of_workers():
     assert warnings_about(two, "rng")
 
 
-@pytest.mark.slow
 def test_iterator_is_named():
     counter = itertools.count()
     assert warnings_about(simulate(metrics=lambda average: next(counter), rounds=1), "counter")
 
 
-@pytest.mark.slow
 def test_data_file_that_seeds_itself_gives_the_data_of_a_live_peer(tmp_path):
     source = "import torch\ntorch.manual_seed(3)\ndef data():\n    pair = torch.randn(8, 2), torch.arange(8) % 2\n"
     (tmp_path / "own.py").write_text(source + "    return pair, pair\n", encoding="utf-8")
