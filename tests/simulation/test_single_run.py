@@ -87,9 +87,10 @@ def test_other_averages_equal_those_by_hand(settings, mix):
     torch.testing.assert_close(simulate(**settings).vectors, train_by_hand(mix))
 
 
-def test_adamw_of_auto_equals_that_of_pytorch():
-    run = simulate(topology="ring", optimizer="adamw:weight_decay=0.2")
-    torch.testing.assert_close(run.vectors, train_by_hand(RING.matmul, partial(torch.optim.AdamW, weight_decay=0.2)))
+@pytest.mark.parametrize(("name", "optimizer"), [("sgd", torch.optim.SGD), ("adamw", torch.optim.AdamW)])
+def test_weight_decay_equals_that_of_pytorch(name, optimizer):
+    run = simulate(topology="ring", optimizer=f"{name}:weight_decay=0.2")
+    torch.testing.assert_close(run.vectors, train_by_hand(RING.matmul, partial(optimizer, weight_decay=0.2)))
 
 
 def test_common_model_is_the_mean_and_the_baseline_trains_alone():
