@@ -47,7 +47,7 @@ def test_matrix_engine_matches_event_engine_on_all_paths(case: str, share: str) 
         options["compressor"] = "random-k:fraction=.3"
     task = problem(share=share, dtype="float64", workers=1, **options)
     expected, expected_recorder = run(task)
-    for path in ("stacked", "dense", "vectorized", "learners"):
+    for path in ("stacked", "vectorized", "learners"):
         recorder = EventRecorder()
         actual = MatrixEngine(path).run(task, recorder, InitialState(0))
         assert (actual.vectors - expected.vectors).abs().max() < 1e-10

@@ -49,9 +49,7 @@ def own_model(name, workers=1):
     return elapsed(run, workers)
 
 
-def simulation(data, workers=1, is_repeated=False, **settings):
-    if not is_repeated:
-        batches._cached_permutation.cache_clear()
+def simulation(data, workers=1, **settings):
     return elapsed(partial(p2pfl.simulate, train=load_data(data), workers=workers, progress=False, **settings), workers)
 
 
@@ -133,11 +131,10 @@ WORKLOADS = {
     "four-peers-wall": partial(simulation, "mnist10k", workers=0, peers=4, alpha=1, rounds=8),
     "default": partial(simulation, "mnist10k", rounds=10),
     "outer-momentum": partial(simulation, "mnist10k", rounds=10, lr=0.01, **OUTER_MOMENTUM),
-    "diagnosis": partial(
-        simulation, "digits", is_repeated=True, model="mlp:hidden=32", peers=4, steps=20, rounds=60, diagnostics=False
-    ),
+    "diagnosis": partial(simulation, "digits", model="mlp:hidden=32", peers=4, steps=20, rounds=60, diagnostics=False),
     "base-graph": partial(simulation, "mnist10k", peers=25, rounds=100, **ONE_STEP),
-    "expander": partial(simulation, "digits", model="mlp:hidden=32", peers=64, alpha=0.1, rounds=20, steps=5),
+    "voices": partial(simulation, "spoken-digits", peers=16, alpha=0.1, evaluate_every=1000),
+    "topologies": partial(simulation, "digits", model="mlp:hidden=32", peers=64, alpha=0.1, rounds=20, steps=5),
 }
 
 
@@ -202,9 +199,7 @@ def copying_optimizer_step(self, parameters, gradients, selected, lr, tensor_ind
 
 
 PIECES = {  # the replacements that turn each piece off
-    "handwritten": {"trainers.extract_dense_layers": lambda *_: "turned off"},
-    "stacked": {"trainers.is_stacking_faster": lambda *_: False},
-    "dense": {"trainers.is_stacking_faster": lambda *_: True},
+    "stacked": {"trainers.extract_dense_layers": lambda *_: "turned off"},
     "vectorized": {"vectorized.VectorizedTrainer.is_faster_than_learners": False},
     "tracing": {"vectorized.VectorizedTrainer._shapes_to_trace": lambda _: set()},
     "redundant-nodes": {"traced.remove_redundant_nodes": ignore},
@@ -218,15 +213,12 @@ PIECES = {  # the replacements that turn each piece off
     "cheap-blocks": {"blocks._MAX_CHEAP_BLOCK_S": 0},
     "sorted-blocks": {"blocks.itemgetter": lambda _: lambda pair: -pair[0]},
     "preconversion": {"batches._MAX_PRECONVERTED_BYTES": 0},
-    "permutation-cache": {"batches._MAX_CACHED_PARTITION_SIZE": 0},
-    "alignment": {"dense._ROW_ALIGNMENT": 1},
     "numpy-gather": {"batches.BlockBatchLoader.__init__": without_arrays},
     "batch-buffers": {"batches.BlockBatchLoader.__init__": plain_loader},
     "staging": {"batches.InputGatherer.gather": plain_gather},
     "weight-cache": {"stacked.StackedTrainer._chunk_weights": uncached_weights},
     "view-cache": {"stacked._DenseStack.first_peers": uncached_views},
     "step-chunks": {"stacked._STEPS_PER_CHUNK": 1},
-    "batch-chunks": {"batches._BATCHES_PER_CHUNK": 1},
     "stack-alias": {"parameter_stack.ParameterStack.__init__": without_alias},
     "round-cache": {"verification._checked_round": verification._checked_round.__wrapped__},
     "slices": {"vectorized.VectorizedTrainer._step_group": copying_step_group},

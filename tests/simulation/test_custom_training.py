@@ -13,7 +13,7 @@ from torch.utils.data import DataLoader, Dataset, Subset
 
 import p2pfl
 from p2pfl.data import scanning
-from p2pfl.simulation.training.dense import DenseTrainer
+from p2pfl.simulation.training.stacked import StackedTrainer
 from p2pfl.simulation.training.vectorized import VectorizedTrainer
 from tests.support import conformance_cases as cases
 from tests.support.conformance_cases import CASES, NOISES, Augmented, arguments, as_given
@@ -129,8 +129,8 @@ def test_final_model_can_be_saved_by_safetensors(name: str, tmp_path: Path) -> N
 @pytest.mark.parametrize(
     ("wrong", "engine", "path"),
     [
-        ((DenseTrainer, VectorizedTrainer), "matrix", "learners"),
-        ((DenseTrainer,), "matrix", "vectorized"),
+        ((StackedTrainer, VectorizedTrainer), "matrix", "learners"),
+        ((StackedTrainer,), "matrix", "vectorized"),
         ((VectorizedTrainer,), "event", None),
     ],
 )

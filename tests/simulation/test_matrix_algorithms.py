@@ -276,7 +276,7 @@ def test_event_engine_agrees_and_its_checkpoint_resumes(method: dict[str, Any]) 
 @pytest.mark.slow
 @pytest.mark.sampled(2)
 @pytest.mark.parametrize("algorithm", ["momentum-tracking", "quasi-global-momentum"])
-@pytest.mark.parametrize("path", ["stacked", "dense", "vectorized"])
+@pytest.mark.parametrize("path", ["stacked", "vectorized"])
 def test_every_training_path_matches_learners(path: str, algorithm: str) -> None:
     """The peers have different numbers of samples, so the peers of a block are not adjacent in the array."""
     case = uneven(algorithm=algorithm, rounds=5, lr=0.02)

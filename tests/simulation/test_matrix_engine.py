@@ -100,12 +100,12 @@ def test_one_round_matches_reference_in_float32(path: str) -> None:
     ],
     ids=["logistic", "no-bias-two-epochs", "deep-seven-steps", "regression", "one-step-of-all"],
 )  # fmt: skip
-def test_dense_path_supports_mlp_variants_and_matches_reference(
+def test_stacked_path_supports_mlp_variants_and_matches_reference(
     model: Callable[[], nn.Module], data: Data | None, settings: dict[str, Any]
 ) -> None:
     case = problem(model, data, rounds=5, **settings)
-    assert fastest_training_path(case, torch.float64, torch.device("cpu"))[0] in ("dense", "stacked")
-    final, recorder = run(case, "dense")
+    assert fastest_training_path(case, torch.float64, torch.device("cpu"))[0] == "stacked"
+    final, recorder = run(case)
     assert recorder.warnings == []
     expected, reference_recorder = run_reference(case)
     assert max_difference(final.vectors, expected) < 1e-11
@@ -114,15 +114,12 @@ def test_dense_path_supports_mlp_variants_and_matches_reference(
 
 @pytest.mark.slow
 @pytest.mark.parametrize("data", [classification_data(), regression_data()], ids=["bytes", "numbers"])
-@pytest.mark.parametrize("path", ["stacked", "dense"])
-def test_inputs_too_large_to_preconvert_give_identical_results(
-    data: Data, path: str, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_inputs_too_large_to_preconvert_give_identical_results(data: Data, monkeypatch: pytest.MonkeyPatch) -> None:
     inputs, outputs = (12, 3) if data.task == "classification" else (5, 2)
     case = problem(lambda: mlp(inputs, outputs), data, rounds=3, dtype="float32")
-    prepared, _ = run(case, path)
+    prepared, _ = run(case, "stacked")
     monkeypatch.setattr("p2pfl.simulation.training.batches._MAX_PRECONVERTED_BYTES", 0)
-    assert torch.equal(run(case, path)[0].vectors, prepared.vectors)
+    assert torch.equal(run(case, "stacked")[0].vectors, prepared.vectors)
 
 
 def custom_loss(output: torch.Tensor, target: torch.Tensor) -> torch.Tensor:
@@ -209,7 +206,7 @@ def test_unvectorizable_model_falls_back_to_learners_with_warning(
 
 
 @pytest.mark.slow
-def test_model_with_hooks_does_not_use_dense_path() -> None:
+def test_model_with_hooks_does_not_use_stacked_path() -> None:
     def hooked() -> nn.Module:
         model = mlp()
         model.register_forward_hook(lambda module, inputs, output: 2 * output)
@@ -253,7 +250,7 @@ def test_dense_mixing_is_independent_of_worker_count(graph: "nx.Graph[int]") -> 
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("path", "workers"), [("dense", 1), ("learners", 1), ("dense", 2)])
+@pytest.mark.parametrize(("path", "workers"), [("stacked", 1), ("learners", 1), ("stacked", 2)])
 def test_default_rng_lock_is_free_between_rounds(path: str, workers: int) -> None:
     acquired: list[bool] = []
 
@@ -513,9 +510,9 @@ def test_gpu_matches_reference(path: str) -> None:
     assert max_difference(run(case, path)[0].vectors, run_reference(problem(rounds=5))[0]) < 1e-9
 
 
-def test_fastest_training_path_explains_why_dense_is_unavailable() -> None:
+def test_fastest_training_path_explains_why_stacked_is_unavailable() -> None:
     cpu = torch.device("cpu")
-    assert fastest_training_path(problem(), torch.float64, cpu) == ("dense", "")
+    assert fastest_training_path(problem(), torch.float64, cpu) == ("stacked", "")
     path, reason = fastest_training_path(problem(Tied), torch.float64, cpu)
     assert path == "vectorized"
     assert mentions(reason, "type Tied")

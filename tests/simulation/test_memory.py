@@ -77,7 +77,7 @@ def test_simulation_starts_as_many_workers_as_fit(monkeypatch, tmp_path, cores, 
     problem = resolve(Recipe(peers=10, steps=100), model=net, train=TRAIN)
     layout = problem.recipe.model_layout(net())
     use_container(monkeypatch, tmp_path, cores=cores, memory_bytes=memory_bytes)
-    assert plan_workers(problem, "dense", layout, torch.device("cpu"), 100).count == expected
+    assert plan_workers(problem, "stacked", layout, torch.device("cpu"), 100).count == expected
 
 
 def test_peer_needs_gradients_only_for_trained_parameters(monkeypatch, tmp_path):

@@ -54,6 +54,12 @@ def ray_home(tmp_path_factory: pytest.TempPathFactory) -> Iterator[None]:
         yield
 
 
+@pytest.fixture(autouse=True)
+def one_peer_per_block(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Keep a few small peers from forming one block, which a single shard would train."""
+    monkeypatch.setattr("p2pfl.simulation.training.stacked._EFFICIENT_BLOCK_BYTES", 0)
+
+
 EXACT_FIELDS = (
     "steps",
     "train_loss",
@@ -231,13 +237,13 @@ def test_only_rows_needed_by_other_shards_are_transferred() -> None:
 def test_shard_does_not_contain_ignored_columns(tmp_path) -> None:
     (tmp_path / "a.csv").write_text("name,x,y\n" + "".join(f"secret{row},{row},{row % 2}\n" for row in range(30)))
     case = resolve(Recipe(data=str(tmp_path / "a.csv"), target="y", ignore="name", peers=2))
-    assert b"secret" not in pickle.dumps(make_shard_spec(case, [[0]], "dense", case.build()).data)
+    assert b"secret" not in pickle.dumps(make_shard_spec(case, [[0]], "stacked", case.build()).data)
 
 
 def test_shard_contains_only_samples_of_its_peers() -> None:
     case = problem()
     module = case.build()
-    shards = [make_shard_spec(case, blocks, "dense", module) for blocks in ([[0, 1], [2]], [[3], [4, 5, 6]])]
+    shards = [make_shard_spec(case, blocks, "stacked", module) for blocks in ([[0, 1], [2]], [[3], [4, 5, 6]])]
     assert [shard.peers for shard in shards] == [(0, 1, 2), (3, 4, 5, 6)]
     assert sum(len(shard.data.train) for shard in shards) == 120
     for shard in shards:

@@ -1,10 +1,8 @@
-"""Tests that stacked training of a block of peers matches per-peer training, and is selected when it is faster."""
+"""Tests that stacked training of a block of peers matches per-peer training, and how large its blocks are."""
 
 import math
-from dataclasses import replace
 from typing import Any
 
-import msgspec
 import pytest
 import torch
 from hypothesis import given, settings
@@ -13,9 +11,9 @@ from torch import nn
 
 from p2pfl.simulation.setup.problem import Problem
 from p2pfl.simulation.training.blocks import group_into_blocks
-from p2pfl.simulation.training.dense import extract_dense_layers
-from p2pfl.simulation.training.stacked import StackedTrainer, is_stacking_faster, stacked_block_size
-from p2pfl.simulation.training.trainers import fastest_training_path, make_trainer
+from p2pfl.simulation.training.dense_layers import extract_dense_layers
+from p2pfl.simulation.training.stacked import StackedTrainer, stacked_block_size
+from p2pfl.simulation.training.trainers import make_trainer
 from tests.support.matrix_runs import max_difference, mlp, problem, regression_data, run
 from tests.support.messages import mentions
 
@@ -65,7 +63,7 @@ def test_stacked_matches_per_peer_training_within_1e_12_in_float64(
     )  # fmt: skip
     peers = list(range(len(sizes)))
     stacked, losses = train_block("stacked", case, peers, rounds=2)
-    separate, separate_losses = train_block("dense", case, peers, rounds=2)
+    separate, separate_losses = train_block("learners", case, peers, rounds=2)
     assert max_difference(stacked, separate) < 1e-12
     assert losses == pytest.approx(separate_losses, rel=1e-12)
 
@@ -73,15 +71,15 @@ def test_stacked_matches_per_peer_training_within_1e_12_in_float64(
 def test_stacked_matches_per_peer_training_within_1e_6_in_float32() -> None:
     case = problem(deep_model, dtype="float32", epochs=2)
     stacked, losses = train_block("stacked", case, [3, 0, 5])
-    separate, separate_losses = train_block("dense", case, [3, 0, 5])
-    assert 0 < max_difference(stacked, separate) < 1e-6
+    separate, separate_losses = train_block("learners", case, [3, 0, 5])
+    assert max_difference(stacked, separate) < 1e-6
     assert losses == pytest.approx(separate_losses, rel=1e-6)
 
 
 def test_stacked_matches_per_peer_training_across_step_chunks() -> None:
     case = problem(sizes=(50, 3, 41), batch_size=1, epochs=2)  # 100, 6 and 82 steps, in chunks of 16
     stacked, losses = train_block("stacked", case, [0, 1, 2])
-    separate, separate_losses = train_block("dense", case, [0, 1, 2])
+    separate, separate_losses = train_block("learners", case, [0, 1, 2])
     assert max_difference(stacked, separate) < 1e-12
     assert losses == pytest.approx(separate_losses, rel=1e-12)
 
@@ -103,7 +101,9 @@ def test_diverged_peer_does_not_contaminate_next_block() -> None:
     start = torch.cat([p.detach().reshape(-1) for p in case.build().parameters()])
     assert not math.isfinite(trainer.train(0, [0, 1], [start.clone(), torch.full_like(start, float("inf"))])[1])
     losses = trainer.train(0, [0, 2], [start.clone(), start.clone()])
-    separate_losses = make_trainer("dense", case, torch.float64, CPU).train(0, [0, 2], [start.clone(), start.clone()])
+    separate_losses = make_trainer("learners", case, torch.float64, CPU).train(
+        0, [0, 2], [start.clone(), start.clone()]
+    )
     assert losses == pytest.approx(separate_losses, rel=1e-12)
 
 
@@ -117,23 +117,6 @@ def _layers(hidden: int) -> list[nn.Module]:
 
 
 @pytest.mark.parametrize(
-    ("case", "path"),
-    [
-        (mlp_problem(16), "stacked"),
-        (mlp_problem(15), "dense"),  # too few peers to amortize the call overhead
-        # 7,000 x 16 + 3 + 4 x 12 float32 values are 448,204 bytes, so 9 fit in 4 MB.
-        (mlp_problem(16, hidden=7000), "stacked"),
-        (mlp_problem(16, hidden=9000), "dense"),  # 7 fit in 4 MB
-    ],
-    ids=["small", "few", "9-fit", "7-fit"],
-)
-def test_stacking_is_selected_for_many_small_models(case: Problem, path: str) -> None:
-    case = replace(case, recipe=msgspec.structs.replace(case.recipe, dtype="float32"))
-    assert fastest_training_path(case, torch.float32, CPU) == (path, "")
-    assert is_stacking_faster(case, dense_layers(case)) == (path == "stacked")
-
-
-@pytest.mark.parametrize(
     ("case", "peers"),
     [
         (mlp_problem(20), 20),  # 60 steps: one block of all peers
@@ -142,6 +125,8 @@ def test_stacking_is_selected_for_many_small_models(case: Problem, path: str) ->
         (mlp_problem(20, examples=60), 8),  # 300 steps: small blocks for several workers
         (mlp_problem(20, hidden=9000, dtype="float32"), 7),  # as many as fit in 4 MB
         (mlp_problem(20, hidden=60_000, dtype="float32"), 1),
+        (mlp_problem(6), 6),  # few peers with little arithmetic
+        (mlp_problem(6, hidden=4000, dtype="float32"), 2),  # few peers: as many as fit in 512 kB
     ],
 )
 def test_block_size_is_limited_by_memory_and_parallelism(case: Problem, peers: int) -> None:
@@ -162,3 +147,13 @@ def test_stacked_results_do_not_depend_on_number_of_workers(workers: int) -> Non
     assert [a.train_loss.tolist() for a in serial_recorder.reports] == [
         b.train_loss.tolist() for b in parallel_recorder.reports
     ]
+
+
+def test_peers_of_one_call_are_trained_in_blocks_of_the_chosen_size() -> None:
+    case = mlp_problem(3, hidden=9000, dtype="float32")
+    trainer = make_trainer("stacked", case, torch.float32, CPU)
+    start = nn.utils.parameters_to_vector(case.build().parameters()).detach()
+    together, separate = start.repeat(3, 1), start.repeat(3, 1)
+    losses = trainer.train(0, [0, 1, 2], together)
+    assert losses == [trainer.train(0, [peer], [separate[peer]])[0] for peer in range(3)]
+    assert torch.equal(together, separate)

@@ -13,7 +13,7 @@ import p2pfl
 from p2pfl.errors import FastPathMismatch, TrainingError
 from p2pfl.runtime.processes import can_train_in_fork
 from p2pfl.simulation.matrix.engine import MatrixEngine
-from p2pfl.simulation.training.dense import DenseTrainer
+from p2pfl.simulation.training.stacked import StackedTrainer
 from p2pfl.simulation.training.vectorized import VectorizedTrainer
 from p2pfl.simulation.training.verification import checked_peers
 from tests.support.matrix_runs import classification_data, mlp, problem, regression_data, run
@@ -34,7 +34,7 @@ def plant_fault(monkeypatch: pytest.MonkeyPatch, faulty_round: int, error: float
 
         return faulty_train
 
-    for trainer in (DenseTrainer, VectorizedTrainer):
+    for trainer in (StackedTrainer, VectorizedTrainer):
         monkeypatch.setattr(trainer, "train", with_fault(trainer.train))
 
 

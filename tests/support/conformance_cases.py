@@ -413,7 +413,7 @@ BUILT_IN_OPTIMIZERS = {
     "decay": ("sgd:weight_decay=0.1", optim.SGD, {"weight_decay": 0.1}),
 }
 OPTIMIZED_MODELS = {
-    "dense": classifier(mlp, "dense"),
+    "dense": classifier(mlp, "stacked"),
     "unused": classifier(Net, reason="spare"),
     "sometimes_used": classifier(SometimesUsed),
 }
@@ -424,8 +424,8 @@ LBFGS = partial(optim.LBFGS, lr=0.01, max_iter=3, history_size=4)
 
 CASES = {
     # Ordinary models, which take the fast paths
-    "mlp": classifier(mlp, "dense"),
-    "regression": Case(mlp, values, "dense", plain_loss=lambda m, b: mse_loss(m(b[0]), b[1]), reported={"mae": mae}),
+    "mlp": classifier(mlp, "stacked"),
+    "regression": Case(mlp, values, "stacked", plain_loss=lambda m, b: mse_loss(m(b[0]), b[1]), reported={"mae": mae}),
     "layer_norm": classifier(lambda: mlp(3, nn.LayerNorm(5)), "vectorized"),
     "convolution": classifier(
         lambda: nn.Sequential(nn.Conv2d(1, 2, 3), nn.ReLU(), nn.MaxPool2d(2), nn.Flatten(), nn.Linear(8, 3)),
@@ -472,7 +472,7 @@ CASES = {
         plain_loss=lambda m, b: sum(m.train()(*b).values()),
         test_samples=4,
     ),
-    "lazy_layers": classifier(lambda: nn.Sequential(nn.LazyLinear(5), nn.Tanh(), nn.LazyLinear(3)), "dense"),
+    "lazy_layers": classifier(lambda: nn.Sequential(nn.LazyLinear(5), nn.Tanh(), nn.LazyLinear(3)), "stacked"),
     "unused_parameter": built_in(classifier(Net, "vectorized"), "adam", optim.Adam),
     "parametrization": classifier(
         changed(lambda layer: parametrize.register_parametrization(layer, "weight", nn.Softplus())), "vectorized"
@@ -540,12 +540,12 @@ CASES = {
     ),
     "custom_metric": classifier(
         mlp,
-        "dense",
+        "stacked",
         metrics={"margin": lambda out, y: functional.multi_margin_loss(out, y)},
         reported={"margin": lambda m, b: functional.multi_margin_loss(m(b[0]), b[1])},
     ),
     # Data
-    "dataset": classifier(mlp, "dense", data=listed(lambda _, x: (x, int(class_of(x)))), form="dataset"),
+    "dataset": classifier(mlp, "stacked", data=listed(lambda _, x: (x, int(class_of(x)))), form="dataset"),
     **{
         f"augmented_{name}": classifier(
             mlp, reason="each epoch", data=partial(Augmented, noise), test_data=classes, form="random"
@@ -577,8 +577,8 @@ CASES = {
     "sam_two_halves": custom(sam.TwoHalvesSam),
     "sam_prox": with_settings(custom(sam.Sam), prox=0.5),
     "sam_reset_clipped": with_settings(custom(sam.Sam, schedule=HALVING), reset_optimizer=True, max_grad_norm=0.3),
-    "momentum_reset": resetting(built_in(classifier(mlp, "dense"), *MOMENTUM, momentum=0.9)),
-    "adam_reset": resetting(built_in(classifier(mlp, "dense"), "adam", optim.Adam)),
+    "momentum_reset": resetting(built_in(classifier(mlp, "stacked"), *MOMENTUM, momentum=0.9)),
+    "adam_reset": resetting(built_in(classifier(mlp, "stacked"), "adam", optim.Adam)),
     "adam_reset_vectorized": resetting(
         built_in(classifier(lambda: nn.Sequential(mlp(), nn.GELU()), "vectorized"), "adam", optim.Adam)
     ),

@@ -17,7 +17,7 @@ from p2pfl.simulation.setup.engine_interface import FinalState, InitialState, Ro
 from p2pfl.simulation.setup.problem import Problem
 from tests.support.loop_engine import LoopEngine
 
-PATHS = ("stacked", "dense", "vectorized", "learners")
+PATHS = ("stacked", "vectorized", "learners")
 SIZES = (14, 9, 11, 8, 5, 13)  # samples per peer, chosen so that batches of 4 leave every possible remainder
 
 

@@ -190,7 +190,7 @@ def plain_loop(random_case: RandomCase) -> torch.Tensor:
 def train_on_every_path(case: Problem) -> dict[str, torch.Tensor]:
     """Return the final vectors of each fast path that accepts the model, or else those of the reference path."""
     fastest, _ = fastest_training_path(case, getattr(torch, case.recipe.dtype), torch.device("cpu"))
-    paths = ["stacked", "dense", "vectorized"] if fastest in ("stacked", "dense") else [fastest]
+    paths = ["stacked", "vectorized"] if fastest == "stacked" else [fastest]
     results = {path: run(case, path)[0].vectors for path in paths}
     if "vectorized" in paths and not [*case.build().buffers()]:
         with patch("p2pfl.simulation.training.vectorized._MIN_STEPS_FOR_TRACING", 0):

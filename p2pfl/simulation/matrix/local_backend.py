@@ -73,7 +73,7 @@ class LocalBackend:
         self._is_adaptive = is_adaptive(run.problem.recipe)
         self._is_pinned = run.path == "learners"  # a learner stays in the worker that created it
         make_tasks = partial(WorkerTasks, run.problem, run.path, run.rows, run.learner_state)
-        # Beside a GPU, forks can run the handwritten paths, but not autograd. This process then runs the checks.
+        # Beside a GPU, forks can run the stacked path, but not autograd. This process then runs the checks.
         workers_can_verify = plan.count == 1 or plan.is_spawned or can_train_in_fork()
         tasks = make_tasks(is_verified=workers_can_verify)
         self._trainer = tasks.trainer

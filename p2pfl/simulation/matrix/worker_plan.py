@@ -15,8 +15,7 @@ from p2pfl.simulation.training.forward_cost import ForwardCost, forward_cost
 from p2pfl.simulation.workers.spawning import SPAWN_S
 from p2pfl.vectors.layout import ModelLayout
 
-_STEP_OVERHEAD_S = {"stacked": 2e-5, "dense": 3e-5, "vectorized": 2e-4, "learners": 3e-4}
-_HANDWRITTEN_PATHS = ("dense", "stacked")  # these do not use autograd
+_STEP_OVERHEAD_S = {"stacked": 2e-5, "vectorized": 2e-4, "learners": 3e-4}
 _BLOCK_PATHS = ("stacked", "vectorized")
 _EVALUATION_OVERHEAD_S = 2e-4
 _FLOPS_PER_CORE = 5e10  # approximate FLOP/s of one core
@@ -39,7 +38,7 @@ def plan_workers(problem: Problem, path: str, layout: ModelLayout, device: torch
     count = min(requested or available_cores(), problem.peers, MAX_WORKERS)
     if count <= 1 or device.type != "cpu" or problem.shared_state:
         return WorkerPlan()
-    is_forked = can_fork() if path in _HANDWRITTEN_PATHS else can_train_in_fork()
+    is_forked = can_fork() if path == "stacked" else can_train_in_fork()  # "stacked" does not use autograd
     if requested:
         return WorkerPlan(count, is_spawned=not is_forked)
     if is_worker_process():  # its siblings use the other cores
@@ -65,7 +64,7 @@ def plan_workers(problem: Problem, path: str, layout: ModelLayout, device: torch
 def estimate_round_s(problem: Problem, path: str, layout: ModelLayout) -> float:
     """Estimate the time that one core needs to train all peers for a round."""
     step_s = _STEP_OVERHEAD_S[path] + 6 * problem.recipe.batch_size * layout.size / _FLOPS_PER_CORE
-    if path not in _HANDWRITTEN_PATHS:  # convolutions and sequence models use each parameter many times
+    if path != "stacked":  # convolutions and sequence models use each parameter many times
         step_s += forward_cost(problem, layout.torch_dtype).seconds
     return int(steps_per_peer(problem).sum()) * step_s
 

@@ -1,72 +1,20 @@
-"""Computes the sample indices of each simulated peer's batches, in the same order that live peers use."""
+"""Counts the steps of simulated peers, and gathers the samples of their batches."""
 
-from collections.abc import Iterator, Sequence, Sized
-from functools import lru_cache
+from collections.abc import Sequence, Sized
 
 import numpy as np
 import numpy.typing as npt
 import torch
 
 from p2pfl.data.examples import Examples
-from p2pfl.learning.learner import shuffle_generator
 from p2pfl.recipe.recipe import Recipe
 
 _MAX_PRECONVERTED_BYTES = 64 << 20  # size limit for a preconverted copy of all inputs
-_MAX_CACHED_PERMUTATIONS = 1 << 14  # number of cached permutations (at most 16 MB), which the runs of a sweep reuse
-_MAX_CACHED_PARTITION_SIZE = 512  # largest partition size for which permutations are cached
-_BATCHES_PER_CHUNK = (
-    64  # batches gathered at a time: enough to amortize the overhead, but few enough to fit in the CPU cache
-)
 
 
 def steps_per_round(recipe: Recipe, num_samples: int) -> int:
     """Return the number of gradient steps per round for a peer with the given number of samples."""
     return recipe.steps or recipe.epochs * -(-num_samples // recipe.batch_size)
-
-
-def _iter_epoch_indices(
-    recipe: Recipe, part: npt.NDArray[np.int64], seat: str, round: int
-) -> Iterator[npt.NDArray[np.int64]]:
-    """Yield the shuffled indices of a peer's training samples for one round, one epoch at a time.
-
-    Splitting each epoch by the batch size gives the same batches as `TorchLearner`. The last batch may be smaller.
-
-    Args:
-        part: The indices of the peer's samples in the training set, with shape [k].
-    """
-    count = len(part)
-    remaining_steps = steps_per_round(recipe, len(part))
-    epoch = 0
-    while remaining_steps > 0:
-        order = (_cached_permutation if count <= _MAX_CACHED_PARTITION_SIZE else _permutation)(
-            count, recipe.seed, seat, round, epoch
-        )
-        # The last epoch may be cut short if the recipe specifies steps instead of epochs.
-        yield part[order[: remaining_steps * recipe.batch_size]]
-        remaining_steps -= -(-count // recipe.batch_size)
-        epoch += 1
-
-
-def _permutation(count: int, seed: int, seat: str, round: int, epoch: int) -> npt.NDArray[np.signedinteger]:
-    order: npt.NDArray[np.int64] = torch.randperm(count, generator=shuffle_generator(seed, seat, round, epoch)).numpy()
-    return order
-
-
-@lru_cache(_MAX_CACHED_PERMUTATIONS)
-def _cached_permutation(count: int, seed: int, seat: str, round: int, epoch: int) -> npt.NDArray[np.signedinteger]:
-    return _permutation(count, seed, seat, round, epoch).astype(np.int16)
-
-
-def iter_index_chunks(recipe: Recipe, part: torch.Tensor, seat: str, round: int) -> Iterator[torch.Tensor]:
-    """Yield a peer's shuffled sample indices for one round, in chunks of up to 64 batches.
-
-    Only the last chunk of an epoch can end with a partial batch.
-    """
-    chunk_size = _BATCHES_PER_CHUNK * recipe.batch_size
-    for epoch in _iter_epoch_indices(recipe, part.numpy(), seat, round):
-        indices = torch.from_numpy(epoch)
-        for start in range(0, len(epoch), chunk_size):
-            yield indices[start : start + chunk_size]
 
 
 class InputGatherer:
@@ -140,8 +88,3 @@ class BlockBatchLoader:
 def max_batch_size(recipe: Recipe, parts: Sequence[Sized]) -> int:
     """Return the size of the largest batch, which is the batch size unless every peer has fewer samples."""
     return min(recipe.batch_size, max(len(part) for part in parts))
-
-
-def max_chunk_size(recipe: Recipe, parts: Sequence[Sized]) -> int:
-    """Return the maximum number of samples in a chunk yielded by `iter_index_chunks`."""
-    return min(_BATCHES_PER_CHUNK * recipe.batch_size, max(len(part) for part in parts))

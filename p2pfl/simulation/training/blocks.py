@@ -5,8 +5,10 @@ of every call. Rounding depends on the blocks, so they depend only on the proble
 """
 
 from collections.abc import Sequence
+from dataclasses import replace
 from operator import itemgetter
 
+from p2pfl.averaging.algorithms.algorithm import StepCorrection
 from p2pfl.simulation.setup.problem import Problem
 from p2pfl.simulation.training.batches import steps_per_round
 from p2pfl.simulation.training.forward_cost import ForwardCost
@@ -43,3 +45,11 @@ def group_into_blocks(sizes: Sequence[int], block_size: int) -> list[list[int]]:
         return [list(range(len(sizes)))]
     order = [peer for peer, _ in sorted(enumerate(sizes), key=itemgetter(1), reverse=True)]
     return [order[start : start + block_size] for start in range(0, len(order), block_size)]
+
+
+def slice_step_correction(steering: StepCorrection | None, peer_slice: slice) -> StepCorrection | None:
+    """Return the step correction for a slice of the peers, using views of the original tensors."""
+    if steering is None:
+        return None
+    pull, velocity = (None if rows is None else rows[peer_slice] for rows in (steering.pull, steering.velocity))
+    return replace(steering, pull=pull, velocity=velocity)

@@ -1,8 +1,8 @@
-"""Trains small dense networks for many peers at once, using batched operations on tensors [peers, …].
+"""Trains dense networks for a block of peers at once, with a handwritten backward pass on tensors [peers, …].
 
-When the call overhead of a step exceeds its arithmetic, training a block of peers together amortizes the overhead. The
-backward pass and the batches are the same as in the `dense` module. Smaller batches are padded with samples of weight
-0, and peers that have finished their steps are skipped.
+When the call overhead of a step exceeds its arithmetic, training a block of peers together amortizes the overhead.
+Unless the optimizer is stateful, the weight gradient is never materialized: a single matrix product adds it to the
+weights. Smaller batches are padded with samples of weight 0, and peers that have finished their steps are skipped.
 """
 
 from collections.abc import Callable, Sequence
@@ -21,8 +21,8 @@ from p2pfl.simulation.setup.problem import Problem
 from p2pfl.simulation.state.learner_state import LearnerStateTable
 from p2pfl.simulation.training.batch_plan import BatchLayout, BatchPlan
 from p2pfl.simulation.training.batches import InputGatherer, max_batch_size, steps_per_round
-from p2pfl.simulation.training.blocks import cheap_block_size, has_small_rounds
-from p2pfl.simulation.training.dense import ACTIVATION_BACKWARD, ACTIVATION_FORWARD, DenseLayer
+from p2pfl.simulation.training.blocks import cheap_block_size, has_small_rounds, slice_step_correction
+from p2pfl.simulation.training.dense_layers import ACTIVATION_BACKWARD, ACTIVATION_FORWARD, DenseLayer
 from p2pfl.simulation.training.forward_cost import forward_cost
 from p2pfl.simulation.training.matrix_products import add_matrix_products
 from p2pfl.simulation.training.optimizer_state import BlockOptimizerState
@@ -30,29 +30,12 @@ from p2pfl.simulation.training.parameter_stack import ParameterStack
 from p2pfl.vectors.row_views import Vectors
 
 _MAX_BLOCK_PEERS = 32  # maximum peers per block, unless their rounds are cheap
-_MIN_BLOCK_PEERS = 8  # minimum peers per block: smaller blocks save too little overhead to offset their cache misses
-_MIN_TOTAL_PEERS = 16  # minimum total number of peers for which stacking pays off
-_MIN_PEERS_IN_SMALL_ROUNDS = 4  # the same if the set-up of each peer dominates a round
-_MAX_BLOCK_BYTES = 4 << 20  # size limit for a block's parameters plus the inputs of one step
+_MIN_BLOCK_PEERS = 8  # preferred minimum in a large network: smaller blocks repeat too much overhead
+_MIN_MANY_PEERS = 16  # in a smaller network, blocks of the preferred size would leave a second worker idle
+_MAX_BLOCK_BYTES = 4 << 20  # size limit for a block's parameters plus the inputs of one step, to stay in the CPU cache
+_EFFICIENT_BLOCK_BYTES = 512 << 10  # the same size from which a step's arithmetic outweighs its call overhead
 _MAX_SINGLE_WORKER_STEPS = 256  # total steps per round up to which a second worker does not pay off
 _STEPS_PER_CHUNK = 16  # number of steps whose targets and scores are buffered together
-
-
-def is_stacking_faster(problem: Problem, layers: Sequence[DenseLayer]) -> bool:
-    """Return whether training peers in blocks is expected to be faster than training them one at a time.
-
-    The times below are in microseconds per peer and round, measured on one AMD EPYC core. They are for one peer at a
-    time, followed by blocks of 32, 16 and 8 peers:
-
-    - 64-32-10 network, 1 step with batch size 16: 357, 53, 75, 86.
-    - Logistic regression on 784 inputs, 19 steps with batch size 32: 1770, 1020, 1100, 1280.
-    - 784-100-10 network, 19 steps with batch size 32: 5340, 4590, 4370, 4360.
-    - 784-256-10 network, 4 steps with batch size 128: 6180, 6880, 6960, 6820.
-
-    Blocks are therefore limited to 4 MB. If fewer than 8 peers fit, the peers are trained one at a time.
-    """
-    min_peers = _MIN_PEERS_IN_SMALL_ROUNDS if has_small_rounds(problem) else _MIN_TOTAL_PEERS
-    return problem.peers >= min_peers and _peers_fitting_cache(problem, layers) >= _MIN_BLOCK_PEERS
 
 
 def stacked_block_size(problem: Problem, layers: Sequence[DenseLayer]) -> int:
@@ -60,26 +43,24 @@ def stacked_block_size(problem: Problem, layers: Sequence[DenseLayer]) -> int:
 
     The number depends only on the problem, so results are bit-identical for any number of workers.
     """
+    dtype = torch.float64 if problem.recipe.dtype == "float64" else torch.float32
+    model_bytes = _parameter_count(layers) * dtype.itemsize
+    peer_bytes = model_bytes + problem.recipe.batch_size * layers[0].inputs * dtype.itemsize
+    if problem.peers < _MIN_MANY_PEERS and not has_small_rounds(problem):
+        return max(1, min(problem.peers, _EFFICIENT_BLOCK_BYTES // peer_bytes))
     has_few_steps = (
         sum(steps_per_round(problem.recipe, len(part)) for part in problem.parts) <= _MAX_SINGLE_WORKER_STEPS
     )
     max_peers = (
         problem.peers if has_few_steps else max(_MIN_BLOCK_PEERS, problem.peers // 16)
     )  # leave enough blocks for several workers
-    dtype = torch.float64 if problem.recipe.dtype == "float64" else torch.float32
-    cheap_peers = cheap_block_size(problem, forward_cost(problem, dtype), _parameter_count(layers) * dtype.itemsize)
+    cheap_peers = cheap_block_size(problem, forward_cost(problem, dtype), model_bytes)
     preferred_peers = max(min(max_peers, _MAX_BLOCK_PEERS), cheap_peers)
-    return max(1, min(_peers_fitting_cache(problem, layers), preferred_peers))
+    return max(1, min(_MAX_BLOCK_BYTES // peer_bytes, preferred_peers))
 
 
 def _parameter_count(layers: Sequence[DenseLayer]) -> int:
     return sum(layer.outputs * (layer.inputs + layer.bias) for layer in layers)
-
-
-def _peers_fitting_cache(problem: Problem, layers: Sequence[DenseLayer]) -> int:
-    """Return the number of peers whose parameters and input batches fit in the CPU cache together."""
-    elements = _parameter_count(layers) + problem.recipe.batch_size * layers[0].inputs
-    return _MAX_BLOCK_BYTES // (elements * (8 if problem.recipe.dtype == "float64" else 4))
 
 
 _ActivationForward: TypeAlias = Callable[[torch.Tensor], torch.Tensor]
@@ -197,7 +178,7 @@ class _DenseStack(ParameterStack):
 
 
 class StackedTrainer:
-    """A `BlockTrainer` that trains small dense networks for a block of peers at once, without autograd."""
+    """A `BlockTrainer` that trains dense networks for a block of peers at once, without autograd."""
 
     def __init__(
         self,
@@ -235,6 +216,17 @@ class StackedTrainer:
 
     def train(
         self, round: int, peers: Sequence[int], rows: Vectors, steering: StepCorrection | None = None
+    ) -> list[float]:
+        if len(peers) <= self._peers_per_block:
+            return self._train_block(round, peers, rows, steering)
+        losses: list[float] = []
+        for start in range(0, len(peers), self._peers_per_block):
+            block = slice(start, start + self._peers_per_block)
+            losses += self._train_block(round, peers[block], rows[block], slice_step_correction(steering, block))
+        return losses
+
+    def _train_block(
+        self, round: int, peers: Sequence[int], rows: Vectors, steering: StepCorrection | None
     ) -> list[float]:
         steps = [self._steps[peer] for peer in peers]
         if steps == sorted(steps, reverse=True):
@@ -354,6 +346,8 @@ class StackedTrainer:
     def _get_stack(self, peers: int, width: int) -> _DenseStack:
         key = (peers, width)
         if key not in self._stacks:
+            if self._peers_per_block == 1:  # the model may be large, and each peer may have another batch size
+                self._stacks.clear()
             optimizer_state = None
             if self._learner_states is not None and not self._optimizer_config.optimizer.plain:
                 arguments = self._optimizer_config.optimizer, self._learner_states, _parameter_shapes(self._layers)

@@ -15,8 +15,8 @@ from p2pfl.learning.step_correction import split_step_correction
 from p2pfl.learning.training.torch_learner import TorchLearner
 from p2pfl.simulation.setup.problem import Problem
 from p2pfl.simulation.state.learner_state import LearnerStateTable, ZerosFactory, zeros
-from p2pfl.simulation.training.dense import DenseTrainer, extract_dense_layers
-from p2pfl.simulation.training.stacked import StackedTrainer, is_stacking_faster
+from p2pfl.simulation.training.dense_layers import extract_dense_layers
+from p2pfl.simulation.training.stacked import StackedTrainer
 from p2pfl.simulation.training.trial import reference_only_reason, trial_failure
 from p2pfl.simulation.training.vectorized import VectorizedTrainer
 from p2pfl.simulation.training.verification import FastPathVerifier
@@ -24,7 +24,6 @@ from p2pfl.vectors.row_views import Vectors
 
 TRAINING_PATHS = {
     "stacked": "handwritten backward pass, applied to a block of peers at once",
-    "dense": "handwritten backward pass, applied to one peer at a time so that its weights stay in the CPU cache",
     "vectorized": "vectorized with torch.func, applied to a block of peers at once",
     "learners": "a separate learner for each peer, trained sequentially",
 }
@@ -140,7 +139,7 @@ def fastest_training_path(problem: Problem, dtype: torch.dtype, device: torch.de
     if reason is not None:
         return "learners", reason
     layers = extract_dense_layers(problem.build(), problem)
-    paths = [] if isinstance(layers, str) else ["stacked" if is_stacking_faster(problem, layers) else "dense"]
+    paths = [] if isinstance(layers, str) else ["stacked"]
     reason = layers if isinstance(layers, str) else ""
     for path in (*paths, "vectorized"):
         make = partial(VectorizedTrainer, block_size=2) if path == "vectorized" else partial(make_trainer, path)
@@ -178,11 +177,10 @@ def make_trainer(
 def _make_fast_trainer(
     path: str, problem: Problem, dtype: torch.dtype, device: torch.device, learner_states: LearnerStateTable | None
 ) -> BlockTrainer:
-    if path in ("dense", "stacked"):
+    if path == "stacked":
         layers = extract_dense_layers(problem.build(), problem)
         assert not isinstance(layers, str)  # already checked by `fastest_training_path`
-        trainer_class = DenseTrainer if path == "dense" else StackedTrainer
-        return trainer_class(problem, layers, dtype, device, learner_states)
+        return StackedTrainer(problem, layers, dtype, device, learner_states)
     return VectorizedTrainer(problem, dtype, device, learner_states=learner_states)
 
 

@@ -2,7 +2,6 @@
 
 from collections import Counter
 from collections.abc import Mapping, Sequence
-from dataclasses import replace
 from functools import cached_property
 from math import ceil
 
@@ -19,7 +18,12 @@ from p2pfl.simulation.setup.round_topologies import participants
 from p2pfl.simulation.state.learner_state import LearnerStateTable
 from p2pfl.simulation.training.batch_plan import BatchGroup, BatchLayout, BatchPlan
 from p2pfl.simulation.training.batches import BlockBatchLoader, max_batch_size
-from p2pfl.simulation.training.blocks import cheap_block_size, group_into_blocks, used_sample_counts
+from p2pfl.simulation.training.blocks import (
+    cheap_block_size,
+    group_into_blocks,
+    slice_step_correction,
+    used_sample_counts,
+)
 from p2pfl.simulation.training.forward_cost import ForwardCost, forward_cost
 from p2pfl.simulation.training.function_overrides import has_convolutions, image_layout, plain_vmap_mode, vmap_mode
 from p2pfl.simulation.training.optimizer_state import BlockOptimizerState
@@ -156,7 +160,7 @@ class VectorizedTrainer:
         losses: list[float] = []
         for start in range(0, len(peers), self.peers_per_block):
             block = slice(start, start + self.peers_per_block)
-            block_correction = None if steering is None else _slice_step_correction(steering, block)
+            block_correction = slice_step_correction(steering, block)
             losses += self._train_block(
                 round, peers[block], rows[block], block_correction, None if steps is None else steps[block]
             )
@@ -349,9 +353,3 @@ class VectorizedTrainer:
         with self._mode:
             outputs = functional_call(self._module, {**tensors, **self._constants}, (inputs,))
             return self._loss(outputs, targets)
-
-
-def _slice_step_correction(steering: StepCorrection, peer_slice: slice) -> StepCorrection:
-    """Return the step correction for a slice of the peers, using views of the original tensors."""
-    pull, velocity = (None if rows is None else rows[peer_slice] for rows in (steering.pull, steering.velocity))
-    return replace(steering, pull=pull, velocity=velocity)
