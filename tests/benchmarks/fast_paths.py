@@ -1,18 +1,20 @@
 """Measures the time that each optimization of simulated training saves, by turning it off.
 
-    python -m tests.benchmarks.fast_paths lenet                       # every piece on one workload
-    python -m tests.benchmarks.fast_paths lenet:vectorized,tracing    # some pieces
-    python -m tests.benchmarks.fast_paths gru-256:tracing+twister     # two pieces together
+    python -m tests.benchmarks.fast_paths gru-256                        # every piece on one workload
+    python -m tests.benchmarks.fast_paths gru-256:vectorized,tracing     # some pieces
+    python -m tests.benchmarks.fast_paths many-peers:planning+twister    # two pieces together
 
 The workloads are those of the other benchmarks, some with fewer rounds or peers. The runs with and without a piece
 alternate in one process. A gain is 1 - (time with the piece) / (time without it).
+
+Name the `-wall` workloads first: after a trace, a CUDA build of PyTorch can no longer train in forked workers.
 """
 
 import argparse
 import statistics
 import tempfile
 import time
-from contextlib import ExitStack, nullcontext
+from contextlib import ExitStack
 from dataclasses import replace
 from functools import cache, partial
 from unittest.mock import patch
@@ -27,7 +29,7 @@ import p2pfl
 from p2pfl.bench import simulate as bench
 from p2pfl.bench.harness.repetitions import measure_interleaved
 from p2pfl.simulation.matrix.engine import MatrixEngine
-from p2pfl.simulation.training import batches, parameter_stack, stacked, trainers, vectorized, verification
+from p2pfl.simulation.training import trainers, vectorized
 from tests.benchmarks import own_models, small_rounds
 
 PACKAGE = "p2pfl.simulation.training"
@@ -100,14 +102,14 @@ def run_logistic(peers, rows, features, rounds):
         )
 
 
-def engine_step(model, peers, rounds, samples=96, full_rounds=14):
+def engine_step(model, peers, rounds, samples=96, full_rounds=14, path=None):
     """Return the time per step of `p2pfl bench simulate`, with the block size and the traces of its 256 peers."""
     data = bench._random_texts() if "words" in model else load_data("mnist10k")
     problem = bench._build_problem(data, model, peers, bench.BenchmarkSizes(peers, samples=samples, rounds=rounds))
     problem = replace(problem, recipe=msgspec.structs.replace(problem.recipe, workers=1))
     min_steps = vectorized._MIN_STEPS_FOR_TRACING * peers * rounds // (256 * full_rounds)
     with patch.multiple(vectorized, _EFFICIENT_BLOCK_PEERS=32, _MIN_STEPS_FOR_TRACING=min_steps):
-        return 1 / bench._steps_per_s(MatrixEngine(), problem)
+        return 1 / bench._steps_per_s(MatrixEngine(path), problem)
 
 
 OUTER_MOMENTUM = {"model": "mlp:hidden=32", "peers": 8, "optimizer": "adamw", "steps": 30, "evaluate_every": 20}
@@ -122,6 +124,7 @@ WORKLOADS = {
     "logistic-100": partial(later_rounds, partial(run_logistic, 100, 5000, 100), 100, 1100),
     "mlp-256": partial(engine_step, "mlp:hidden=100", 160, 2, samples=600, full_rounds=5),
     "logistic-256": partial(engine_step, "logistic", 256, 3, samples=600, full_rounds=5),
+    "vmap-256": partial(engine_step, "logistic", 256, 3, samples=600, full_rounds=5, path="vectorized"),
     "small-cnn-256": partial(engine_step, bench.LARGER_MODELS["small_cnn_256"], 64, 3),
     "cnn-256": partial(engine_step, bench.LARGER_MODELS["cnn_256"], 16, 3, full_rounds=4),
     "gru-256": partial(engine_step, bench.LARGER_MODELS["gru_256"], 64, 3),
@@ -142,44 +145,8 @@ def ignore(*arguments):
     return None
 
 
-def without_arrays(self, *arguments, initialize=batches.BlockBatchLoader.__init__):
-    initialize(self, *arguments)
-    self._array_pairs = []
-
-
-def plain_loader(self, examples, max_samples, dtype, device):
-    def load(indices, peers):
-        inputs, targets = examples.batch(torch.from_numpy(indices))
-        targets = targets.to(device, dtype if targets.is_floating_point() else None)
-        return inputs.to(device, dtype).unflatten(0, (peers, -1)), targets.unflatten(0, (peers, -1))
-
-    self.load = load
-
-
-def plain_gather(self, indices, out):
-    raw = self._inputs.index_select(0, indices)
-    out.copy_(raw.float().div_(255) if raw.dtype == torch.uint8 else raw)
-
-
-def uncached_weights(self, *arguments, compute=stacked.StackedTrainer._chunk_weights):
-    self._latest_weights = None
-    return compute(self, *arguments)
-
-
-def uncached_views(self, peers, compute=stacked._DenseStack.first_peers):
-    self._views_by_count.clear()
-    return compute(self, peers)
-
-
-def without_alias(self, *arguments, initialize=parameter_stack.ParameterStack.__init__):
-    initialize(self, *arguments)
-    self._flat = self._flat.clone()
-    self._view_pairs = list(zip(self.tensors, self.views(self._flat), strict=True))
-    self._rows = list(self._flat.unbind())
-
-
 def copying_step_group(self, stack, group, indices, totals):
-    inputs, targets = self._loader.load(indices[group.members, : group.size].ravel(), len(group.members))
+    inputs, targets = self._load_batches(indices[group.members, : group.size])
     index = torch.tensor(group.members)
     parameters = {name: values[index] for name, values in stack.items()}
     totals[index] += self._step(parameters, group.members, inputs, targets)
@@ -202,40 +169,26 @@ PIECES = {  # the replacements that turn each piece off
     "stacked": {"trainers.extract_dense_layers": lambda *_: "turned off"},
     "vectorized": {"vectorized.VectorizedTrainer.is_faster_than_learners": False},
     "tracing": {"vectorized.VectorizedTrainer._shapes_to_trace": lambda _: set()},
-    "redundant-nodes": {"traced.remove_redundant_nodes": ignore},
-    "constants": {"traced.fold_constants": ignore},
-    "in-place": {"traced.convert_to_in_place": ignore},
-    "methods": {"traced.convert_to_methods": lambda module: module.recompile()},
+    "graph-optimizer": {
+        "traced.remove_redundant_nodes": ignore,
+        "traced.fold_constants": ignore,
+        "traced.convert_to_methods": lambda module: module.recompile(),
+    },
     "fused-update": {"traced._bmm_operands": ignore},
-    "outer-products": {"matrix_products._MAX_SCALAR_LOOP_ELEMENTS": 0},
     "twister": {"permutations._MIN_SEEDS": NEVER},
     "planning": {"batch_plan._MAX_PLANNED_ROUNDS": 1},
     "cheap-blocks": {"blocks._MAX_CHEAP_BLOCK_S": 0},
-    "sorted-blocks": {"blocks.itemgetter": lambda _: lambda pair: -pair[0]},
-    "preconversion": {"batches._MAX_PRECONVERTED_BYTES": 0},
-    "numpy-gather": {"batches.BlockBatchLoader.__init__": without_arrays},
-    "batch-buffers": {"batches.BlockBatchLoader.__init__": plain_loader},
-    "staging": {"batches.InputGatherer.gather": plain_gather},
-    "weight-cache": {"stacked.StackedTrainer._chunk_weights": uncached_weights},
-    "view-cache": {"stacked._DenseStack.first_peers": uncached_views},
     "step-chunks": {"stacked._STEPS_PER_CHUNK": 1},
-    "stack-alias": {"parameter_stack.ParameterStack.__init__": without_alias},
-    "round-cache": {"verification._checked_round": verification._checked_round.__wrapped__},
     "slices": {"vectorized.VectorizedTrainer._step_group": copying_step_group},
     "state-slices": {"optimizer_state.BlockOptimizerState.step": copying_optimizer_step},
     "grouped-conv": {"channel_groups.conv2d": lambda layout, *args: torch.conv2d(*args)},
     "grouped-pool": {"channel_groups.pool2d": lambda pool, *args, **options: pool(*args, **options)},
     "group-norm": {"channel_groups.group_norm": functional.group_norm},
-    "batch-norm": {"channel_groups.batch_norm": functional.batch_norm},
     "training-layout": {"vectorized.image_layout": lambda *_: torch.contiguous_format},
     "evaluation-layout": {"fast_forward.image_layout": lambda *_: torch.contiguous_format},
     "evaluation-batches": {"fast_forward._MAX_BATCH_SIZE": 0},
     "logistic-loss": {"function_overrides._logistic_loss": functional.binary_cross_entropy_with_logits},
-    "dot-product": {"function_overrides.scaled_dot_product_attention": functional.scaled_dot_product_attention},
     "unfused-attention": {"function_overrides._unfused_attention": functional.multi_head_attention_forward},
-    "separate-projections": {"function_overrides.multi_head_attention": functional.multi_head_attention_forward},
-    "gradient-attention": {"full_gradient.attention_mode": lambda _: nullcontext()},
-    "gradient-batches": {"full_gradient._MAX_BATCH_SIZE": 0},
     "gradient-parts": {"full_gradient._MIN_PARALLEL_S": NEVER},
 }
 
@@ -252,6 +205,7 @@ def compare(workload, pieces, turns):
     """Print the median gain of each piece and its range."""
     variants = [(piece, partial(run_without, workload, piece.split("+"))) for piece in pieces]
     variants.insert(len(variants) // 2, ("all", WORKLOADS[workload]))
+    WORKLOADS[workload]()  # loads the data and imports modules
     seconds = measure_interleaved(dict(variants), turns, alternate=True)
     print(f"{workload}: {statistics.median(seconds['all']):.3g} s")
     for piece in pieces:
@@ -260,19 +214,12 @@ def compare(workload, pieces, turns):
         print(f"  {piece:24} {statistics.median(gains):5.0%}  ({spread})", flush=True)
 
 
-def warm_up():
-    """Load the data, and the modules that the first trace imports."""
-    own_models.digits()
-    engine_step(bench.LARGER_MODELS["small_cnn_256"], peers=4, rounds=2)
-
-
 def main():
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("cases", nargs="+", metavar="WORKLOAD[:PIECE,...]")
     parser.add_argument("--turns", type=int, default=5)
     options = parser.parse_args()
     torch.set_num_threads(1)
-    warm_up()
     for case in options.cases:
         workload, _, pieces = case.partition(":")
         compare(workload, pieces.split(",") if pieces else list(PIECES), options.turns)

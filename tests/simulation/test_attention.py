@@ -7,23 +7,10 @@ import pytest
 import torch
 from torch import nn
 from torch.func import functional_call, grad, vmap
-from torch.nn import functional
 
 from p2pfl.simulation.training.function_overrides import vmap_mode
 
 MASK = torch.ones(5, 5, dtype=torch.bool).tril()
-
-
-class Attention(nn.Module):
-    """Single-head attention that passes extra options to `scaled_dot_product_attention`."""
-
-    def __init__(self, **options: object) -> None:
-        super().__init__()
-        self.projection = nn.Linear(4, 12)
-        self.options = options
-
-    def forward(self, x: torch.Tensor) -> torch.Tensor:
-        return functional.scaled_dot_product_attention(*self.projection(x).chunk(3, -1), **self.options)
 
 
 class CrossAttention(nn.Module):
@@ -39,15 +26,8 @@ class CrossAttention(nn.Module):
 
 @pytest.mark.parametrize(
     "build",
-    [
-        Attention,
-        lambda: Attention(is_causal=True, scale=0.3),
-        lambda: Attention(attn_mask=MASK),
-        lambda: Attention(attn_mask=torch.arange(25.0, dtype=torch.float64).view(5, 5) / 9),
-        lambda: nn.TransformerEncoderLayer(4, 2, 8, dropout=0, batch_first=True),
-        CrossAttention,
-    ],
-    ids=["plain", "causal", "mask", "numbers", "pytorch-layer", "cross"],
+    [lambda: nn.TransformerEncoderLayer(4, 2, 8, dropout=0, batch_first=True), CrossAttention],
+    ids=["pytorch-layer", "cross"],
 )
 def test_vectorized_attention_matches_per_peer_gradients(build: Callable[[], nn.Module]) -> None:
     torch.manual_seed(0)

@@ -7,7 +7,6 @@ import torch
 
 from p2pfl.simulation.matrix.worker_plan import WorkerPlan, plan_workers
 from p2pfl.simulation.ray.shard import make_shard_spec
-from p2pfl.simulation.training.matrix_products import add_matrix_products
 from p2pfl.simulation.training.trainers import make_trainer
 from tests.support.matrix_runs import SIZES, max_difference, mlp, problem, run
 
@@ -36,17 +35,6 @@ def test_shard_knows_the_sizes_that_decide_blocks_and_traces() -> None:
     case = problem()
     spec = make_shard_spec(case, [[1, 2]], "vectorized", case.build())
     assert tuple(len(part) for part in spec.parts) == SIZES
-
-
-@pytest.mark.parametrize("beta", [0.0, 0.5, 1.0])
-@pytest.mark.parametrize("samples", [1, 2])
-def test_matrix_products_equal_their_definition(samples: int, beta: float) -> None:
-    generator = torch.Generator().manual_seed(0)
-    shapes = [(5, 3, 4), (5, 3, samples), (5, samples, 4)]
-    target, left, right = (torch.randn(shape, generator=generator) for shape in shapes)
-    expected = beta * target - 0.1 * left @ right
-    add_matrix_products(target, left, right, beta=beta, alpha=-0.1)
-    torch.testing.assert_close(target, expected)
 
 
 @pytest.mark.exhaustive

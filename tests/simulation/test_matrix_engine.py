@@ -112,16 +112,6 @@ def test_stacked_path_supports_mlp_variants_and_matches_reference(
     np.testing.assert_allclose(recorder.reports[-1].train_loss, reference_recorder.reports[-1].train_loss, rtol=1e-9)
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("data", [classification_data(), regression_data()], ids=["bytes", "numbers"])
-def test_inputs_too_large_to_preconvert_give_identical_results(data: Data, monkeypatch: pytest.MonkeyPatch) -> None:
-    inputs, outputs = (12, 3) if data.task == "classification" else (5, 2)
-    case = problem(lambda: mlp(inputs, outputs), data, rounds=3, dtype="float32")
-    prepared, _ = run(case, "stacked")
-    monkeypatch.setattr("p2pfl.simulation.training.batches._MAX_PRECONVERTED_BYTES", 0)
-    assert torch.equal(run(case, "stacked")[0].vectors, prepared.vectors)
-
-
 def custom_loss(output: torch.Tensor, target: torch.Tensor) -> torch.Tensor:
     return nn.functional.cross_entropy(output, target, label_smoothing=0.1)
 

@@ -126,7 +126,7 @@ def _layers(hidden: int) -> list[nn.Module]:
         (mlp_problem(20, hidden=9000, dtype="float32"), 7),  # as many as fit in 4 MB
         (mlp_problem(20, hidden=60_000, dtype="float32"), 1),
         (mlp_problem(6), 6),  # few peers with little arithmetic
-        (mlp_problem(6, hidden=4000, dtype="float32"), 2),  # few peers: as many as fit in 512 kB
+        (mlp_problem(6, hidden=7000, dtype="float32"), 2),  # few peers: as many as fit in 1 MB
     ],
 )
 def test_block_size_is_limited_by_memory_and_parallelism(case: Problem, peers: int) -> None:
@@ -142,7 +142,7 @@ def test_stacked_results_do_not_depend_on_number_of_workers(workers: int) -> Non
     parallel, parallel_recorder = run(mlp_problem(20, examples=55, rounds=2, dtype="float32", workers=workers))
     assert (serial.facts["path"], serial.facts["workers"], parallel.facts["workers"]) == ("stacked", 1, workers)
     assert mentions(serial.facts["path_is"], "backward pass", "handwritten", "block")
-    assert len(group_into_blocks([55] * 20, 8)) == 3
+    assert len(group_into_blocks(20, 8)) == 3
     assert torch.equal(serial.vectors, parallel.vectors)
     assert [a.train_loss.tolist() for a in serial_recorder.reports] == [
         b.train_loss.tolist() for b in parallel_recorder.reports

@@ -52,7 +52,7 @@ def test_trace_with_different_results_is_rejected(monkeypatch: pytest.MonkeyPatc
                 node.target = torch.ops.aten.mul_.Tensor
         module.recompile()
 
-    monkeypatch.setattr("p2pfl.simulation.training.traced.convert_to_in_place", corrupt)
+    monkeypatch.setattr("p2pfl.simulation.training.traced.convert_to_methods", corrupt)
     weight, x = random_tensors((2, 3), (2, 3))
     with pytest.raises(ValueError, match="different results"):
         trace_step(lambda w, x: (x * 2, (w * x).sum(1)), [weight], [x])

@@ -31,7 +31,7 @@ from p2pfl.simulation.setup.engine_interface import PeerFloats, StateTensors
 from p2pfl.simulation.setup.problem import Problem
 from p2pfl.simulation.setup.round_topologies import is_adaptive
 from p2pfl.simulation.state.learner_state import LearnerStateTable
-from p2pfl.simulation.training.blocks import group_into_blocks, used_sample_counts
+from p2pfl.simulation.training.blocks import group_into_blocks
 from p2pfl.simulation.training.full_gradient import GRADIENT_PARTS, FullGradient
 from p2pfl.simulation.training.verification import checked_peers
 from p2pfl.simulation.workers.spawning import WorkerProgram, WorkerSpawner
@@ -79,11 +79,8 @@ class LocalBackend:
         self._trainer = tasks.trainer
         self._verifying_tasks = None if workers_can_verify else make_tasks()
         peers = run.problem.peers
-        if tasks.block_size > 1:
-            self._blocks = group_into_blocks(used_sample_counts(run.problem), tasks.block_size)
-        else:
-            block_size = max(1, peers // (_TASKS_PER_WORKER * plan.count))
-            self._blocks = [list(range(low, min(low + block_size, peers))) for low in range(0, peers, block_size)]
+        block_size = tasks.block_size if tasks.block_size > 1 else max(1, peers // (_TASKS_PER_WORKER * plan.count))
+        self._blocks = group_into_blocks(peers, block_size)
         self._row_ranges = _split_range(peers, _TASKS_PER_WORKER * plan.count if plan.count > 1 else 1)
         width = columns_per_block(peers)
         columns = _split_range(-(-len(run.mean) // width), 2 * plan.count if plan.count > 1 else 1)

@@ -32,7 +32,7 @@ from p2pfl.simulation.setup.problem import Problem
 from p2pfl.simulation.setup.round_topologies import with_round_topologies
 from p2pfl.simulation.state.learner_state import LearnerStateTable
 from p2pfl.simulation.training.batches import steps_per_round
-from p2pfl.simulation.training.blocks import group_into_blocks, used_sample_counts
+from p2pfl.simulation.training.blocks import group_into_blocks
 from p2pfl.simulation.training.trainers import (
     allocate_learner_states,
     make_trainer,
@@ -325,11 +325,7 @@ def _assign_shards(problem: Problem, block_size: int, shards: int) -> list[list[
     Consecutive peers stay together because they communicate the most. A block is never split.
     """
     sizes = [len(part) for part in problem.parts]
-    blocks = (
-        group_into_blocks(used_sample_counts(problem), block_size)
-        if block_size > 1
-        else [[peer] for peer in range(problem.peers)]
-    )
+    blocks = group_into_blocks(problem.peers, block_size)
     work = np.array([sum(steps_per_round(problem.recipe, sizes[peer]) for peer in block) for block in blocks])
     middle = work.cumsum() - work / 2
     shard_by_block = (middle * shards / work.sum()).astype(int)

@@ -4,9 +4,7 @@ Blocks keep a step within the CPU cache, and give several workers something to d
 of every call. Rounding depends on the blocks, so they depend only on the problem, and never on the number of workers.
 """
 
-from collections.abc import Sequence
 from dataclasses import replace
-from operator import itemgetter
 
 from p2pfl.averaging.algorithms.algorithm import StepCorrection
 from p2pfl.simulation.setup.problem import Problem
@@ -34,17 +32,9 @@ def cheap_block_size(problem: Problem, cost: ForwardCost, model_bytes: int) -> i
     return min(problem.peers, int(_MAX_CHEAP_BLOCK_S / (mean_steps * step_s)))
 
 
-def used_sample_counts(problem: Problem) -> list[int]:
-    """Return the number of different samples on which each peer trains in a round."""
-    return [min(len(part), problem.steps(peer) * problem.recipe.batch_size) for peer, part in enumerate(problem.parts)]
-
-
-def group_into_blocks(sizes: Sequence[int], block_size: int) -> list[list[int]]:
-    """Group peers into blocks by partition size, so that the peers of a block take a similar number of steps."""
-    if len(sizes) <= block_size:  # consecutive rows are faster to copy
-        return [list(range(len(sizes)))]
-    order = [peer for peer, _ in sorted(enumerate(sizes), key=itemgetter(1), reverse=True)]
-    return [order[start : start + block_size] for start in range(0, len(order), block_size)]
+def group_into_blocks(peers: int, block_size: int) -> list[list[int]]:
+    """Split the peers into blocks of consecutive peers, of which the last may be smaller."""
+    return [list(range(start, min(start + block_size, peers))) for start in range(0, peers, block_size)]
 
 
 def slice_step_correction(steering: StepCorrection | None, peer_slice: slice) -> StepCorrection | None:

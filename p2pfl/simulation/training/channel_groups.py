@@ -72,22 +72,3 @@ def group_norm(
         return functional.group_norm(images, num_groups * peers, weight, bias, eps)
 
     return _apply_layer(layer, input, weight, bias)
-
-
-def batch_norm(
-    input: Tensor,
-    running_mean: Tensor | None,
-    running_var: Tensor | None,
-    weight: Tensor | None = None,
-    bias: Tensor | None = None,
-    training: bool = False,
-    momentum: float = 0.1,
-    eps: float = 1e-5,
-) -> Tensor:
-    """Normalize a batch. The peers' running statistics must be contiguous, because they are updated in place."""
-
-    def layer(peers: int, *tensors: Any) -> Tensor:
-        # mypy cannot know that `tensors` ends before the keyword arguments.
-        return functional.batch_norm(*tensors, training=training, momentum=momentum, eps=eps)  # type: ignore[misc]
-
-    return _apply_layer(layer, input, running_mean, running_var, weight, bias)

@@ -15,7 +15,6 @@ from p2pfl.simulation.setup.engine_interface import GradientParts
 from p2pfl.simulation.setup.problem import Problem
 from p2pfl.simulation.training.fast_forward import ForwardSettings, fast_forward
 from p2pfl.simulation.training.forward_cost import forward_cost
-from p2pfl.simulation.training.function_overrides import attention_mode
 from p2pfl.vectors.layout import load_vector_into_module
 
 GRADIENT_PARTS = 8  # of a gradient that several processes compute
@@ -86,7 +85,7 @@ class FullGradient:
         total = [torch.zeros(parameter.shape, dtype=torch.float64) for parameter in self._trainable]
         for indices, weight in self._batches[part :: self._parts]:
             batch = self._loss.prepare(*self._examples.batch(indices))
-            with self._forward.mode(), attention_mode(self._module):
+            with self._forward.mode():
                 loss = self._loss(*batch)
             for sum_, gradient in zip(
                 total, torch.autograd.grad(loss, self._trainable, allow_unused=True), strict=True

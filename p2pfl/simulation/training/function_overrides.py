@@ -1,11 +1,9 @@
 """Overrides PyTorch functions during the forward pass with versions that give the same results faster.
 
-Under `vmap`, attention is computed with basic operations, because the fused kernels do not support batches of models.
+Under `vmap`, multi-head attention uses basic operations, because the fused kernels do not support batches of models.
 """
 
-import math
 from collections.abc import Callable, Mapping
-from contextlib import AbstractContextManager, nullcontext
 from functools import partial
 from typing import Any
 
@@ -16,51 +14,10 @@ from torch.overrides import TorchFunctionMode
 
 from p2pfl.simulation.training import channel_groups
 
-_torch_attention: Any = functional.scaled_dot_product_attention
-
-
-def scaled_dot_product_attention(
-    query: torch.Tensor,
-    key: torch.Tensor,
-    value: torch.Tensor,
-    attn_mask: torch.Tensor | None = None,
-    dropout_p: float = 0.0,
-    is_causal: bool = False,
-    scale: float | None = None,
-    enable_gqa: bool = False,
-) -> torch.Tensor:
-    """Compute scaled dot-product attention with basic tensor operations that `vmap` can batch.
-
-    Falls back to PyTorch's implementation when dropout or grouped-query attention is enabled.
-    """
-    if dropout_p or enable_gqa:
-        output: torch.Tensor = _torch_attention(
-            query, key, value, attn_mask, dropout_p, is_causal, scale=scale, enable_gqa=enable_gqa
-        )
-        return output
-    scores = query @ key.transpose(-1, -2) * (1 / math.sqrt(query.shape[-1]) if scale is None else scale)
-    if is_causal:
-        attn_mask = torch.ones(scores.shape[-2:], dtype=torch.bool, device=scores.device).tril()
-    if attn_mask is not None and attn_mask.dtype == torch.bool:
-        scores = scores.masked_fill(~attn_mask, -math.inf)
-    elif attn_mask is not None:
-        scores = scores + attn_mask
-    return scores.softmax(-1) @ value
-
-
-def multi_head_attention(query: torch.Tensor, key: torch.Tensor, value: torch.Tensor, *args: Any, **kwargs: Any) -> Any:
-    """Call PyTorch's `multi_head_attention_forward` with three distinct inputs.
-
-    PyTorch projects identical inputs together, and its way of splitting the result costs more than the projection.
-    """
-    shared = query.contiguous()
-    query, key, value = [(shared if tensor is query else tensor.contiguous())[:] for tensor in (query, key, value)]
-    return functional.multi_head_attention_forward(query, key, value, *args, **kwargs)
-
 
 def _unfused_attention(*args: Any, need_weights: bool, **kwargs: Any) -> tuple[torch.Tensor, torch.Tensor | None]:
-    """Call `multi_head_attention` with `need_weights=True`, which avoids the fused kernel."""
-    outputs, weights = multi_head_attention(*args, need_weights=True, **kwargs)
+    """Call PyTorch's `multi_head_attention_forward` with `need_weights=True`, which avoids the fused kernel."""
+    outputs, weights = functional.multi_head_attention_forward(*args, **{**kwargs, "need_weights": True})
     return outputs, weights if need_weights else None
 
 
@@ -100,13 +57,6 @@ def _logistic_loss(
     if has_options or (input.shape, input.dtype) != (target.shape, target.dtype):
         return functional.binary_cross_entropy_with_logits(input, target, reduction=reduction, **options)
     return ((torch.ones_like(target) - target) * input - functional.logsigmoid(input)).mean()
-
-
-def attention_mode(module: nn.Module) -> AbstractContextManager[Any]:
-    """Return the mode in which the backward pass through a module's attention layers is fastest."""
-    if not any(isinstance(layer, nn.MultiheadAttention) for layer in module.modules()):
-        return nullcontext()
-    return OverrideMode({functional.multi_head_attention_forward: multi_head_attention}, checks_copies=False)
 
 
 def has_convolutions(module: nn.Module) -> bool:
@@ -188,8 +138,6 @@ def vmap_mode(layout: torch.memory_format = torch.contiguous_format) -> Override
             torch.conv2d: partial(channel_groups.conv2d, layout),
             functional.binary_cross_entropy_with_logits: _logistic_loss,
             functional.group_norm: channel_groups.group_norm,
-            functional.batch_norm: channel_groups.batch_norm,
-            functional.scaled_dot_product_attention: scaled_dot_product_attention,
             functional.multi_head_attention_forward: _unfused_attention,
         },
         checks_copies=True,

@@ -1,10 +1,8 @@
-"""Optimizes a traced graph of tensor operations by removing redundant operations and reusing memory.
+"""Optimizes a traced graph of tensor operations by removing operations and calling the rest with less overhead.
 
-On small tensors, the call overhead of an operation is as large as its computation. On large tensors, memory access
-dominates, and writing to memory that was just read keeps the result in the CPU cache.
+On small tensors, the call overhead of an operation is as large as its computation.
 """
 
-from collections.abc import Mapping
 from typing import Any
 
 import torch
@@ -18,22 +16,6 @@ _RESHAPES = {
     _aten.transpose.int,
     _aten.slice.Tensor,
 }
-_IN_PLACE: Mapping[Any, Any] = {  # the in-place variant of each operation
-    _aten.add.Tensor: _aten.add_.Tensor,
-    _aten.sub.Tensor: _aten.sub_.Tensor,
-    _aten.mul.Tensor: _aten.mul_.Tensor,
-    _aten.div.Tensor: _aten.div_.Tensor,
-    _aten.relu.default: _aten.relu_.default,
-    _aten.tanh.default: _aten.tanh_.default,
-    _aten.sigmoid.default: _aten.sigmoid_.default,
-}
-_WITH_GRAD_INPUT: Mapping[Any, Any] = {  # the variant of each backward operation that writes to `grad_input`
-    _aten.threshold_backward.default: _aten.threshold_backward.grad_input,
-    _aten.sigmoid_backward.default: _aten.sigmoid_backward.grad_input,
-    _aten.tanh_backward.default: _aten.tanh_backward.grad_input,
-    _aten.gelu_backward.default: _aten.gelu_backward.grad_input,
-}
-_COMMUTATIVE = {_aten.add.Tensor, _aten.mul.Tensor}
 _ALIASES = {_aten.alias.default, _aten.detach.default}
 _SHAPE_ONLY = {_aten.ones_like.default, _aten.zeros_like.default}  # these do not read the values of their argument
 _MAX_CONSTANT_ELEMENTS = 1 << 12
@@ -56,7 +38,7 @@ def remove_redundant_nodes(module: GraphModule) -> None:
             if _tensor_signature(source) == _tensor_signature(node):
                 node.replace_all_uses_with(source)
                 module.graph.erase_node(node)
-    storages, _ = _analyze_storage(module)
+    storages = _find_storages(module)
     mutated = {storages[source] for node in module.graph.nodes if _is_mutating(node) for source in node.all_input_nodes}
     seen: dict[Any, Node] = {}
     for node in list(module.graph.nodes):
@@ -76,7 +58,7 @@ def remove_redundant_nodes(module: GraphModule) -> None:
 
 def fold_constants(module: GraphModule) -> None:
     """Compute small tensors once if they depend on no input values, such as the gradient of a mean."""
-    storages, _ = _analyze_storage(module)
+    storages = _find_storages(module)
     writers = [node for node in module.graph.nodes if _is_mutating(node) or node.op == "output"]  # or the caller
     mutable = {storages[source] for node in writers for source in node.all_input_nodes}
     constants: dict[Node, Any] = {}
@@ -112,52 +94,12 @@ def convert_to_methods(module: GraphModule) -> None:
     module.recompile()
 
 
-def convert_to_in_place(module: GraphModule) -> None:
-    """Convert graph operations to in-place variants where the overwritten argument is not read afterwards."""
-    storages, last_use = _analyze_storage(module)
-    for index, node in enumerate(module.graph.nodes):
-        if node.target in _IN_PLACE:
-            candidates = [0, 1] if node.target in _COMMUTATIVE and not node.kwargs and len(node.args) == 2 else [0]
-        elif node.target in _WITH_GRAD_INPUT:
-            candidates = [0]
-        else:
-            continue
-        for position in candidates:
-            argument = node.args[position]
-            others = [x for x in node.all_input_nodes if x is not argument]
-            # Graph inputs and module constants are read again in the next step, so they must not be overwritten.
-            if (
-                not isinstance(argument, Node)
-                or _tensor_signature(argument) != _tensor_signature(node)
-                or storages[argument].op != "call_function"
-            ):
-                continue
-            storage = storages[argument]
-            if last_use[storage] != index or any(storages[other] is storage for other in others):
-                continue
-            if node.target in _IN_PLACE:
-                node.args = (argument, *(x for k, x in enumerate(node.args) if k != position))
-                node.target = _IN_PLACE[node.target]
-            else:
-                node.kwargs = {**node.kwargs, "grad_input": argument}
-                node.target = _WITH_GRAD_INPUT[node.target]
-            output_storage = storages[node]
-            last_use[storage] = last_use[output_storage]
-            storages.update({other: storage for other, owner in storages.items() if owner is output_storage})
-            break
-    module.recompile()
-
-
-def _analyze_storage(module: GraphModule) -> tuple[dict[Node, Node], dict[Node, int]]:
-    """Map each graph node to the node that allocated its storage, and each storage to the index of its last use."""
+def _find_storages(module: GraphModule) -> dict[Node, Node]:
+    """Map each graph node to the node that allocated its storage."""
     storages: dict[Node, Node] = {}
-    last_use: dict[Node, int] = {}
-    for index, node in enumerate(module.graph.nodes):
-        for source in node.all_input_nodes:
-            last_use[storages[source]] = index
+    for node in module.graph.nodes:
         storages[node] = storages[node.args[0]] if _is_view(node) else node
-        last_use.setdefault(storages[node], index)
-    return storages, last_use
+    return storages
 
 
 def is_unsafe_view(node: Node) -> bool:

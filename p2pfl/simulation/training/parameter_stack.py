@@ -16,9 +16,7 @@ class ParameterStack:
         self.tensors = [torch.zeros(peers, *shape, dtype=dtype, device=device) for shape in shapes]
         self._sizes = [values[0].numel() for values in self.tensors]
         flat = torch.zeros(peers, sum(self._sizes), dtype=dtype, device=device)
-        if len(shapes) == 1:  # the stack already has the layout of flat vectors
-            flat = self.tensors[0].view(peers, -1)
-        self._view_pairs = [] if len(shapes) == 1 else list(zip(self.tensors, self.views(flat), strict=True))
+        self._view_pairs = list(zip(self.tensors, self.views(flat), strict=True))
         self._flat = flat
         self._rows = list(flat.unbind())
 

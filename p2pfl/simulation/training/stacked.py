@@ -20,11 +20,10 @@ from p2pfl.learning.step_correction import StepCorrector, split_step_correction,
 from p2pfl.simulation.setup.problem import Problem
 from p2pfl.simulation.state.learner_state import LearnerStateTable
 from p2pfl.simulation.training.batch_plan import BatchLayout, BatchPlan
-from p2pfl.simulation.training.batches import InputGatherer, max_batch_size, steps_per_round
+from p2pfl.simulation.training.batches import steps_per_round
 from p2pfl.simulation.training.blocks import cheap_block_size, has_small_rounds, slice_step_correction
 from p2pfl.simulation.training.dense_layers import ACTIVATION_BACKWARD, ACTIVATION_FORWARD, DenseLayer
 from p2pfl.simulation.training.forward_cost import forward_cost
-from p2pfl.simulation.training.matrix_products import add_matrix_products
 from p2pfl.simulation.training.optimizer_state import BlockOptimizerState
 from p2pfl.simulation.training.parameter_stack import ParameterStack
 from p2pfl.vectors.row_views import Vectors
@@ -33,7 +32,7 @@ _MAX_BLOCK_PEERS = 32  # maximum peers per block, unless their rounds are cheap
 _MIN_BLOCK_PEERS = 8  # preferred minimum in a large network: smaller blocks repeat too much overhead
 _MIN_MANY_PEERS = 16  # in a smaller network, blocks of the preferred size would leave a second worker idle
 _MAX_BLOCK_BYTES = 4 << 20  # size limit for a block's parameters plus the inputs of one step, to stay in the CPU cache
-_EFFICIENT_BLOCK_BYTES = 512 << 10  # the same size from which a step's arithmetic outweighs its call overhead
+_EFFICIENT_BLOCK_BYTES = 1 << 20  # the same size from which a step's arithmetic outweighs its call overhead
 _MAX_SINGLE_WORKER_STEPS = 256  # total steps per round up to which a second worker does not pay off
 _STEPS_PER_CHUNK = 16  # number of steps whose targets and scores are buffered together
 
@@ -105,7 +104,7 @@ class _StackedLayer:
         `gradient` is the gradient with respect to the layer's outputs, and must already be scaled.
         """
         weights, bias = self.update_targets
-        add_matrix_products(weights, gradient, inputs_t, beta=decay_factor)
+        weights.baddbmm_(gradient, inputs_t, beta=decay_factor)
         if bias is not None:
             if decay_factor == 0:
                 bias.zero_()  # unlike multiplying by 0, this also clears NaN
@@ -150,7 +149,7 @@ class _DenseStack(ParameterStack):
         self.optimizer_state = optimizer_state
         self.gradients = [] if optimizer_state is None else [torch.zeros_like(values) for values in self.tensors]
         num_outputs = layers[-1].outputs
-        self.inputs = zeros(peers * width, layers[0].inputs)
+        self.inputs = zeros(peers, width, layers[0].inputs)
         self.scores = zeros(_STEPS_PER_CHUNK, peers, num_outputs, width)
         self.targets = zeros(_STEPS_PER_CHUNK, peers, num_outputs, width)
         parameters, update_targets = iter(self.tensors), iter(self.gradients or self.tensors)
@@ -166,15 +165,12 @@ class _DenseStack(ParameterStack):
             )
             for layer in layers
         ]
-        self._views_by_count: dict[int, tuple[torch.Tensor, tuple[_StackedLayer, ...]]] = {}
-        self._width = width
 
-    def first_peers(self, peers: int) -> tuple[torch.Tensor, tuple[_StackedLayer, ...]]:
+    def first_peers(self, peers: int) -> tuple[torch.Tensor, list[_StackedLayer]]:
         """Return views of the inputs [peers, batch, inputs] and of the layers for the first `peers` peers."""
-        if peers not in self._views_by_count:
-            inputs = self.inputs[: peers * self._width].view(peers, self._width, -1)
-            self._views_by_count[peers] = inputs, tuple(layer.first_peers(peers) for layer in self._layers)
-        return self._views_by_count[peers]
+        if peers == self.inputs.shape[0]:
+            return self.inputs, self._layers
+        return self.inputs[:peers], [layer.first_peers(peers) for layer in self._layers]
 
 
 class StackedTrainer:
@@ -201,12 +197,8 @@ class StackedTrainer:
         self._class_indices = torch.arange(layers[-1].outputs, device=device).view(-1, 1)
         # The number of loss terms averaged per sample, and the constant factor in the derivative of the loss.
         self._terms_per_sample, self._derivative_factor = (1, 1) if self._is_classification else (layers[-1].outputs, 2)
-        self._gatherer = InputGatherer(
-            train, self._peers_per_block * max_batch_size(problem.recipe, problem.parts), dtype, device
-        )
-        self._preconverted = self._gatherer.preconvert_inputs(layers[0].inputs)
+        self._examples = train
         self._batch_plan = BatchPlan(problem)
-        self._latest_weights: tuple[object, _ChunkWeights] | None = None  # with the sizes that they are for
         self._total_dtype = widest_float_dtype(device)
         self._stacks: dict[tuple[int, int], _DenseStack] = {}
 
@@ -280,14 +272,11 @@ class StackedTrainer:
         return reduce(torch.add, totals)
 
     def _chunk_weights(self, sizes: npt.NDArray[np.int64], width: int) -> _ChunkWeights:
-        key = (sizes.tolist(), width)
-        if self._latest_weights is None or self._latest_weights[0] != key:
-            is_sample = np.arange(width) < sizes[:, :, None]
-            values = np.where(is_sample, 1 / np.maximum(sizes, 1)[:, :, None] / self._terms_per_sample, 0)
-            weights = torch.from_numpy(values).to(self._device, self._dtype).unsqueeze(2)
-            is_padding = None if is_sample.all() else weights == 0
-            self._latest_weights = key, _ChunkWeights(np.count_nonzero(sizes, axis=1).tolist(), weights, is_padding)
-        return self._latest_weights[1]
+        is_sample = np.arange(width) < sizes[:, :, None]
+        values = np.where(is_sample, 1 / np.maximum(sizes, 1)[:, :, None] / self._terms_per_sample, 0)
+        weights = torch.from_numpy(values).to(self._device, self._dtype).unsqueeze(2)
+        is_padding = None if is_sample.all() else weights == 0
+        return _ChunkWeights(np.count_nonzero(sizes, axis=1).tolist(), weights, is_padding)
 
     def _step(self, stack: _DenseStack, k: int, count: int, indices: torch.Tensor, scale: torch.Tensor) -> None:
         """Run training step `k` of the current chunk for the first `count` peers of the block.
@@ -295,11 +284,7 @@ class StackedTrainer:
         `scale` has shape [count, 1, batch] and multiplies the loss gradient of each sample.
         """
         x, layers = stack.first_peers(count)
-        flat = x.view(-1, x.shape[2])
-        if self._preconverted is not None:
-            torch.index_select(self._preconverted, 0, indices, out=flat)
-        else:
-            self._gatherer.gather(indices, flat)
+        x.copy_(self._examples.batch(indices)[0].reshape(x.shape))
         layer_inputs = [x.transpose(1, 2)]
         for layer in layers[:-1]:
             layer_inputs.append(layer.activate(layer.forward(layer_inputs[-1], layer.outputs)))

@@ -12,13 +12,11 @@ import torch
 from torch.fx import GraphModule, Node
 
 from p2pfl.simulation.training.graph_optimization import (
-    convert_to_in_place,
     convert_to_methods,
     fold_constants,
     is_unsafe_view,
     remove_redundant_nodes,
 )
-from p2pfl.simulation.training.matrix_products import add_matrix_products
 
 _aten: Any = torch.ops.aten
 _VIEWS = {
@@ -60,7 +58,7 @@ class TracedStep:
                     parameter.mul_(decay_factor)
                 parameter.add_(terms[0], alpha=-lr)
             else:
-                add_matrix_products(parameter, *_orient_factors(terms, swapped), beta=decay_factor, alpha=-lr)
+                parameter.baddbmm_(*_orient_factors(terms, swapped), beta=decay_factor, alpha=-lr)
         return losses
 
     def gradients(
@@ -121,7 +119,6 @@ def trace_step(
     output.args = ((*results, output_nodes[-1]),)
     fold_constants(module)
     module.graph.eliminate_dead_code()
-    convert_to_in_place(module)
     convert_to_methods(module)
     step = TracedStep(module.forward, tuple(factors_swapped))
     step.gradients(

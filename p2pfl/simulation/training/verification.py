@@ -7,7 +7,7 @@ import math
 import random
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
-from functools import cached_property, lru_cache, partial
+from functools import cached_property, partial
 from itertools import count
 
 import torch
@@ -46,7 +46,6 @@ def checked_peers(problem: Problem, round: int) -> list[int]:
     return generator.sample(peers, math.ceil(len(peers) / _PEERS_PER_CHECK))
 
 
-@lru_cache(16)
 def _checked_round(seed: int, interval_start: int) -> int:
     length = interval_start * (_INTERVAL_GROWTH - 1)
     return interval_start + derive_seed(seed, "checked round", interval_start) % length
