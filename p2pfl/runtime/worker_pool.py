@@ -63,14 +63,14 @@ def single_threaded() -> Iterator[None]:
         torch.set_num_threads(previous_count)
 
 
-def run_on_all_cores(jobs: Sequence[Callable[[], bytes]], max_processes: int = 0) -> list[bytes]:
+def run_on_all_cores(jobs: Sequence[Callable[[], bytes]]) -> list[bytes]:
     """Run independent jobs in forked processes if possible, and return their results in order.
 
     A job that raises or warns there is repeated in this process, where the caller sees the problem.
     """
     if not can_fork():
         return [job() for job in jobs]
-    count = min(max_processes or available_cores(), len(jobs), workers_fitting_memory(FORK_BYTES))
+    count = min(available_cores(), len(jobs), workers_fitting_memory(FORK_BYTES))
     children = [start_child(_send_results, jobs[first::count], method="fork") for first in range(count)]
     try:
         results = [children[index % count].receive() for index in range(len(jobs))]

@@ -189,7 +189,6 @@ PIECES = {  # the replacements that turn each piece off
     "evaluation-batches": {"fast_forward._MAX_BATCH_SIZE": 0},
     "logistic-loss": {"function_overrides._logistic_loss": functional.binary_cross_entropy_with_logits},
     "unfused-attention": {"function_overrides._unfused_attention": functional.multi_head_attention_forward},
-    "gradient-parts": {"full_gradient._MIN_PARALLEL_S": NEVER},
 }
 
 

@@ -11,9 +11,7 @@ from torch import nn
 from torch.nn.functional import cross_entropy
 
 import p2pfl
-from p2pfl.runtime.worker_pool import run_on_all_cores
 from tests.support.messages import mentions
-from tests.support.spawned_workers import use_snapshots_in_forks
 
 QUADRATIC = {"data": "quadratic:dim=5,samples=4", "peers": 6, "topology": "complete", "steps": 1, "batch_size": 4}
 DIGITS = {"data": "digits", "model": "logistic", "peers": 4, "topology": "ring", "steps": 2, "alpha": 0.3}
@@ -172,34 +170,20 @@ def test_resume_keeps_csv_columns_of_earlier_version(tmp_path):
 
 
 @pytest.mark.exhaustive
-def test_gradient_norm_in_parts_matches_pytorch_with_any_number_of_workers(monkeypatch):
+def test_gradient_norm_matches_pytorch_with_any_number_of_workers():
     def build():
         attention = nn.TransformerEncoderLayer(4, 2, 8, dropout=0, batch_first=True)
         return nn.Sequential(nn.Conv2d(1, 2, 3), nn.Flatten(2), attention, nn.Flatten(), nn.Linear(8, 3))
 
-    def run_parts(jobs, workers):
-        part_counts.append(len(jobs))
-        return run_on_all_cores(jobs, workers)
-
-    part_counts, generator = [], torch.Generator().manual_seed(0)
+    generator = torch.Generator().manual_seed(0)
     inputs, labels = torch.randn(2400, 1, 4, 4, generator=generator), torch.arange(2400) % 3
-    monkeypatch.setattr("p2pfl.simulation.training.full_gradient._MIN_PARALLEL_S", 0)
-    monkeypatch.setattr("p2pfl.simulation.training.full_gradient.run_on_all_cores", run_parts)
     settings = {"train": (inputs, labels), "test": (inputs[:9], labels[:9]), "peers": 4, "rounds": 1, "steps": 2}
     runs = [p2pfl.simulate(model=build, workers=workers, **settings) for workers in (1, 2)]
-    use_snapshots_in_forks(monkeypatch)
-    runs.append(p2pfl.simulate(model=build, workers=2, **settings))
     model = build()
     nn.utils.vector_to_parameters(runs[0].vectors.mean(dim=0), model.parameters())
     gradients = torch.autograd.grad(cross_entropy(model(inputs), labels), list(model.parameters()))
-    serial, forked, spawned = (run.summary["mean_model"]["gradient_norm"] for run in runs)
-    assert part_counts == [8]
-    assert (
-        serial
-        == forked
-        == spawned
-        == pytest.approx(float(torch.cat([g.flatten() for g in gradients]).norm()), rel=1e-5)
-    )
+    serial, parallel = (run.summary["mean_model"]["gradient_norm"] for run in runs)
+    assert serial == parallel == pytest.approx(float(torch.cat([g.flatten() for g in gradients]).norm()), rel=1e-5)
 
 
 @pytest.mark.slow

@@ -13,7 +13,6 @@ from functools import partial
 from typing import Any
 
 import torch
-from torch import nn
 
 from p2pfl.averaging.compression.named import NO_COMPRESSION
 from p2pfl.averaging.shares.shared_tensors import select_shared_tensors
@@ -43,7 +42,6 @@ from p2pfl.simulation.setup.problem import Problem
 from p2pfl.simulation.setup.round_topologies import with_round_topologies
 from p2pfl.simulation.state.learner_state import LearnerStateTable
 from p2pfl.simulation.state.resuming import algorithm_state
-from p2pfl.simulation.training.full_gradient import GRADIENT_PARTS, MAX_PARALLEL_PARAMETERS
 from p2pfl.simulation.training.trainers import (
     TRAINING_PATHS,
     allocate_learner_states,
@@ -168,8 +166,7 @@ class MatrixEngine:
                     mixing,
                     learner_state.reset_optimizer_state,
                 )
-            gradient_parts = _allocate_gradient_parts(module, arena) if plan.is_spawned else None
-            run = SharedRun(problem, path, rows, shared, learner_state, zeros((layout.size,)), gradient_parts)
+            run = SharedRun(problem, path, rows, shared, learner_state, zeros((layout.size,)))
             backend = create_backend(run, plan, {**facts, "device": str(device)})
             try:
                 backend.start_workers(arena, cleanup)
@@ -221,11 +218,3 @@ def _zeros(
     if plan.count > 1:
         return shared_zeros(shape, dtype)
     return torch.zeros(tuple(shape), dtype=dtype, device=device)
-
-
-def _allocate_gradient_parts(module: nn.Module, arena: SharedArena) -> torch.Tensor | None:
-    """Allocate the array in which spawned workers compute the full gradient, unless the model is too large for that."""
-    trainable = sum(parameter.numel() for parameter in module.parameters() if parameter.requires_grad)
-    if trainable > MAX_PARALLEL_PARAMETERS:
-        return None
-    return arena.zeros((GRADIENT_PARTS, trainable), torch.float64)

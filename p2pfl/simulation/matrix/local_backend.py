@@ -3,14 +3,13 @@
 from collections.abc import Callable, Sequence
 from contextlib import ExitStack
 from dataclasses import dataclass
-from functools import cache, partial
+from functools import partial
 from itertools import pairwise
 from multiprocessing.connection import Connection
 from typing import Any
 
 import msgspec
 import numpy as np
-import numpy.typing as npt
 import torch
 
 from p2pfl.averaging.shares.shared_tensors import SharedTensors
@@ -32,7 +31,6 @@ from p2pfl.simulation.setup.problem import Problem
 from p2pfl.simulation.setup.round_topologies import is_adaptive
 from p2pfl.simulation.state.learner_state import LearnerStateTable
 from p2pfl.simulation.training.blocks import group_into_blocks
-from p2pfl.simulation.training.full_gradient import GRADIENT_PARTS, FullGradient
 from p2pfl.simulation.training.verification import checked_peers
 from p2pfl.simulation.workers.spawning import WorkerProgram, WorkerSpawner
 
@@ -47,7 +45,6 @@ class SharedRun:
         path: The training implementation, one of `trainers.TRAINING_PATHS`.
         shared: The tensors of a model that peers average.
         mean: The averaged model [size].
-        gradient_parts: Space [parts, trainable parameters] for the full gradient, if the workers compute it.
     """
 
     problem: Problem
@@ -56,7 +53,6 @@ class SharedRun:
     shared: SharedTensors
     learner_state: LearnerStateTable
     mean: torch.Tensor
-    gradient_parts: torch.Tensor | None
 
 
 class LocalBackend:
@@ -147,9 +143,8 @@ class LocalBackend:
         loss, accuracy = self._workers.run_tasks(tasks)[0]
         # Measuring the distance to a known optimum at full precision requires float64, which some GPUs lack.
         average = self._run.mean if self._problem.objective is None else self.vectors().mean(dim=0, dtype=torch.float64)
-        gradient_parts = None if self._run.gradient_parts is None else self._compute_gradient_parts
         return EvaluationMetrics(
-            self._copy_metric("test_loss"), self._copy_metric("test_accuracy"), loss, accuracy, average, gradient_parts
+            self._copy_metric("test_loss"), self._copy_metric("test_accuracy"), loss, accuracy, average
         )
 
     def vectors(self, copy: bool = False) -> torch.Tensor:
@@ -171,11 +166,6 @@ class LocalBackend:
         squared_distance, squared_norm = np.array(partial_sums, dtype=np.float64).sum(axis=0)
         return float(squared_distance) / self._problem.peers, float(np.sqrt(squared_norm))
 
-    def _compute_gradient_parts(self) -> list[npt.NDArray[np.float64]]:
-        assert self._run.gradient_parts is not None
-        self._workers.run_tasks([("gradient", (part,)) for part in range(GRADIENT_PARTS)])
-        return list(self._run.gradient_parts.numpy())
-
     def _copy_metric(self, name: str) -> PeerFloats:
         return self._rows.metrics[name].copy()
 
@@ -189,17 +179,10 @@ def _task_methods(run: SharedRun, tasks: WorkerTasks) -> TaskMethods:
     """Return the functions that tasks call. A reference to the backend would keep the arrays alive after the run."""
     parameters = run.shared.parameters
     shared_mask = None if parameters.is_full_model else parameters.mask.to(run.mean.device)
-    full_gradient = cache(partial(FullGradient, run.problem))
 
     def measure(is_before_mixing: int, low: int, high: int) -> TaskResult:
         models = run.rows.previous_models if is_before_mixing else run.rows.models
         return mean_and_spread(models, run.mean, low, high, shared_mask)
-
-    def compute_gradient(part: int) -> TaskResult:
-        assert run.gradient_parts is not None
-        full_gradient().load(run.mean)
-        run.gradient_parts[part] = torch.from_numpy(full_gradient().compute_part(part))
-        return ()
 
     return {
         "train": lambda round, *peers: tasks.train(round, peers),
@@ -207,7 +190,6 @@ def _task_methods(run: SharedRun, tasks: WorkerTasks) -> TaskMethods:
         "measure": measure,
         "evaluate": tasks.evaluate,
         "evaluate_mean": lambda: tasks.evaluate_model(run.mean),
-        "gradient": compute_gradient,
         **run.rows.tasks,
     }
 

@@ -24,7 +24,6 @@ from p2pfl.simulation.mixing.divergence_counts import DivergenceTracker
 from p2pfl.simulation.setup.engine_interface import (
     ExchangeTraffic,
     FinalState,
-    GradientParts,
     PeerCounts,
     PeerFloats,
     Recorder,
@@ -54,7 +53,6 @@ class EvaluationMetrics(NamedTuple):
     mean_loss: float
     mean_accuracy: float
     average: torch.Tensor  # [size]
-    gradient_parts: GradientParts | None = None
 
 
 class RoundBackend(Protocol):
@@ -279,7 +277,6 @@ class RoundLoop:
             average=None if evaluation is None else evaluation.average,
             distance_before=distance_before,
             models=backend.vectors,
-            gradient_parts=None if evaluation is None else evaluation.gradient_parts,
         )
 
     def _train(self, round: int) -> tuple[PeerFloats, PeerFloats]:

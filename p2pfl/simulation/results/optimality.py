@@ -69,9 +69,8 @@ class OptimalityMonitor:
         `is_stopping` indicates that the run was asked to stop after this round.
         """
         average = report.average
-        gradient_parts = report.gradient_parts
         if average is not None:
-            report = replace(report, average=None, gradient_parts=None)
+            report = replace(report, average=None)
         elif self._problem.test is None and self._is_measurable and self._is_due(report, is_stopping):
             average = _average_model(report)
         if average is None or not self._is_measurable:
@@ -92,7 +91,7 @@ class OptimalityMonitor:
             gradient_norm = float(minimum.objective.gradient(weights).norm())
             return replace(report, suboptimality=minimum.optimality_gap(weights), gradient_norm=gradient_norm)
         assert self._gradient is not None
-        return replace(report, gradient_norm=self._gradient.norm(average, self._decay or 0.0, gradient_parts))
+        return replace(report, gradient_norm=self._gradient.norm(average, self._decay or 0.0))
 
     @cached_property
     def _decay(self) -> float | None:

@@ -16,7 +16,6 @@ PeerCounts: TypeAlias = npt.NDArray[np.int64]  # [peers]
 # The state that an algorithm carries between rounds, as named tensors [peers, …]. For per-neighbor state, the rows of
 # all peers are concatenated in the order of `Topology.links`.
 StateTensors: TypeAlias = Mapping[str, torch.Tensor]
-GradientParts: TypeAlias = Callable[[], list[npt.NDArray[np.float64]]]  # see `training.full_gradient`
 
 
 @dataclass(frozen=True)
@@ -40,8 +39,6 @@ class RoundReport:
         gradient_norm: ‖∇f(x̄)‖, if it was measured.
         models: A function that returns the models [peers, size] after the round. It is valid until the next round
             starts. The rows of peers that did not finish the round are meaningless.
-        gradient_parts: A function that makes the engine's workers compute the parts of the gradient at `average`. It is
-            valid until the next round starts.
     """
 
     round: int
@@ -72,7 +69,6 @@ class RoundReport:
     distance_before: float | None = None
     metrics: Mapping[str, PeerFloats] = field(default_factory=dict)
     models: Callable[[], torch.Tensor] | None = None
-    gradient_parts: GradientParts | None = None
 
 
 @dataclass(frozen=True)

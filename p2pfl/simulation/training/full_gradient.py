@@ -1,25 +1,14 @@
-"""Computes the gradient of the training loss over all samples, in parts that several processes can share."""
-
-from collections.abc import Iterable
-from functools import partial
+"""Computes the gradient of the training loss over all samples."""
 
 import numpy as np
-import numpy.typing as npt
 import torch
 
 from p2pfl.learning.modules import has_only_known_layers, preserve_rng_state
 from p2pfl.learning.step.loss import BatchLoss
-from p2pfl.runtime.processes import can_train_in_fork
-from p2pfl.runtime.worker_pool import run_on_all_cores
-from p2pfl.simulation.setup.engine_interface import GradientParts
 from p2pfl.simulation.setup.problem import Problem
 from p2pfl.simulation.training.fast_forward import ForwardSettings, fast_forward
-from p2pfl.simulation.training.forward_cost import forward_cost
 from p2pfl.vectors.layout import load_vector_into_module
 
-GRADIENT_PARTS = 8  # of a gradient that several processes compute
-MAX_PARALLEL_PARAMETERS = 1 << 20  # all parts are in memory at once
-_MIN_PARALLEL_S = 0.2  # estimated time of a gradient from which several processes pay off
 _MAX_BATCH_SIZE = 1000  # maximum number of samples per batch
 _MAX_BATCH_ELEMENTS = 1 << 20  # maximum input elements per batch, since activations are kept for the backward pass
 
@@ -50,40 +39,20 @@ class FullGradient:
             for indices, weight in _group_samples_by_weight(problem)
             for batch in torch.split(indices, self._forward.batch_size)
         ]
-        seconds = forward_cost(problem, self._dtype)._replace(samples=len(self._examples)).seconds
-        # The parts, and thus the rounding, depend only on the problem. A model that passed the trial of `fast_forward`
-        # draws no random numbers, and its samples are in memory, so other processes can compute them.
-        is_divisible = self._forward.passed_trial and self._device.type == "cpu"
-        is_worthwhile = seconds >= _MIN_PARALLEL_S and self.num_parameters <= MAX_PARALLEL_PARAMETERS
-        self._parts = GRADIENT_PARTS if is_divisible and is_worthwhile else 1
-        self._workers = recipe.workers
 
     @property
     def num_parameters(self) -> int:
         """The number of trainable parameters."""
         return sum(parameter.numel() for parameter in self._trainable)
 
-    def norm(self, vector: torch.Tensor, decay: float, from_workers: GradientParts | None = None) -> float:
+    def norm(self, vector: torch.Tensor, decay: float) -> float:
         """Return the norm of the full training gradient at a flat parameter vector [size], accumulated in float64.
 
-        Args:
-            decay: The weight decay that is part of the objective.
-            from_workers: A function that computes the parts at `vector` in the engine's workers.
+        `decay` is the weight decay that is part of the objective.
         """
-        self.load(vector)
-        total = decay * torch.cat([p.detach().cpu().flatten() for p in self._trainable]).double().numpy()
-        for gradient in self._compute_parts(from_workers):
-            total += gradient
-        return float(torch.from_numpy(total).norm())
-
-    def load(self, vector: torch.Tensor) -> None:
-        """Set the flat parameter vector [size] at which `compute_part` differentiates."""
         load_vector_into_module(self._module, self._layout, vector.to(self._dtype))
-
-    def compute_part(self, part: int) -> npt.NDArray[np.float64]:
-        """Return the weighted sum of the gradients of one part of the batches, as a flat array."""
-        total = [torch.zeros(parameter.shape, dtype=torch.float64) for parameter in self._trainable]
-        for indices, weight in self._batches[part :: self._parts]:
+        total = [decay * parameter.detach().cpu().double() for parameter in self._trainable]
+        for indices, weight in self._batches:
             batch = self._loss.prepare(*self._examples.batch(indices))
             with self._forward.mode():
                 loss = self._loss(*batch)
@@ -92,20 +61,7 @@ class FullGradient:
             ):
                 if gradient is not None:
                     sum_.add_(gradient.cpu(), alpha=weight)
-        return torch.cat([tensor.flatten() for tensor in total]).numpy()
-
-    def _compute_parts(self, from_workers: GradientParts | None) -> Iterable[npt.NDArray[np.float64]]:
-        parts = range(self._parts)
-        if self._parts > 1 and self._workers != 1:
-            if from_workers is not None:
-                return from_workers()
-            if can_train_in_fork():
-                jobs = [partial(self._encode_part, part) for part in parts]
-                return map(np.frombuffer, run_on_all_cores(jobs, self._workers))
-        return map(self.compute_part, parts)
-
-    def _encode_part(self, part: int) -> bytes:
-        return self.compute_part(part).tobytes()
+        return float(torch.cat([tensor.flatten() for tensor in total]).norm())
 
 
 def _group_samples_by_weight(problem: Problem) -> list[tuple[torch.Tensor, float]]:
