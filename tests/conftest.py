@@ -139,6 +139,12 @@ def pytest_runtest_protocol(item: pytest.Item, nextitem: pytest.Item | None) -> 
             lock.leave()
 
 
+def pytest_sessionfinish(session: pytest.Session) -> None:
+    """Leave the phase if a worker stops early, as with `-x`. The other workers would otherwise wait forever."""
+    if (lock := session.config.stash.get(_PHASE_LOCK, None)) is not None:
+        lock.leave()
+
+
 @pytest.fixture(autouse=True, scope="session")
 def hangups() -> None:
     """Restore the default SIGHUP handler, so that subprocesses react to hangups even if pytest runs under `nohup`."""
