@@ -194,11 +194,12 @@ def check_multicast(nics: Sequence[Nic], results: dict[str, MulticastResult], nu
     Args:
         num_reached: Number of successful probes of peers on other machines, such as those passed with --peer.
     """
+    tested = [nic for nic in nics if nic.name in results and nic.is_usable and nic.multicast]
+    if any(results[nic.name].own and results[nic.name].hosts for nic in tested):
+        tested = [nic for nic in tested if not nic.is_point_to_point]  # a VPN beside a healthy LAN may be silent
     findings: list[Finding] = []
-    for nic in nics:
-        result = results.get(nic.name)
-        if result is None or not nic.is_usable or not nic.multicast:
-            continue
+    for nic in tested:
+        result = results[nic.name]
         if not result.own:
             detail = f" ({result.error})" if result.error else ""
             text = (

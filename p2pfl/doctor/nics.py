@@ -27,6 +27,7 @@ class Nic:
     up: bool = True
     carrier: bool = True
     multicast: bool = True
+    is_point_to_point: bool = False
 
     @property
     def is_loopback(self) -> bool:
@@ -56,7 +57,10 @@ def list_nics() -> tuple[Nic, ...]:
         name = str(adapter.nice_name)
         addresses = tuple(str(ip.ip if ip.is_IPv4 else ip.ip[0]).partition("%")[0] for ip in adapter.ips)
         flags = _read_flags(name)
-        all_nics.append(Nic(name, addresses, adapter.index or 0, flags.up, flags.has_carrier, flags.multicast))
+        index = adapter.index or 0
+        all_nics.append(
+            Nic(name, addresses, index, flags.up, flags.has_carrier, flags.multicast, flags.is_point_to_point)
+        )
     return tuple(sorted(all_nics, key=lambda nic: nic.name))
 
 
@@ -84,8 +88,9 @@ def check_nics(all_nics: Sequence[Nic]) -> list[Finding]:
             findings.append(
                 note("no carrier", nic.name, "the network interface is up but not connected to a network", fix)
             )
+    can_discover = any(nic.multicast for nic in usable)  # a VPN beside the LAN needs no multicast
     for nic in usable:
-        if not nic.multicast:
+        if not nic.multicast and not can_discover:
             fix = f"run 'ip link set {nic.name} multicast on', or pass peer addresses with --peer HOST:PORT"
             findings.append(
                 problem(

@@ -72,12 +72,20 @@ def codes(findings: list[Finding]) -> list[str]:
         ((Nic("eth0", ("10.0.0.1",), up=False), LO), ["no interface", "(interface down)"]),
         ((Nic("eth0", ("10.0.0.1",), carrier=False), LO), ["no interface", "(no carrier)"]),
         ((Nic("eth0", ("10.0.0.1",), multicast=False), LO), ["no multicast"]),
+        ((Nic("wg0", ("10.8.0.1",), multicast=False), ETH, LO), []),
         ((Nic("eth0", ("fe80::1", "fd00::1")), LO), ["(IPv6 only)"]),
         ((Nic("eth0", (), up=True), ETH), []),
     ],
 )
 def test_check_nics_reports_unusable_interfaces(nics: tuple[Nic, ...], expected: list[str]) -> None:
     assert codes(check_nics(nics)) == expected
+
+
+@pytest.mark.parametrize(("lan_hosts", "expected"), [({"10.0.0.2"}, []), (set(), ["multicast blocked"] * 2)])
+def test_silent_vpn_is_no_problem_beside_a_healthy_lan(lan_hosts: set[str], expected: list[str]) -> None:
+    vpn = Nic("tun0", ("10.8.0.1",), is_point_to_point=True)
+    results = {ETH.name: MulticastResult(own=True, hosts=lan_hosts), vpn.name: MulticastResult(own=True)}
+    assert codes(check_multicast([ETH, vpn], results, 1)) == expected
 
 
 def test_low_multicast_membership_limit_suggests_sysctl() -> None:

@@ -59,6 +59,12 @@ def test_link_local_addresses_expand_to_local_scopes() -> None:
     assert expand_scopes("host.example", interfaces) == ("host.example",)
 
 
+def test_lan_address_is_preferred_to_a_lower_one_in_a_vpn() -> None:
+    vpn = Interface("wg0", ("10.8.0.1",), (ip_network("10.8.0.0/24"),), is_tunnel=True)
+    lan = Interface("eth0", ("192.168.7.1",), (ip_network("192.168.7.0/24"),))
+    assert sort_by_reachability(["10.8.0.2", "192.168.7.2"], (vpn, lan)) == ("192.168.7.2", "10.8.0.2")
+
+
 def test_remote_addresses_are_sorted_by_reachability() -> None:
     interfaces = (
         Interface("eth0", ("192.168.1.7", "fe80::7%eth0"), (ip_network("192.168.1.0/24"), ip_network("fe80::/64"))),

@@ -37,7 +37,9 @@ VIRTUAL_PREFIXES = (
     "vEthernet",
 )
 _GET_FLAGS_IOCTL = {"linux": 0x8913, "darwin": 0xC0206911}  # ioctl request code SIOCGIFFLAGS
-_UP, _RUNNING = 0x1, 0x40
+_UP = 0x1
+_POINT_TO_POINT = 0x10
+_RUNNING = 0x40
 _MULTICAST = {"linux": 0x1000, "darwin": 0x8000}
 
 
@@ -52,6 +54,7 @@ class InterfaceFlags:
     up: bool = True
     has_carrier: bool = True
     multicast: bool = True
+    is_point_to_point: bool = False
 
 
 NO_FLAGS = InterfaceFlags(up=False, has_carrier=False, multicast=False)
@@ -60,7 +63,7 @@ NO_FLAGS = InterfaceFlags(up=False, has_carrier=False, multicast=False)
 def read_interface_flags(name: str) -> InterfaceFlags:
     """Return the status flags of a network interface.
 
-    All flags are True on platforms where they cannot be queried. All flags are False if the interface does not exist.
+    The flags have their defaults where they cannot be queried. All flags are False if the interface does not exist.
 
     Raises:
         OSError: The operating system rejected the query.
@@ -78,7 +81,8 @@ def read_interface_flags(name: str) -> InterfaceFlags:
                 return NO_FLAGS
             raise
     bits = int(struct.unpack_from("16xH", response)[0])
-    return InterfaceFlags(bool(bits & _UP), bool(bits & _RUNNING), bool(bits & _MULTICAST[sys.platform]))
+    masks = (_UP, _RUNNING, _MULTICAST[sys.platform], _POINT_TO_POINT)
+    return InterfaceFlags(*(bool(bits & mask) for mask in masks))
 
 
 @dataclass(frozen=True)
@@ -91,6 +95,7 @@ class Interface:
         networks: Subnets that the interface reaches without a router.
         index: Interface index assigned by the system. It changes if the interface is removed and added again.
         has_carrier: Whether the cable is plugged in or the Wi-Fi is connected.
+        is_tunnel: Whether the interface is point-to-point or lacks multicast, like that of a VPN.
     """
 
     name: str
@@ -98,6 +103,7 @@ class Interface:
     networks: tuple[Network, ...] = ()
     index: int = 0
     has_carrier: bool = True
+    is_tunnel: bool = False
 
     @property
     def is_loopback(self) -> bool:
@@ -145,8 +151,13 @@ def list_interfaces(interface: str | None = None) -> tuple[Interface, ...]:
         selected = [adapter.interface for adapter in adapters]
     # The addresses of an interface are listed, and can even be bound, while the interface is down.
     flags = {nic.name: read_interface_flags(nic.name) for nic in selected if nic.addresses}
-    up = (replace(nic, has_carrier=flags[nic.name].has_carrier) for nic in selected if flags.get(nic.name, NO_FLAGS).up)
+    up = (_with_flags(nic, flags[nic.name]) for nic in selected if flags.get(nic.name, NO_FLAGS).up)
     return rank_interfaces(up, _default_route_sources())
+
+
+def _with_flags(nic: Interface, flags: InterfaceFlags) -> Interface:
+    is_tunnel = not nic.is_loopback and (flags.is_point_to_point or not flags.multicast)
+    return replace(nic, has_carrier=flags.has_carrier, is_tunnel=is_tunnel)
 
 
 def local_addresses(interface: str | None = None) -> tuple[str, ...]:
@@ -234,12 +245,13 @@ def rank_interfaces(unordered: Iterable[Interface], default_sources: Collection[
 def sort_by_reachability(hosts: Iterable[str], up: Iterable[Interface]) -> tuple[str, ...]:
     """Sort the addresses of a remote machine by how likely they are to be reachable from the interfaces `up`.
 
-    The sort is stable. Addresses in a local subnet are first, followed by addresses behind a router and by link-local
-    addresses. Addresses in the subnet of a virtual interface are last. Many machines have virtual interfaces with the
-    same addresses, so these rarely reach the remote machine.
+    The sort is stable. Addresses in a local subnet are first, followed by addresses behind a router or a VPN, and by
+    link-local addresses. Addresses in the subnet of a virtual interface are last. Many machines have virtual interfaces
+    with the same addresses, so these rarely reach the remote machine.
     """
     up = tuple(up)
-    physical_subnets = [network for nic in up if not nic.is_virtual and not nic.is_loopback for network in nic.networks]
+    physical = [nic for nic in up if not (nic.is_virtual or nic.is_loopback or nic.is_tunnel)]
+    physical_subnets = [network for nic in physical for network in nic.networks]
     virtual_subnets = [network for nic in up if nic.is_virtual for network in nic.networks]
 
     def rank(host: str) -> int:
