@@ -24,6 +24,7 @@ from p2pfl.trust.network_key import KeyRing, NetworkKey
 
 INVITATION_PORTS = range(7471, 7476)  # the first free port is used; 7470 stays free for a peer that starts later
 EXCHANGE_TIMEOUT_S = 20.0  # time allowed for the entire message exchange
+KEY_NOT_STORED = b"not stored"  # the last message of a machine that keeps another key for the same network name
 _REPLY_DELAY_S = 0.25  # reply delay, far longer than the computation; a busy machine waits for a multiple of it
 _CLOSE_TIMEOUT_S = 1.0
 _MAX_MESSAGE_BYTES = 1 << 15  # maximum size of a message
@@ -100,11 +101,6 @@ class InvitationChannel:
         if match is None:
             raise ProtocolError("malformed message", "expected an invitation number as the first message")
         return int(match[1])
-
-    async def wait_for_eof(self) -> None:
-        """Wait until the remote side closes the connection, discarding any further data."""
-        while await self._reader.read(_MAX_MESSAGE_BYTES):
-            pass
 
     async def close(self) -> None:
         """Flush and close the connection, aborting it if this takes longer than one second."""

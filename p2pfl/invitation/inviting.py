@@ -19,7 +19,13 @@ from typing import Literal, TypeAlias
 
 from p2pfl.command_lines import command_line
 from p2pfl.errors import NetworkError, P2pflError, ProtocolError, UsageError
-from p2pfl.invitation.channel import EXCHANGE_TIMEOUT_S, INVITATION_PORTS, InvitationCertificate, InvitationChannel
+from p2pfl.invitation.channel import (
+    EXCHANGE_TIMEOUT_S,
+    INVITATION_PORTS,
+    KEY_NOT_STORED,
+    InvitationCertificate,
+    InvitationChannel,
+)
 from p2pfl.invitation.codes import InvitationCode, generate_code, generate_long_code
 from p2pfl.invitation.group import GroupAdmission
 from p2pfl.invitation.handover import send_network_key
@@ -346,7 +352,12 @@ class Invitation:
                         self.newcomer_name = newcomer.name
                         self.newcomer_id = newcomer.peer
                         self.state = "used"
-                        await channel.wait_for_eof()
+                        if await channel.receive() == KEY_NOT_STORED:  # otherwise, the machine disconnects
+                            self.state = "spent"
+                            self._error_message = (
+                                f"{newcomer.name} has another network named {self.network!r}, and has kept its key. "
+                                "Create a new invitation, and join there with: p2pfl network join --replace CODE"
+                            )
                     except P2pflError as error:
                         self._error_message = "" if isinstance(error, ProtocolError) else str(error)
                     finally:

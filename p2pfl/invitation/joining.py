@@ -14,7 +14,7 @@ import msgspec
 
 from p2pfl.command_lines import command_line
 from p2pfl.errors import NetworkError, ProtocolError, UsageError
-from p2pfl.invitation.channel import EXCHANGE_TIMEOUT_S, InvitationChannel
+from p2pfl.invitation.channel import EXCHANGE_TIMEOUT_S, KEY_NOT_STORED, InvitationChannel
 from p2pfl.invitation.codes import InvitationCode, parse_code
 from p2pfl.invitation.discovery import OpenInvitation, connect_to_invitation, find_invitations
 from p2pfl.invitation.handover import NetworkKeyMessage
@@ -78,7 +78,7 @@ def join(
         replace: Whether to replace the key of an existing network with the same name.
 
     Raises:
-        UsageError: If the code is malformed, wrong or already used, or a network with the same name exists.
+        UsageError: If the code is malformed, wrong or already used, or a network with the same name has another key.
         NetworkError: If the invitation was not found, or the connection failed.
     """
     parsed_code = parse_code(code)
@@ -130,8 +130,6 @@ async def _redeem_code(
         welcome = await channel.receive()
         failure = "the responding machine does not know the code and is impersonating the inviter"
         inviter = exchange.verify_welcome(welcome)
-        if not code.is_group:  # a group may include members, which only the key can show
-            _check_name_available(inviter.network, replace)
         failure = "the connection to the inviting machine was lost"
         await channel.send(exchange.make_introduction(load_or_create_identity(inviter.network, name), name))
         handover = msgspec.msgpack.decode(exchange.decrypt_secret(await channel.receive()), type=NetworkKeyMessage)
@@ -144,13 +142,12 @@ async def _redeem_code(
             f"this peer is banned from network {inviter.network!r}. To join as a new peer, first run  "
             f"{command_line('network remove', inviter.network)}  on this machine. {_NEW_CODE_HINT}"
         )
-    stored = load_key_ring(inviter.network) if code.is_group and not replace else None
+    stored = None if replace else load_key_ring(inviter.network)
     if stored is not None and stored.key != KeyRing.of_token(handover.token).key:
-        typed = f"{code}@{code.address}" if code.address else str(code)
-        raise UsageError(
-            f"this machine already has a network named {stored.name!r} with another key. Its place is reserved. To "
-            f"replace the key, run: {command_line('network join', typed, '--replace', '--name', name)}"
-        )
+        if not code.is_group:
+            with suppress(OSError):
+                await channel.send(KEY_NOT_STORED)
+        raise UsageError(_describe_other_key(stored.name, code, name))
     ring = join_network(handover.token, replace=replace)
     record_joined_network(str(code), ring.name)
     if handover.admission is not None:
@@ -172,15 +169,17 @@ def _retry_hint(code: InvitationCode) -> str:
     return f"{hint} {_NEW_CODE_HINT}"
 
 
-def _check_name_available(name: str, replace: bool) -> None:
-    """Raise `UsageError` if this machine already has a network called `name` and `replace` is false."""
-    if load_key_ring(name) is not None and not replace:
-        raise UsageError(
-            f"this machine already has a network named {name!r}, and its key was not replaced. If it is the same "
-            "network, just run p2pfl start. If you created it by mistake or its key has changed, the key must be "
-            f"replaced. {_NEW_CODE_HINT} Then join again with the option to replace the key (in a terminal: p2pfl "
-            "network join --replace CODE)."
-        )
+def _describe_other_key(network: str, code: InvitationCode, name: str) -> str:
+    """Return the error for a machine whose network of the same name has another key."""
+    problem = f"this machine already has a network named {network!r} with another key, which was not replaced."
+    if code.is_group:
+        typed = f"{code}@{code.address}" if code.address else str(code)
+        command = command_line("network join", typed, "--replace", "--name", name)
+        return f"{problem} Its place is reserved. To replace the key, run: {command}"
+    return (
+        f"{problem} If you created it by mistake or its key has changed, the key must be replaced. {_NEW_CODE_HINT} "
+        "Then join again with the option to replace the key (in a terminal: p2pfl network join --replace CODE)."
+    )
 
 
 def _machine_name() -> str:

@@ -12,6 +12,7 @@ from contextlib import closing, contextmanager, suppress
 import pytest
 
 from p2pfl.errors import NetworkError, ProtocolError, UsageError
+from p2pfl.invitation import joining
 from p2pfl.invitation.channel import InvitationCertificate, InvitationChannel
 from p2pfl.invitation.codes import parse_code
 from p2pfl.invitation.inviting import Invitation, invite
@@ -26,7 +27,7 @@ from p2pfl.storage.keys.known_peers import load_join_addresses
 from p2pfl.storage.keys.network_keys import create_network, load_key_ring, networks, store_ring
 from p2pfl.trust.code_exchange import AuthenticatedPeer, Invitee, Inviter
 from p2pfl.trust.identity import Identity
-from p2pfl.trust.network_key import NetworkKey
+from p2pfl.trust.network_key import KeyRing, NetworkKey
 from tests.support.messages import mentions, naming
 from tests.support.slack import SLACK
 
@@ -171,13 +172,21 @@ def test_banned_peer_cannot_rejoin(invitation: Invitation) -> None:
     assert mentions(invitation.outcome, "bob", "banned", "'home'")
 
 
-def test_existing_network_with_same_name_keeps_its_key(invitation: Invitation) -> None:
+def test_machine_that_has_the_key_joins_again(invitation: Invitation) -> None:
+    assert join_by_code(invitation.code, name="bob", interface=LOOPBACK) == load_key_ring("home")
+    assert invitation.wait(END_TIMEOUT_S)
+    assert (invitation.state, invitation.newcomer_names) == ("used", ["bob"])
+
+
+def test_existing_network_with_same_name_keeps_its_key(invitation: Invitation, monkeypatch: pytest.MonkeyPatch) -> None:
+    other = KeyRing(NetworkKey("home", bytes(32)))
+    monkeypatch.setattr(joining, "load_key_ring", lambda name: other)  # the inviter shares this home folder
     before = load_key_ring("home")
     with pytest.raises(UsageError, match=naming("'home'", "already", "not replaced")):
         join_by_code(invitation.code, interface=LOOPBACK)
     assert invitation.wait(END_TIMEOUT_S)
     assert (invitation.state, load_key_ring("home")) == ("spent", before)
-    assert mentions(invitation.outcome, "correct code", "disconnected")
+    assert mentions(invitation.outcome, "failed", "'home'", "--replace")
 
 
 def test_expired_invitation_does_not_respond() -> None:
