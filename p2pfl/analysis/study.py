@@ -456,7 +456,7 @@ def _add_run(runs_by_seeds: dict[Hashable, Measured], run: Measured) -> None:
     seeds = repetition_of(run)
     if seeds in runs_by_seeds:
         names = " and ".join(_run_name(duplicate) for duplicate in (runs_by_seeds[seeds], run))
-        raise DataError(f"{names} have the same settings and the same seed. Analyze only one of them.")
+        raise DataError(f"{names} are two runs with the same settings and the same seed. Analyze only one of them.")
     runs_by_seeds[seeds] = run
 
 

@@ -10,12 +10,14 @@ from safetensors.numpy import save_file
 
 from p2pfl.analysis.loading.find import find_runs
 from p2pfl.analysis.loading.interface import members
+from p2pfl.analysis.loading.join import describe_missing_records
 from p2pfl.analysis.measures import curves, final_accuracy, volume
 from p2pfl.analysis.report import figures
 from p2pfl.analysis.study import study
 from p2pfl.errors import DataError
 from p2pfl.events import Listening, Started
 from p2pfl.recipe.recipe import NetworkRecipe, to_toml
+from tests.support.live_folders import write_live_run
 from tests.support.messages import mentions, naming
 from tests.support.synthetic_runs import SHARE_BYTES, synthetic_run
 
@@ -113,3 +115,20 @@ def test_duplicate_run_with_same_seed_is_rejected(tmp_path: Path) -> None:
     folders = write_peer_folders(tmp_path / "first") + write_peer_folders(tmp_path / "second")
     with pytest.raises(DataError, match=naming("same settings", "same seed")):
         study(find_runs(folders))
+
+
+@pytest.mark.parametrize(
+    ("ids", "run_count"),
+    [({"run_id": "one"}, 1), ({"run_id": "two"}, 2), ({"run_id": "two", "previous_run_id": "one"}, 1), ({}, 1)],
+)
+def test_folders_are_joined_by_run_id(tmp_path, ids, run_count):
+    alice = write_live_run(tmp_path / "monday", summary={"run_id": "one"})[0]
+    bob = write_live_run(tmp_path / "tuesday", summary=ids)[1]
+    assert len(find_runs([alice, bob])) == run_count
+
+
+def test_peers_without_a_folder_are_named(tmp_path):
+    folders = write_live_run(tmp_path)
+    (sentence,) = describe_missing_records(find_runs(folders[:1]))
+    assert mentions(sentence, "bob", "carol")
+    assert describe_missing_records(find_runs(folders)) == []

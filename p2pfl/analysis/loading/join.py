@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Any
 
 from p2pfl.analysis.loading.run import Run
 from p2pfl.events import Listening, PeerJoined, RunEvent, Started
+from p2pfl.printable import format_names
 from p2pfl.storage.run_layout import ROUNDS_FILE
 from p2pfl.telemetry.run_folder.folder import RunFolder
 from p2pfl.telemetry.run_folder.outcome import Outcome, merge_outcomes
@@ -100,7 +101,8 @@ class JoinedRun(Run):
 def merge_peer_runs(runs: Sequence[Run]) -> list[Run]:
     """Merge the folders written by peers of the same live run, and return all other runs unchanged.
 
-    Two peers belong to the same run if they have the same recipe and the events of one mention the other.
+    Folders with the same recipe belong together if they have the same run ID, or if one's run continues the other's. A
+    folder without an ID, such as that of a killed peer, joins one whose events mention its peer.
     """
     groups: list[list[_PeerFolder]] = []
     for part in map(_PeerFolder.from_run, runs):
@@ -122,11 +124,13 @@ class _PeerFolder:
     Attributes:
         writer_ids: The IDs of the peers that wrote the folder. Empty for a simulated run.
         member_ids: The IDs of all peers that the folder's events list as members.
+        run_ids: The ID of the run, and of the run that it continues, as far as the summary has them.
     """
 
     run: Run
     writer_ids: frozenset[str]
     member_ids: frozenset[str]
+    run_ids: frozenset[str] = frozenset()
 
     @classmethod
     def from_run(cls, run: Run) -> "_PeerFolder":
@@ -135,13 +139,34 @@ class _PeerFolder:
         writer_ids = {event.peer for event in run.events if isinstance(event, Listening | Started)}
         member_ids = {event.other for event in run.events if isinstance(event, PeerJoined)}
         member_ids |= {peer for event in run.events if isinstance(event, Started) for peer in event.ids}
-        return cls(run, frozenset(writer_ids), frozenset(member_ids))
+        run_ids = {run.summary.get("run_id"), run.summary.get("previous_run_id")}
+        return cls(run, frozenset(writer_ids), frozenset(member_ids), frozenset(filter(None, run_ids)))
 
     def is_same_run(self, others: "Iterable[_PeerFolder]") -> bool:
         """Return whether this folder and `others` were written by different peers of the same run."""
         others = list(others)
-        return (
-            not any(self.writer_ids & other.writer_ids for other in others)
-            and any(self.writer_ids & other.member_ids or self.member_ids & other.writer_ids for other in others)
-            and self.run.recipe == others[0].run.recipe
-        )
+        if any(self.writer_ids & other.writer_ids for other in others) or self.run.recipe != others[0].run.recipe:
+            return False
+        known_ids = {run_id for other in others for run_id in other.run_ids}
+        if self.run_ids and known_ids:
+            return bool(self.run_ids & known_ids)
+        return any(self.writer_ids & other.member_ids or self.member_ids & other.writer_ids for other in others)
+
+
+def describe_missing_records(runs: Sequence[Run]) -> list[str]:
+    """Return a sentence for each set of peers that took part in live runs, but whose folders were not passed."""
+    from p2pfl.analysis.loading.interface import is_simulated, members
+
+    folders: dict[tuple[str, ...], list[str]] = {}
+    for run in runs:
+        if is_simulated(run) or (run.folder / ROUNDS_FILE).exists():
+            continue
+        parts = run.parts if isinstance(run, JoinedRun) else (run,)
+        recorded = {*run.metrics["peer"].astype(str), *(part.summary.get("peer") for part in parts)}
+        if missing := tuple(name for name in members(run) if name not in recorded):
+            folders.setdefault(missing, []).append(str(run.folder))
+    return [
+        f"The values of {format_names(names)} lack the records of {format_names(missing)}, so they do not describe the "
+        "whole network. Add those peers' folders."
+        for missing, names in folders.items()
+    ]
