@@ -59,6 +59,16 @@ def test_hints_follow_the_first_fruitless_wait() -> None:
     assert [out.getvalue().count(hint) for hint in hints] == [1, 1, 1]
 
 
+def test_advice_about_multicast_is_dropped_once_a_peer_is_found() -> None:
+    out = StringIO()
+    printer = PeerPrinter(Console(file=out, width=200), "a", LearnerBuilder(), "lab", 1, "p2pfl start", encrypted=True)
+    printer.handle_event(Listening("a", "a", ("10.0.0.1:7470",), peer="me"))
+    printer.handle_event(PeerJoined("1", "b", "b", peer="me"))
+    printer.handle_event(Told(peer="me", text="waiting for 1 more peer.", is_waiting=True))
+    assert "multicast" not in out.getvalue()
+    assert "p2pfl network invite lab" in out.getvalue()
+
+
 def test_missing_model_is_not_reported_for_peer_that_left() -> None:
     out = StringIO()
     printer = PeerPrinter(Console(file=out, width=200), "a", LearnerBuilder(), "lab", 1, "p2pfl start", encrypted=False)

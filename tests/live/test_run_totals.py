@@ -1,8 +1,11 @@
 """Tests for the totals that a run accumulates across restarts."""
 
+from types import SimpleNamespace
+
 import pytest
 
-from p2pfl.events import RoundFinished, RunEvent, ShareRejected
+from p2pfl.events import RoundFinished, RunEvent, ShareRejected, Started
+from p2pfl.live.driver import event_reporter
 from p2pfl.live.driver.event_reporter import EventReporter, RunCounters
 from p2pfl.storage.models.model_files import CheckpointMetadata, RunTotals
 
@@ -25,6 +28,18 @@ def totals_after_four_rounds(resumed_from: CheckpointMetadata | None, round: int
     reporter.traffic.sent, reporter.traffic.received, reporter.traffic.control_sent = 30, 20, 10
     reporter.emit(ShareRejected(peer=ME, round=round, other="b" * 52, reason="missing"))
     return counters.totals(mixed_rounds=3)
+
+
+def test_time_excludes_the_wait_for_the_first_round(monkeypatch: pytest.MonkeyPatch) -> None:
+    clock = SimpleNamespace(monotonic=lambda: now)
+    monkeypatch.setattr(event_reporter, "time", clock)
+    now = 0.0
+    counters = RunCounters(None, EventReporter(ME, print, lambda: None))
+    now = 100.0
+    assert counters.totals(0).wall_s == 0
+    counters.observe(Started(peer=ME, settings={}, round=0, members=("m",)))
+    now = 103.0
+    assert counters.totals(0).wall_s == 3
 
 
 def test_totals_continue_from_checkpoint() -> None:

@@ -66,7 +66,8 @@ class PeerPrinter:
         self._unprinted: Counter[str] = Counter()  # by message template
         self._has_started = False
         self._is_auto = False
-        self._hints: list[str] = []  # printed only if no other peer is found
+        self._hints: list[str] = []  # printed only if the run does not start
+        self._discovery_hints: list[str] = []  # printed only if no other peer has been found
         self.scores: deque[RoundScores] = deque(maxlen=10_000)  # of the latest rounds
 
     def print_message(self, text: str) -> None:
@@ -89,7 +90,7 @@ class PeerPrinter:
         if isinstance(event, Warned) and event.reason in (NOT_ENCRYPTED, ATTACKS, NOT_SAVED):
             return  # these warnings are printed before or after the run
         if isinstance(event, Warned) and event.text == NO_INTERFACE_WARNING:  # peers on this machine need none
-            self._hints.append(event.text)
+            self._discovery_hints.append(event.text)
             return
         self.live_table.handle_event(self._name, event)
         match event:
@@ -98,6 +99,7 @@ class PeerPrinter:
             # a peer that rejects this peer reconnects repeatedly
             case PeerJoined(name=other) if event.other not in self._discovered_peers:
                 self._discovered_peers.add(event.other)
+                self._discovery_hints.clear()
                 self._print_member_change("found {}", other, event.time_s)
             case PeerGone(name=other):
                 self._discovered_peers.discard(event.other)
@@ -120,8 +122,9 @@ class PeerPrinter:
 
     def print_hints(self) -> None:
         """Print what may keep other peers from arriving, once, unless the run has started."""
-        while self._hints and not self._has_started:
-            self.live_table.print_message(self._hints.pop(0), wrap=False)
+        for hints in (self._hints, self._discovery_hints):
+            while hints and not self._has_started:
+                self.live_table.print_message(hints.pop(0), wrap=False)
 
     def _print_member_change(self, template: str, name: str, time_s: float) -> None:
         """Print an arrival or departure. If they come too fast, count them for the next line instead."""
@@ -160,7 +163,9 @@ class PeerPrinter:
 
         if is_public(address):
             self.live_table.print_message(f"at another site, add:  --peer {shell_quote(address)}", wrap=False)
-        self._hints.append(f"if multicast is blocked, add on the next machine:  --peer {shell_quote(address)}")
+        self._discovery_hints.append(
+            f"if multicast is blocked, add on the next machine:  --peer {shell_quote(address)}"
+        )
 
     def _print_run_settings(self, settings: dict[str, Setting], members: tuple[str, ...], round: int) -> None:
         from p2pfl.recipe.from_settings import build_network_recipe

@@ -7,7 +7,17 @@ from dataclasses import replace
 
 import msgspec
 
-from p2pfl.events import EARLIER_RELEASE, Finished, RoundFinished, RunEvent, ShareReceived, ShareRejected, Sink, Warned
+from p2pfl.events import (
+    EARLIER_RELEASE,
+    Finished,
+    RoundFinished,
+    RunEvent,
+    ShareReceived,
+    ShareRejected,
+    Sink,
+    Started,
+    Warned,
+)
 from p2pfl.live.driver.control_links import TrafficCounters
 from p2pfl.network.transport import Rejected
 from p2pfl.protocol.prepared import ProtocolRules
@@ -92,11 +102,14 @@ class RunCounters:
         """Start counting from the totals in `checkpoint`, or from zero if it is None."""
         self._restored = (checkpoint.tally if checkpoint is not None else None) or RunTotals()
         self._rounds = 0
-        self._start_time = time.monotonic()
+        self._start_time: float | None = None  # None while the peer waits for its first round
         self._reporter = reporter
 
     def observe(self, event: RunEvent) -> None:
-        self._rounds += isinstance(event, RoundFinished)
+        if isinstance(event, Started) and self._start_time is None:
+            self._start_time = time.monotonic()
+        elif isinstance(event, RoundFinished):
+            self._rounds += 1
 
     def totals(self, mixed_rounds: int) -> RunTotals:
         """Return the totals for the entire run, including the periods before any restart.
@@ -105,10 +118,11 @@ class RunCounters:
             mixed_rounds: The number of rounds since the last start in which the peer averaged with another peer.
         """
         restored, traffic = self._restored, self._reporter.traffic
+        elapsed_s = 0.0 if self._start_time is None else time.monotonic() - self._start_time
         return RunTotals(
             rounds=restored.rounds + self._rounds,
             mixed=restored.mixed + mixed_rounds,
-            wall_s=restored.wall_s + time.monotonic() - self._start_time,
+            wall_s=restored.wall_s + elapsed_s,
             sent=restored.sent + traffic.sent,
             received=restored.received + traffic.received,
             control_sent=restored.control_sent + traffic.control_sent,

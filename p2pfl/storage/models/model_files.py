@@ -39,7 +39,7 @@ class RunTotals(msgspec.Struct, frozen=True, kw_only=True):
         rounds: The number of rounds in which the peer trained. The network may have run more rounds before the peer
             joined or while it was offline.
         mixed: The number of those rounds in which the peer averaged with another peer's model.
-        wall_s: The wall-clock time in seconds, excluding the time between restarts.
+        wall_s: The wall-clock time in seconds, excluding the time between restarts and the wait for the run to start.
         sent: The number of model bytes sent.
         received: The number of model bytes received.
         control_sent: The number of control message bytes sent.
