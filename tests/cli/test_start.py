@@ -91,6 +91,11 @@ def test_join_command_includes_classes_with_noise() -> None:
     )
 
 
+def test_join_command_repeats_the_partition_and_a_stated_number_of_peers() -> None:
+    command = join_command("lab", "mnist10k", (1, 5), "", settings={"alpha": 0.1, "min_peers": 4, "lr": 0.3})
+    assert command == "p2pfl start --data mnist10k --part 2/5 --min-peers 4 --alpha 0.1"
+
+
 def test_busy_metrics_port_is_reported_before_data_is_read(run: Run) -> None:
     create_network("home")
     with socket.create_server(("127.0.0.1", 0)) as server:
@@ -110,8 +115,8 @@ def test_insecure_warning_states_who_can_join() -> None:
     ("data", "target", "part", "hosts", "expected"),
     [
         ("mnist10k", None, None, None, "--data mnist10k"),
-        ("mnist10k", None, (1, 3), None, "--data mnist10k --part 2/3"),
-        ("mnist10k", None, (3, 3), None, "--data mnist10k --part 1/3"),
+        ("mnist10k", None, (1, 3), None, "--data mnist10k --part 2/3 --min-peers 3"),
+        ("mnist10k", None, (3, 3), None, "--data mnist10k --part 1/3 --min-peers 3"),
         ("my rows.csv", "price", (1, 2), None, native_quotes("--data 'my rows.csv' --target price --part 2/2")),
         ("rows.csv", "price", None, None, "--data ITS-OWN-DATA --target price"),
         ("in/a.csv:text=say,writer=who", "kind", None, None, "--data ITS-OWN-DATA:text=say --target kind"),

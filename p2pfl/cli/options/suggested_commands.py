@@ -10,7 +10,7 @@ from p2pfl.command_lines import command_line, setting_arguments
 from p2pfl.recipe.auto import is_auto
 from p2pfl.recipe.read_options import ReadOptions, read_arguments
 from p2pfl.recipe.relative_paths import VOCABULARY_OPTION
-from p2pfl.recipe.settings import PRIVACY, settings_in_group
+from p2pfl.recipe.settings import PRIVACY, SETTINGS, settings_in_group
 from p2pfl.recipe.user_code.loading import PLUGIN_SETTINGS
 from p2pfl.specs import is_function_reference, plugins, split_path
 from p2pfl.types import Setting
@@ -20,6 +20,7 @@ if TYPE_CHECKING:
 
 _SHARED_TEXT_OPTIONS = ("text", "predict", "vocabulary")  # text options that all peers need, see `data.text.reading`
 _CONVERSION_SETTINGS = ("preparation", "sheet", "header_row", "missing_code", "rename", "recode", "factor")
+_PARTITION_SETTINGS = ("alpha", "seed", "data_seed")
 _PRIVACY_SETTINGS = (*settings_in_group(PRIVACY), "topology", "min_peers", "classes")
 
 
@@ -36,7 +37,8 @@ def join_command(
     """Return the command that starts a peer of the same network on the next machine.
 
     The command repeats the privacy settings, because the peer that starts first uses only the settings it knows. A
-    project folder provides most settings, so the other machine needs a copy of that folder.
+    project folder provides most settings, so the other machine needs a copy of that folder. With a numbered part, the
+    command makes the run wait for all parts.
     """
     arguments = []
     if warning:
@@ -53,7 +55,13 @@ def join_command(
     arguments += data_arguments
     if is_partitioned and part is not None:
         arguments += ["--part", f"{part[0] % part[1] + 1}/{part[1]}" if part[0] else "auto"]
-    return command_line("start", *arguments, *setting_arguments(_shared_settings(settings or {}, project)))
+    settings = settings or {}
+    shared = _shared_settings(settings, project)
+    if is_partitioned and project is None:
+        shared |= {key: settings[key] for key in _PARTITION_SETTINGS if key in settings}
+    if part is not None and part[0] and part[1] > int(SETTINGS["min_peers"].default):
+        shared.setdefault("min_peers", part[1])
+    return command_line("start", *arguments, *setting_arguments(shared))
 
 
 def _shared_settings(settings: Mapping[str, Setting], project: Path | None) -> dict[str, Setting]:

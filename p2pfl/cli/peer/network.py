@@ -141,6 +141,7 @@ def _print_invitation(console: Console, invitation: "Invitation") -> None:
     console.print(Text(f"    {invitation.code}\n", style="bold"))
     for step_number, step in enumerate(invitation.instructions, start=1):
         print_line(console, f"{step_number}. {step}")
+    _print_waiting_peer(console, invitation)
     until = time.strftime("%H:%M", time.localtime(invitation.expires_at))
     uses = f"{invitation.machines} machines" if is_group else "one attempt"
     print_line(console, f"The code is valid for {uses} and expires at {until}. Press Ctrl-C to cancel the invitation.")
@@ -151,6 +152,17 @@ def _print_invitation(console: Console, invitation: "Invitation") -> None:
     )
     if invitation.note:
         print_line(console, invitation.note)
+
+
+def _print_waiting_peer(console: Console, invitation: "Invitation") -> None:
+    """Print the command that joins the network and the run of a peer that is waiting on this machine."""
+    from p2pfl.storage.keys.waiting_peer import find_waiting_peer
+
+    if (peer := find_waiting_peer(invitation.network)) is None:
+        return
+    advice = ", with another --part on each machine" if peer.has_part and invitation.machines > 1 else ""
+    command = f"{peer.command} --join {shell_quote(invitation.line or invitation.code)}"
+    print_line(console, f"To train with {peer.name}, which is waiting here, run this there instead{advice}:  {command}")
 
 
 @app.command(

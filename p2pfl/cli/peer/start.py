@@ -2,7 +2,7 @@
 
 import inspect
 import socket
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -32,6 +32,7 @@ from p2pfl.cli.options.table_options import suggest_table_options
 from p2pfl.cli.output import printing
 from p2pfl.cli.output.printing import print_json, print_line
 from p2pfl.cli.output.tables import print_column_summary
+from p2pfl.cli.peer.next_machine import NextMachineRecorder, Part
 from p2pfl.cli.peer.start_extension import CommandExtension
 from p2pfl.cli.peer.start_options import StartOptions
 from p2pfl.cli.peer.start_output import PeerPrinter
@@ -268,16 +269,26 @@ class _PeerStart:
         if self._device.warning or self._device.name != "cpu":
             print_line(self._console, f"device: {self._device.description}")
 
-    def _create_printer(self) -> PeerPrinter:
-        options, settings = self._options, self._options.settings
+    def _join_command_maker(self) -> Callable[[Part | None], str]:
+        """Return a function that builds the command for the machine after the one with a given part."""
+        options = self._options
         shared = shared_read_options(self._builder.read(), self._read_flags, same_file=bool(options.part))
         arguments = read_arguments(shared)  # a project provides the rest
         arguments += [argument for declaration in options.column or () for argument in ("--column", declaration)]
         arguments += ["--image-shape", options.image_shape] if options.image_shape else []
         arguments += ["--run", options.run_name] if options.run_name else []
-        command_to_join = join_command(
-            self._network, options.data, self._part, self._insecure_warning, settings, arguments, project=options.study
+        return lambda part: join_command(
+            self._network,
+            options.data,
+            part,
+            self._insecure_warning,
+            options.settings,
+            arguments,
+            project=options.study,
         )
+
+    def _create_printer(self, command_to_join: str) -> PeerPrinter:
+        options, settings = self._options, self._options.settings
         min_peers = int(settings.get("min_peers", SETTINGS["min_peers"].default))
         return PeerPrinter(
             self._console,
@@ -296,10 +307,13 @@ class _PeerStart:
         from p2pfl.telemetry.run_folder.writer import RunFolderSink
 
         options, builder = self._options, self._builder
-        self._printer = self._create_printer()
+        command_after = self._join_command_maker()
+        self._printer = self._create_printer(command_after(self._part))
         self._files = RunFolderSink(self._folder, self._printer.print_message, self._rotation)
         self._files.is_auto_encoded = lambda: "auto_encoding" in self._builder.read_options
         self._files.arguments = recorded_arguments(self._context, self._network)
+        next_machine = NextMachineRecorder(self._network, self._name, self._part, command_after)
+        self._context.call_on_close(next_machine.close)
         peer = Peer(
             self._name,
             builder,
@@ -316,7 +330,7 @@ class _PeerStart:
             run_name=options.run_name,
             out=self._folder,
             resume=not self._is_new_run,
-            sinks=(self._files, self._printer.handle_event, *sinks),
+            sinks=(self._files, self._printer.handle_event, next_machine, *sinks),
             track=None if options.service else options.track,
             keep=",".join(options.keep or ()),
             facts=builder.facts,

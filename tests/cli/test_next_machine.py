@@ -1,0 +1,38 @@
+"""Tests for the command that a waiting peer leaves for an invitation."""
+
+from contextlib import closing
+
+from p2pfl.cli.options.suggested_commands import join_command
+from p2pfl.cli.peer.next_machine import NextMachineRecorder
+from p2pfl.events import Listening, PeerGone, PeerJoined, Started
+from p2pfl.storage.keys.network_keys import create_network
+from p2pfl.storage.keys.waiting_peer import find_waiting_peer
+
+
+def recorder(name, part):
+    return closing(NextMachineRecorder("lab", name, part, lambda part: join_command("lab", "digits", part, "")))
+
+
+def test_command_names_a_free_part_until_the_run_starts():
+    create_network("lab")
+    with recorder("ann", (1, 4)) as record:
+        steps = [
+            (Listening("ann", "0", (), peer="a"), "--part 2/4"),
+            (PeerJoined("b", "bob", "1", peer="a"), "--part 3/4"),
+            (PeerJoined("c", "cem", "2", peer="a"), "--part 4/4"),
+            (PeerGone("b", "bob", "left", peer="a"), "--part 2/4"),
+        ]
+        for event, part in steps:
+            record(event)
+            assert find_waiting_peer("lab").command == f"p2pfl start --data digits {part} --min-peers 4"
+        record(Started(peer="a", settings={}, round=0, members=("ann",)))
+        assert find_waiting_peer("lab") is None
+
+
+def test_second_peer_on_a_machine_leaves_the_record_of_the_first():
+    create_network("lab")
+    with recorder("ann", None) as first:
+        first(Listening("ann", "ann", (), peer="a"))
+        with recorder("bob", None) as second:
+            second(Listening("bob", "bob", (), peer="b"))
+        assert find_waiting_peer("lab").name == "ann"
