@@ -174,6 +174,12 @@ def drawn_alike() -> None:
 
 
 @pytest.fixture
+def one_peer_per_block(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Keep a few small simulated peers from forming one block, which a single worker or shard would train."""
+    monkeypatch.setattr("p2pfl.simulation.training.stacked._EFFICIENT_BLOCK_BYTES", 0)
+
+
+@pytest.fixture
 def live(tmp_path: Path) -> Iterator[Live]:
     """Yield a `Live` object that starts peers and commands as processes, and kills them after the test."""
     from tests.support.live import Live

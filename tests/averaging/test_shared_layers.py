@@ -82,6 +82,7 @@ def test_shared_body_converges_while_heads_differ_and_traffic_drops() -> None:
 
 
 @pytest.mark.exhaustive
+@pytest.mark.usefixtures("one_peer_per_block")
 def test_result_is_bitwise_independent_of_worker_count() -> None:
     serial = problem(share="*.weight", algorithm="gradient-tracking", rounds=5, workers=1)
     parallel = replace(

@@ -176,6 +176,7 @@ def test_two_hundred_rounds_match_published_equations(name: str) -> None:
 @pytest.mark.exhaustive
 @pytest.mark.parametrize("name", [*RUNS, *ROBUST_RUNS])
 @pytest.mark.parametrize("has_fork", [True, False])
+@pytest.mark.usefixtures("one_peer_per_block")
 def test_results_are_independent_of_worker_count(name: str, has_fork: bool, monkeypatch: pytest.MonkeyPatch) -> None:
     if not has_fork:
         use_snapshots_in_forks(monkeypatch)

@@ -212,6 +212,7 @@ def test_model_with_hooks_does_not_use_stacked_path() -> None:
 @pytest.mark.exhaustive
 @pytest.mark.parametrize("path", PATHS)
 @pytest.mark.parametrize("dtype", ["float32", "float64"])
+@pytest.mark.usefixtures("one_peer_per_block")
 def test_results_are_independent_of_worker_count(path: str, dtype: str) -> None:
     one, one_recorder = run(problem(rounds=3, dtype=dtype), path)
     three, three_recorder = run(problem(rounds=3, dtype=dtype, workers=3), path)
@@ -226,6 +227,7 @@ def test_results_are_independent_of_worker_count(path: str, dtype: str) -> None:
 
 @pytest.mark.exhaustive
 @pytest.mark.parametrize("graph", [nx.complete_graph(25), nx.complete_graph(12), nx.cycle_graph(12)])
+@pytest.mark.usefixtures("one_peer_per_block")
 def test_dense_mixing_is_independent_of_worker_count(graph: "nx.Graph[int]") -> None:
     schedule = Schedule.of(Topology.from_networkx(graph, "dense"))
     sizes = tuple(4 + node % 3 for node in graph)

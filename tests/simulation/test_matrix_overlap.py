@@ -185,6 +185,7 @@ def test_resume_matches_uninterrupted_run(method: dict[str, Any]) -> None:
 
 @pytest.mark.exhaustive
 @pytest.mark.parametrize("method", METHODS[::4], ids=lambda method: " ".join(map(str, method.values())))
+@pytest.mark.usefixtures("one_peer_per_block")
 def test_results_are_independent_of_worker_count(method: dict[str, Any]) -> None:
     one, two = (run(problem(method, rounds=4, workers=workers))[0] for workers in (1, 2))
     assert (one.facts["workers"], two.facts["workers"]) == (1, 2)

@@ -55,9 +55,8 @@ def ray_home(tmp_path_factory: pytest.TempPathFactory) -> Iterator[None]:
 
 
 @pytest.fixture(autouse=True)
-def one_peer_per_block(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Keep a few small peers from forming one block, which a single shard would train."""
-    monkeypatch.setattr("p2pfl.simulation.training.stacked._EFFICIENT_BLOCK_BYTES", 0)
+def several_shards(one_peer_per_block: None) -> None:
+    """Spread the peers of every test over several shards."""
 
 
 EXACT_FIELDS = (

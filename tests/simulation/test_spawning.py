@@ -51,6 +51,7 @@ class UnloadableLoss:
 @pytest.mark.sampled(1)
 @pytest.mark.parametrize("path", PATHS)
 @pytest.mark.parametrize("settings", [{"optimizer": "adam"}, {"participation": 0.5}, {"overlap": True}], ids=str)
+@pytest.mark.usefixtures("one_peer_per_block")
 def test_spawned_workers_give_the_bits_of_one_process(path, settings, monkeypatch):
     use_snapshots_in_forks(monkeypatch)
     (one, _), (two, recorder) = (run(problem(rounds=3, workers=count, **settings), path) for count in (1, 2))

@@ -25,7 +25,7 @@ EFFECTS = {
     "_schema": "vectorized steps are not traced; safe graphs and DP-SGD with secret noise refuse",
     "_python_dispatch": "DP-SGD with secret noise refuses",
     "_forward_hooks _forward_pre_hooks _backward_hooks _post_accumulate_grad_hooks": "a hook's handle finds the hooks",
-    "_hooks": "only the comparisons with the reference step keep a model with hooks from the dense paths",
+    "_hooks": "only the comparisons with the reference step keep a model with hooks from the stacked path",
     "_apply": "a loop casts the tensors; a sendable model does not warn about a GPU",
     "_parameters _buffers _modules": "safe graphs refuse",
     "_make_wrapper_subclass": "remote tensors refuse",
