@@ -128,6 +128,7 @@ class Invitation:
         self._is_line_tried = False
         self._connection_tasks: set[asyncio.Task[None]] = set()
         self._error_message = ""
+        self._has_kept_other_key = False  # what the joining machine claims, after it has received the key
         opened: Future[tuple[asyncio.AbstractEventLoop, asyncio.Event]] = Future()
         self._thread = threading.Thread(target=self._run, args=(opened,), name="p2pfl-invitation", daemon=True)
         self._thread.start()
@@ -180,6 +181,12 @@ class Invitation:
                 return ""
             case "used" if self._group:
                 return f"{self.progress} The code is no longer valid."
+            case "used" if self._has_kept_other_key:
+                return (
+                    f"{self.newcomer_name} has received the key of network {self.network!r}, but reports that it keeps "
+                    "another key of that name. Create a new invitation, and join there with --replace. If you did not "
+                    f"expect this machine, run: {command_line('network ban', self.network, self.newcomer_id)}"
+                )
             case "used":
                 return f"{self.newcomer_name} has joined network {self.network!r}."
             case "spent" if self._error_message:
@@ -352,12 +359,7 @@ class Invitation:
                         self.newcomer_name = newcomer.name
                         self.newcomer_id = newcomer.peer
                         self.state = "used"
-                        if await channel.receive() == KEY_NOT_STORED:  # otherwise, the machine disconnects
-                            self.state = "spent"
-                            self._error_message = (
-                                f"{newcomer.name} has another network named {self.network!r}, and has kept its key. "
-                                "Create a new invitation, and join there with: p2pfl network join --replace CODE"
-                            )
+                        self._has_kept_other_key = await channel.receive() == KEY_NOT_STORED  # or it disconnects
                     except P2pflError as error:
                         self._error_message = "" if isinstance(error, ProtocolError) else str(error)
                     finally:

@@ -185,8 +185,8 @@ def test_existing_network_with_same_name_keeps_its_key(invitation: Invitation, m
     with pytest.raises(UsageError, match=naming("'home'", "already", "not replaced")):
         join_by_code(invitation.code, interface=LOOPBACK)
     assert invitation.wait(END_TIMEOUT_S)
-    assert (invitation.state, load_key_ring("home")) == ("spent", before)
-    assert mentions(invitation.outcome, "failed", "'home'", "--replace")
+    assert (invitation.state, load_key_ring("home")) == ("used", before)
+    assert mentions(invitation.outcome, "has received the key", "'home'", "--replace", "network ban")
 
 
 def test_expired_invitation_does_not_respond() -> None:
