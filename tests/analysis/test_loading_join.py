@@ -119,10 +119,18 @@ def test_duplicate_run_with_same_seed_is_rejected(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize(
     ("ids", "run_count"),
-    [({"run_id": "one"}, 1), ({"run_id": "two"}, 2), ({"run_id": "two", "previous_run_id": "one"}, 1), ({}, 1)],
+    [
+        ({"run_id": "one"}, 1),
+        ({"run_id": "two"}, 2),
+        ({"run_id": "two", "previous_run_id": "one"}, 1),
+        ({"run_id": "two", "previous_run_id": "zero"}, 2),  # another continuation of the same run
+        ({"run_id": "two", "merged_run_ids": ["one"]}, 1),
+        ({}, 1),
+    ],
 )
+@pytest.mark.sampled(3)
 def test_folders_are_joined_by_run_id(tmp_path, ids, run_count):
-    alice = write_live_run(tmp_path / "monday", summary={"run_id": "one"})[0]
+    alice = write_live_run(tmp_path / "monday", summary={"run_id": "one", "previous_run_id": "zero"})[0]
     bob = write_live_run(tmp_path / "tuesday", summary=ids)[1]
     assert len(find_runs([alice, bob])) == run_count
 

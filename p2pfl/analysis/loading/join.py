@@ -124,13 +124,15 @@ class _PeerFolder:
     Attributes:
         writer_ids: The IDs of the peers that wrote the folder. Empty for a simulated run.
         member_ids: The IDs of all peers that the folder's events list as members.
-        run_ids: The ID of the run, and of the run that it continues, as far as the summary has them.
+        run_id: The ID of the run, or an empty string if the summary has none.
+        earlier_ids: The IDs of the run that it continues, and of the runs that have merged into it.
     """
 
     run: Run
     writer_ids: frozenset[str]
     member_ids: frozenset[str]
-    run_ids: frozenset[str] = frozenset()
+    run_id: str = ""
+    earlier_ids: frozenset[str] = frozenset()
 
     @classmethod
     def from_run(cls, run: Run) -> "_PeerFolder":
@@ -139,17 +141,22 @@ class _PeerFolder:
         writer_ids = {event.peer for event in run.events if isinstance(event, Listening | Started)}
         member_ids = {event.other for event in run.events if isinstance(event, PeerJoined)}
         member_ids |= {peer for event in run.events if isinstance(event, Started) for peer in event.ids}
-        run_ids = {run.summary.get("run_id"), run.summary.get("previous_run_id")}
-        return cls(run, frozenset(writer_ids), frozenset(member_ids), frozenset(filter(None, run_ids)))
+        earlier_ids = frozenset(
+            filter(None, [run.summary.get("previous_run_id"), *run.summary.get("merged_run_ids", ())])
+        )
+        return cls(run, frozenset(writer_ids), frozenset(member_ids), run.summary.get("run_id") or "", earlier_ids)
+
+    def _has_related_id(self, other: "_PeerFolder") -> bool:
+        return self.run_id in (other.run_id, *other.earlier_ids) or other.run_id in self.earlier_ids
 
     def is_same_run(self, others: "Iterable[_PeerFolder]") -> bool:
         """Return whether this folder and `others` were written by different peers of the same run."""
         others = list(others)
         if any(self.writer_ids & other.writer_ids for other in others) or self.run.recipe != others[0].run.recipe:
             return False
-        known_ids = {run_id for other in others for run_id in other.run_ids}
-        if self.run_ids and known_ids:
-            return bool(self.run_ids & known_ids)
+        identified = [other for other in others if other.run_id]
+        if self.run_id and identified:
+            return any(map(self._has_related_id, identified))
         return any(self.writer_ids & other.member_ids or self.member_ids & other.writer_ids for other in others)
 
 

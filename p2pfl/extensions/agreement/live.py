@@ -306,6 +306,7 @@ def _describe_run(protocol: Agreement) -> dict[str, Any]:
     return {
         "run_id": protocol.lineage.id or None,
         "previous_run_id": protocol.lineage.predecessor or None,
+        "merged_run_ids": list(protocol.lineage.merged),
         "discarded_rounds": protocol.discarded_rounds,
         "without_model": [] if end is None else sorted(end.names[tag] for tag in end.unsigned),
     }

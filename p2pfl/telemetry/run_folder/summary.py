@@ -73,6 +73,7 @@ class PeerSummary(RunSummary):
     participation: NotRequired[Mapping[str, Any]]  # the steps and averages of each member, by name
     run_id: NotRequired[str | None]
     previous_run_id: NotRequired[str | None]  # of the run that this one continues
+    merged_run_ids: NotRequired[list[str]]  # of the runs that have merged into this one
     discarded_rounds: NotRequired[int]  # rounds that the peer has trained, but that the saved model lacks
     without_model: NotRequired[list[str]]  # the peers of the run that are not known to have saved its common model
 
