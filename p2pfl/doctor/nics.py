@@ -88,7 +88,7 @@ def check_nics(all_nics: Sequence[Nic]) -> list[Finding]:
             findings.append(
                 note("no carrier", nic.name, "the network interface is up but not connected to a network", fix)
             )
-    can_discover = any(nic.multicast for nic in usable)  # a VPN beside the LAN needs no multicast
+    can_discover = any(nic.multicast and not nic.is_point_to_point for nic in usable)  # a VPN beside it needs none
     for nic in usable:
         if not nic.multicast and not can_discover:
             fix = f"run 'ip link set {nic.name} multicast on', or pass peer addresses with --peer HOST:PORT"
