@@ -1,9 +1,14 @@
 """Tests for the command that a waiting peer leaves for an invitation."""
 
 from contextlib import closing
+from io import StringIO
+from types import SimpleNamespace
+
+from rich.console import Console
 
 from p2pfl.cli.options.suggested_commands import join_command
 from p2pfl.cli.peer.next_machine import NextMachineRecorder
+from p2pfl.cli.peer.network import _print_waiting_peer
 from p2pfl.events import Listening, PeerGone, PeerJoined, Started
 from p2pfl.storage.keys.network_keys import create_network
 from p2pfl.storage.keys.waiting_peer import find_waiting_peer
@@ -27,6 +32,15 @@ def test_command_names_a_free_part_until_the_run_starts():
             assert find_waiting_peer("lab").command == f"p2pfl start --data digits {part} --min-peers 4"
         record(Started(peer="a", settings={}, round=0, members=("ann",)))
         assert find_waiting_peer("lab") is None
+
+
+def test_invitation_prints_the_command_with_its_code():
+    create_network("lab")
+    out = StringIO()
+    with recorder("ann", (1, 2)) as record:
+        record(Listening("ann", "0", (), peer="a"))
+        _print_waiting_peer(Console(file=out), SimpleNamespace(network="lab", machines=1, line="", code="7-oak-tuba"))
+    assert "p2pfl start --data digits --part 2/2 --join 7-oak-tuba" in out.getvalue()
 
 
 def test_second_peer_on_a_machine_leaves_the_record_of_the_first():

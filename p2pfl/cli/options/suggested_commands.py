@@ -57,7 +57,7 @@ def join_command(
         arguments += ["--part", f"{part[0] % part[1] + 1}/{part[1]}" if part[0] else "auto"]
     settings = settings or {}
     shared = _shared_settings(settings, project)
-    if is_partitioned and project is None:
+    if is_partitioned:
         shared |= {key: settings[key] for key in _PARTITION_SETTINGS if key in settings}
     if part is not None and part[0] and part[1] > int(SETTINGS["min_peers"].default):
         shared.setdefault("min_peers", part[1])

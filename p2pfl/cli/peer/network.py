@@ -139,9 +139,9 @@ def _print_invitation(console: Console, invitation: "Invitation") -> None:
     else:
         print_line(console, f"{who} can join network {invitation.network!r} with this code:\n")
     console.print(Text(f"    {invitation.code}\n", style="bold"))
+    _print_waiting_peer(console, invitation)
     for step_number, step in enumerate(invitation.instructions, start=1):
         print_line(console, f"{step_number}. {step}")
-    _print_waiting_peer(console, invitation)
     until = time.strftime("%H:%M", time.localtime(invitation.expires_at))
     uses = f"{invitation.machines} machines" if is_group else "one attempt"
     print_line(console, f"The code is valid for {uses} and expires at {until}. Press Ctrl-C to cancel the invitation.")
@@ -162,7 +162,9 @@ def _print_waiting_peer(console: Console, invitation: "Invitation") -> None:
         return
     advice = ", with another --part on each machine" if peer.has_part and invitation.machines > 1 else ""
     command = f"{peer.command} --join {shell_quote(invitation.line or invitation.code)}"
-    print_line(console, f"To train with {peer.name}, which is waiting here, run this there instead{advice}:  {command}")
+    print_line(console, f"To train with {peer.name}, which is waiting here, run this there{advice}:\n")
+    print_line(console, f"    {command}\n", style="bold")
+    print_line(console, "To join with other settings:")
 
 
 @app.command(

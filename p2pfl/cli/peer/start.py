@@ -312,8 +312,10 @@ class _PeerStart:
         self._files = RunFolderSink(self._folder, self._printer.print_message, self._rotation)
         self._files.is_auto_encoded = lambda: "auto_encoding" in self._builder.read_options
         self._files.arguments = recorded_arguments(self._context, self._network)
-        next_machine = NextMachineRecorder(self._network, self._name, self._part, command_after)
-        self._context.call_on_close(next_machine.close)
+        if not self._insecure_warning:  # an insecure network has no invitations
+            next_machine = NextMachineRecorder(self._network, self._name, self._part, command_after)
+            self._context.call_on_close(next_machine.close)
+            sinks = (next_machine, *sinks)
         peer = Peer(
             self._name,
             builder,
@@ -330,7 +332,7 @@ class _PeerStart:
             run_name=options.run_name,
             out=self._folder,
             resume=not self._is_new_run,
-            sinks=(self._files, self._printer.handle_event, next_machine, *sinks),
+            sinks=(self._files, self._printer.handle_event, *sinks),
             track=None if options.service else options.track,
             keep=",".join(options.keep or ()),
             facts=builder.facts,
