@@ -7,8 +7,8 @@ from types import SimpleNamespace
 from rich.console import Console
 
 from p2pfl.cli.options.suggested_commands import join_command
-from p2pfl.cli.peer.next_machine import NextMachineRecorder
 from p2pfl.cli.peer.network import _print_waiting_peer
+from p2pfl.cli.peer.next_machine import NextMachineRecorder
 from p2pfl.events import Listening, PeerGone, PeerJoined, Started
 from p2pfl.storage.keys.network_keys import create_network
 from p2pfl.storage.keys.waiting_peer import find_waiting_peer
