@@ -1,5 +1,6 @@
 """Tests that an invitation code hands the network key to another machine, once, over loopback."""
 
+import time
 from contextlib import closing
 
 import pytest
@@ -34,6 +35,10 @@ def test_code_hands_the_key_to_another_machine(invitation, tmp_path, monkeypatch
     assert load_key_ring("home").key == key
     assert invitation.wait(5 * SLACK)
     assert (invitation.state, invitation.newcomer_name) == ("used", "bob")
+
+
+def test_code_expires_after_ten_minutes(invitation):
+    assert invitation.expires_at - time.time() == pytest.approx(600, abs=30)
 
 
 def test_wrong_code_gets_no_key_and_ends_the_invitation(invitation, tmp_path, monkeypatch):

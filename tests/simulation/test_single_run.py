@@ -56,6 +56,12 @@ def test_ring_equals_gossip_by_hand_and_saves_its_models_and_metrics(engine, tmp
     assert (summary["accuracy"]["mean"], summary["accuracy"]["worst"]) == pytest.approx(
         (sum(accuracies) / 4, min(accuracies))
     )
+    assert (summary["loss"]["mean"], summary["loss"]["worst"]) == pytest.approx(
+        (sum(losses) / 4, max(losses)), rel=1e-4
+    )
+    average = summary["mean_model"]["accuracy"], summary["mean_model"]["loss"]
+    assert average == pytest.approx(score(to_model(expected.mean(0))), rel=1e-4)
+    assert summary["steps"] == 4 * ROUNDS * STEPS
     distance = (expected - expected.mean(0)).square().sum(1).mean().item()
     assert summary["consensus_distance"] == pytest.approx(distance, rel=1e-3)
     assert len(loaded.edges) == ROUNDS * 4 * 2
@@ -99,6 +105,11 @@ def test_common_model_is_the_mean_and_the_baseline_trains_alone():
     alone = train_by_hand(lambda weights: weights)
     torch.testing.assert_close(run.references["alone"].vectors, alone)
     assert run.summary["alone"]["mean"] == pytest.approx(sum(score(to_model(weights))[0] for weights in alone) / 4)
+
+
+def test_keywords_override_the_recipe():
+    recipe = {"data": "digits", "model": "logistic", "peers": 2, "rounds": 9, "steps": 1, "workers": 1}
+    assert p2pfl.simulate(recipe, rounds=1).summary["rounds"] == 1
 
 
 def test_alpha_skews_the_labels_of_peers_that_share_no_sample():

@@ -43,11 +43,13 @@ def create_baseline_job(recipe: Recipe, name: str, out: Path) -> SweepJob:
 def test_each_row_equals_the_simulation_of_its_settings_and_is_not_repeated(tmp_path: Path) -> None:
     base = {**BASE, "data": "digits", "alpha": 0.3}
     grid = {"topology": ["ring", "complete"], "seed": [1, 2]}
-    frame = p2pfl.sweep(base, grid, out=tmp_path, workers=1)
+    overridden = {**base, "alpha": 100.0, "seed": 9}  # by a keyword and by the grid
+    frame = p2pfl.sweep(overridden, grid, out=tmp_path, workers=1, alpha=base["alpha"])
     assert list(zip(frame["topology"], frame["seed"], strict=True)) == list(product(*grid.values()))
     for row in frame.iloc[[0, -1]].to_dict("records"):
         summary = p2pfl.simulate(base, topology=row["topology"], seed=row["seed"]).summary
         assert (row["accuracy_mean"], row["bytes_sent"]) == (summary["accuracy"]["mean"], summary["bytes_sent"])
+        assert (row["accuracy_worst"], row["loss_mean"]) == (summary["accuracy"]["worst"], summary["loss"]["mean"])
     assert frame["consensus_distance"][0] != frame["consensus_distance"][1]  # the seed has an effect
 
     steps: list[Step] = []
