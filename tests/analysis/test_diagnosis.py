@@ -125,6 +125,13 @@ def test_private_or_attacked_run_is_not_told_to_train_differently(settings, tmp_
     assert diagnose(simulate(tmp_path, **settings)).limit is None
 
 
+def test_converged_run_is_described_by_its_best_round():
+    run = p2pfl.simulate(DIGITS | {"peers": 2, "optimizer": "adam", "lr": 0.5, "rounds": 60, "stop_after": 1})
+    best = run.summary["best"]["round"]
+    assert best < run.summary["rounds"]
+    assert mentions(str(diagnose(run)).splitlines()[0], f"Converged at round {best}")
+
+
 @pytest.mark.exhaustive
 def test_result_is_the_best_round_beside_the_baselines(tmp_path):
     settings = DIGITS | {"model": "mlp:hidden=16", "optimizer": "adam", "lr": 0.2, "rounds": 100, "stop_after": 1}

@@ -69,6 +69,12 @@ def test_alpha_controls_label_skew() -> None:
     assert largest_class_fraction(1e6) < 0.11
 
 
+def test_class_shares_have_the_variance_of_their_dirichlet_distribution() -> None:
+    labels, parts, alpha = np.arange(40_000) % 400, 5, 0.5
+    shares = [np.bincount(labels[part], minlength=400) / 100 for part in split_dirichlet(labels, parts, alpha, key=0)]
+    assert np.var(shares) == pytest.approx((1 / parts) * (1 - 1 / parts) / (parts * alpha + 1), rel=0.1)
+
+
 def test_huge_alpha_splits_each_class_evenly() -> None:
     counts = [
         np.bincount(TEN_CLASSES[partition], minlength=10) for partition in split_dirichlet(TEN_CLASSES, 4, 1e6, key=0)

@@ -70,6 +70,7 @@ def test_group_implies_cluster_robust_errors(method, by_site):
     assert result.clusters == table["patient"].nunique()
 
 
+@pytest.mark.fast
 def test_efron_scores_are_the_derivatives_by_each_rows_weight():
     """This defines the residuals of robust errors. Tied events share their mean weight, as in R's coxph."""
     rng = np.random.default_rng(0)

@@ -19,6 +19,7 @@ from p2pfl.grid.catalog.dataset_publication import make_dataset_source, publish_
 from p2pfl.grid.child.jobs import CheckProposalJob
 from p2pfl.grid.messages.training import ProposalStatus
 from p2pfl.grid.owner_decisions import approve_request
+from p2pfl.grid.policy.budgets import load_release_history
 from p2pfl.grid.policy.queue import RequestQueue
 from p2pfl.grid.policy.review import check_limits
 from p2pfl.grid.training.proposal_checks import check_proposal
@@ -103,6 +104,14 @@ def test_limits_of_the_ledger_apply_on_receipt(owner, limit, verdict):
 def test_spent_budget_toward_another_owner_denies_proposal(owner):
     owner.train(noise=0.65)  # epsilon 7.8
     assert mentions(owner.receive().reason, "another owner")
+
+
+@pytest.mark.fast
+def test_unfinished_request_counts_toward_the_budget_of_its_recipients(owner):
+    first, second = owner.receive(), owner.receive(noise=3.0)
+    history = load_release_history(second, [], Ledger(), [first])
+    for spends in (history.proposer_spends, history.owner_spends["ben"], history.total_spends):
+        assert [(spend.noise, spend.steps) for spend in spends] == [(2.0, 2)]
 
 
 def test_approved_requests_reserve_their_budget(owner):

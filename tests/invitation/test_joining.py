@@ -9,7 +9,9 @@ from p2pfl.errors import UsageError
 from p2pfl.invitation.inviting import invite
 from p2pfl.invitation.joining import join
 from p2pfl.network.discovery.candidates import NoDiscovery
+from p2pfl.storage.keys.identities import load_or_create_identity
 from p2pfl.storage.keys.network_keys import create_network, load_key_ring
+from p2pfl.trust.network_key import NetworkKey
 from tests.support.announcements import LOOPBACK
 from tests.support.messages import naming
 from tests.support.slack import SLACK
@@ -35,6 +37,16 @@ def test_code_hands_the_key_to_another_machine(invitation, tmp_path, monkeypatch
     assert load_key_ring("home").key == key
     assert invitation.wait(5 * SLACK)
     assert (invitation.state, invitation.newcomer_name) == ("used", "bob")
+
+
+def test_banned_peer_gets_no_key(invitation, tmp_path, monkeypatch):
+    ring = load_key_ring("home")
+    monkeypatch.setenv("P2PFL_HOME", str(tmp_path / "bob"))
+    ring = ring.rotated(NetworkKey("home", bytes(32)), banned=(load_or_create_identity("home", "bob").peer,))
+    monkeypatch.setattr("p2pfl.invitation.handover.load_key_ring", lambda network: ring)
+    with pytest.raises(UsageError, match=naming("banned", "'home'")):
+        join(invitation.code, name="bob", interface=LOOPBACK, peer=invitation.addresses[0])
+    assert load_key_ring("home") is None
 
 
 def test_code_expires_after_ten_minutes(invitation):
