@@ -223,7 +223,9 @@ def _finish(
     record: SimulationRecorder, ending: FinalState, context: RunContext, save_models: bool | None
 ) -> SimulatedRun:
     """Adapt and save the final models, and write the summary and the last checkpoint."""
-    problem, layout, folder = record.problem, context.layout, record.folder
+    problem = record.problem
+    folder = record.folder
+    layout = context.layout
     scores = collect_final_scores(record, ending.epsilon)
     adapted = adapt_to_local_data(record, ending, layout)
     earlier_summary, earlier = _read_earlier_part(record)

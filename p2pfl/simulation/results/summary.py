@@ -51,8 +51,11 @@ def build_summary(
     record: SimulationRecorder, ending: FinalState, context: RunContext, outcome: Outcome, scores: FinalScores
 ) -> SimulationSummary:
     """Build the summary of a simulated run from its outcome. `scores` are also known if the run has left no model."""
-    problem, previous, layout = record.problem, context.previous, context.layout
-    recipe, last = problem.recipe, record.last
+    problem = record.problem
+    recipe = problem.recipe
+    last = record.last
+    previous = context.previous
+    layout = context.layout
     failures = dict(previous.get("failures", {}))
     for reason, count in ending.failures.items():
         failures[reason] = failures.get(reason, 0) + count
