@@ -26,7 +26,7 @@ def test_memory_does_not_grow_with_rounds() -> None:
     used_bytes: dict[int, int] = {}
 
     def measure(event: RunEvent) -> None:
-        if isinstance(event, RoundFinished) and event.round in (40, 80, 120):
+        if isinstance(event, RoundFinished) and event.round in (40, 120):
             gc.collect()
             used_bytes[event.round] = tracemalloc.get_traced_memory()[0]
 
@@ -39,6 +39,4 @@ def test_memory_does_not_grow_with_rounds() -> None:
     finally:
         tracemalloc.stop()
     assert [event.round for event in results["a"].history] == [118, 119, 120]
-    # A leak shows in both periods. A table that earlier tests in this process have filled is resized in at most one.
-    growth = min(used_bytes[80] - used_bytes[40], used_bytes[120] - used_bytes[80])
-    assert growth / 80 < 600  # bytes per peer and round
+    assert (used_bytes[120] - used_bytes[40]) / 160 < 600  # bytes per peer and round

@@ -442,7 +442,7 @@ def test_participation_adaptive_topology_and_buffers_match_matrix_engine(address
 def test_two_node_run_with_user_code_matches_matrix_engine(address: str, user_file: str) -> None:
     custom = register_custom_functions({"algorithm": f"{user_file}:lazy", "loss": f"{user_file}:error"})
     build = import_user_function(f"{user_file}:Model")
-    case = replace(problem(topology="ring", peers=8, **custom), build=cache(build))  # any split of a ring cuts it
+    case = replace(problem(topology="random-matching", peers=8, seed=1, **custom), build=cache(build))
     final = assert_matches_matrix_engine(RayEngine(address), case)
     assert (final.facts["workers"], final.facts["nodes"]) == (2, 2)
     assert 0 < final.facts["rows_crossing"] <= 8
