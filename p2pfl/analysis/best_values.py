@@ -55,7 +55,7 @@ def selection_metric(groups: Sequence[RunGroup], on_own_data: bool = False) -> s
     else:
         preferred = ["validation_accuracy", "accuracy", "validation_loss", "test_loss"]
     for column in preferred:
-        if all(len(group.ended_with(column)) == len(group.runs) for group in groups):
+        if all(len(group.final_values(column)) == len(group.runs) for group in groups):
             return column
     return ranking
 

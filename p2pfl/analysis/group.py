@@ -1,7 +1,7 @@
 """Represents a group of runs that differ only in their seeds, and averages their learning curves."""
 
 import math
-from collections.abc import Collection, Hashable, Mapping, Sequence
+from collections.abc import Hashable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import cached_property
 from typing import TYPE_CHECKING, Any, TypeAlias
@@ -9,7 +9,8 @@ from typing import TYPE_CHECKING, Any, TypeAlias
 import numpy as np
 
 from p2pfl.analysis import measures
-from p2pfl.analysis.loading.interface import Measured, schedule_of, seeds_of
+from p2pfl.analysis.loading.interface import Measured, repetition_of, schedule_of, seeds_of
+from p2pfl.analysis.repetitions import aggregate_over_runs, mean_by_seed, observations
 from p2pfl.graphs.prediction import Prediction
 from p2pfl.printable import pluralize
 from p2pfl.recipe.folds import parse_fold
@@ -29,7 +30,7 @@ class RunGroup:
     Attributes:
         label: The value of the compared setting, such as "ring".
         within: The values of the other settings that vary, in the order of `Study.within`.
-        runs: The runs, keyed by their seeds.
+        runs: The runs, keyed by their seeds. The key of a live run that repeats a seed also has its position.
         failed: The number of additional runs that ended with an error, such as a non-finite loss.
         at: The group's value of the setting named by the `best` argument of `study`, or None if there is no such
             setting.
@@ -50,7 +51,7 @@ class RunGroup:
 
     @cached_property
     def curves(self) -> dict[Hashable, "pd.DataFrame"]:
-        """The per-round metrics of each run (see `measures.curves`), keyed by the run's seeds."""
+        """The per-round metrics of each run (see `measures.curves`), with the keys of `runs`."""
         return {seeds: measures.curves(run) for seeds, run in self.runs.items()}
 
     @cached_property
@@ -60,15 +61,31 @@ class RunGroup:
         Every point of a metric averages the same seeds. A metric is therefore NaN in a round in which only some of its
         runs measured it, such as the last round of a stopped run.
         """
-        return aggregate_over_seeds(self.curves.values(), "mean")
+        return aggregate_over_runs(self.runs.values(), self.curves.values(), "mean")
 
     @cached_property
     def std(self) -> "pd.DataFrame":
-        """The sample standard deviation of the per-round metrics over seeds (NaN for a single seed)."""
-        return aggregate_over_seeds(self.curves.values(), "std")
+        """The sample standard deviation of the per-round metrics over seeds (NaN for a single run)."""
+        return aggregate_over_runs(self.runs.values(), self.curves.values(), "std")
 
     def ended_with(self, column: str) -> dict[Hashable, float]:
-        """Return each run's last value of a metric, keyed by seeds, omitting runs that never measured it.
+        """Return `final_values` keyed by seeds, with the mean of the runs that repeat a seed."""
+        return mean_by_seed(self.runs.values(), self._final_value_of_each_run(column))
+
+    def final_observations(self, column: str) -> list[float]:
+        """Return the final values of a metric whose mean and standard deviation describe the group."""
+        return self.observations(self._final_value_of_each_run(column))
+
+    def observations(self, values: Iterable[float]) -> list[float]:
+        """Given one value for each run, return one for each seed. A group with only one seed keeps its repetitions."""
+        return observations(self.runs.values(), values)
+
+    def _final_value_of_each_run(self, column: str) -> list[float]:
+        values = self.final_values(column)
+        return [values.get(key, math.nan) for key in self.runs]
+
+    def final_values(self, column: str) -> dict[Hashable, float]:
+        """Return each run's last value of a metric, with the keys of `runs`, omitting runs that never measured it.
 
         Scores are those of the saved models, which may differ from the last round's.
         """
@@ -83,6 +100,12 @@ class RunGroup:
         return final_values
 
     @property
+    def steady_distances(self) -> list[float]:
+        """The `observations` of the steady-state consensus distance."""
+        curves = self.curves.values()
+        return self.observations(measures.steady_state_mean(curve["consensus_distance"]) for curve in curves)
+
+    @property
     def folds(self) -> int:
         """The number of cross-validation folds, or 1 if all runs use the same test set."""
         test_folds = {run.recipe.fold for run in self.runs.values()}
@@ -94,9 +117,16 @@ class RunGroup:
         return len({seeds_of(run) for run in self.runs.values()})
 
     @property
+    def has_repetitions(self) -> bool:
+        """Whether several runs have the same seeds and fold."""
+        return len(set(map(repetition_of, self.runs.values()))) < len(self.runs)
+
+    @property
     def sample_size(self) -> str:
         """A description of what the group's means cover, such as "3 seeds" or "2 seeds, 1 failed"."""
         finished = pluralize(len(self.runs), "seed" if self.seed_count == len(self.runs) else "run")
+        if self.has_repetitions:
+            finished += f" of {pluralize(self.seed_count, 'seed')}"
         absent = {"failed": self.failed, "missing": self.missing}
         return ", ".join([finished, *(f"{count} {state}" for state, count in absent.items() if count)])
 
@@ -148,14 +178,3 @@ def nan_mean(values: Sequence[float]) -> float:
     """Return the mean of the values that are not NaN, or NaN if there are none."""
     valid = [value for value in values if not math.isnan(value)]
     return float(np.mean(valid)) if valid else math.nan
-
-
-def aggregate_over_seeds(curves: Collection["pd.DataFrame"], statistic: str) -> "pd.DataFrame":
-    """Return the "mean" or "std" of per-round metrics, such that all points of a metric cover the same runs."""
-    import pandas as pd
-
-    stacked = pd.concat(list(curves), keys=range(len(curves)), names=["seed", "round"])
-    by_round = stacked.groupby(level="round")
-    aggregated: pd.DataFrame = by_round.mean() if statistic == "mean" else by_round.std(ddof=1)
-    has_metric = stacked.groupby(level="seed").count() > 0  # whether each run ever measured each metric
-    return aggregated.where(by_round.count() == has_metric.sum())[by_round.size() == len(curves)]

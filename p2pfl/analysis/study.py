@@ -20,8 +20,9 @@ from p2pfl.analysis.group import GroupKey, nan_mean
 from p2pfl.analysis.group import RunGroup as RunGroup
 from p2pfl.analysis.loading.find import RunSearchResult
 from p2pfl.analysis.loading.find import find_runs as find_runs
-from p2pfl.analysis.loading.interface import Measured, repetition_of
+from p2pfl.analysis.loading.interface import Measured, is_simulated, repetition_of
 from p2pfl.analysis.ranking import all_runs_are_quadratic, choose_ranking_metric, group_score
+from p2pfl.analysis.repetitions import observations
 from p2pfl.analysis.settings.input_labels import sweep_labels
 from p2pfl.analysis.settings.methods import METHOD, find_bundle, method_label
 from p2pfl.analysis.settings.numeric_settings import parse_numeric_setting
@@ -150,6 +151,11 @@ class Study:
         return "best" if self.is_complete else "best finished"
 
     @property
+    def has_repetitions(self) -> bool:
+        """Whether a group has several live runs with the same seed."""
+        return any(group.has_repetitions for group in self.groups)
+
+    @property
     def has_swept_baselines(self) -> bool:
         """Whether a baseline, such as FedAvg, is one of the groups."""
         return any(not group.first.recipe.averages_models for group in self.groups)
@@ -206,20 +212,27 @@ class Study:
 
     def group_baselines(self, group: RunGroup) -> dict[str, float]:
         """Return the mean accuracy of each baseline for a group, from its own runs and matching baseline runs."""
-        return {name: float(np.mean(values)) for name, values in self.baseline_values(group).items()}
+        means = {}
+        for name, measured in self._baseline_runs(group).items():
+            runs, accuracies = zip(*measured, strict=True)
+            means[name] = nan_mean(observations(runs, accuracies))
+        return means
 
     def baseline_values(self, group: RunGroup) -> dict[str, list[float]]:
         """Return the accuracies that `group_baselines` averages."""
-        accuracies: dict[str, list[float]] = {}
+        return {name: [value for _, value in measured] for name, measured in self._baseline_runs(group).items()}
+
+    def _baseline_runs(self, group: RunGroup) -> dict[str, list[tuple[Measured, float]]]:
+        accuracies: dict[str, list[tuple[Measured, float]]] = {}
         for run in group.runs.values():
             for name, value in measures.baseline_accuracies(run).items():
-                accuracies.setdefault(name, []).append(value)
+                accuracies.setdefault(name, []).append((run, value))
         group_settings = self.settings_of(group)
         relevant = {name: str(value) for name, value in group_settings.items() if name not in _IRRELEVANT_TO_BASELINES}
         for run in _with_matching_rounds(self.reference_runs, group):
             run_settings, final = comparable_settings(run) | sweep_labels(run), measures.final_accuracy(run)
             if len(final) and all(str(run_settings[name]) == value for name, value in relevant.items()):
-                accuracies.setdefault(run.recipe.algorithm, []).append(float(final.mean()))
+                accuracies.setdefault(run.recipe.algorithm, []).append((run, float(final.mean())))
         return {name: accuracies[name] for name in measures.REFERENCES if name in accuracies}
 
     def block_baselines(self, within: tuple[Any, ...]) -> dict[str, float]:
@@ -302,10 +315,7 @@ class Study:
             if len(groups) < _MIN_RANKED_TOPOLOGIES:
                 continue
             floors = [group.noise_floor for group in groups]
-            distances = [
-                nan_mean([measures.steady_state_mean(c["consensus_distance"]) for c in g.curves.values()])
-                for g in groups
-            ]
+            distances = [nan_mean(group.steady_distances) for group in groups]
             accuracies = [nan_mean(list(group.ended_with("accuracy").values())) for group in groups]
             results.append(
                 Agreement(within, spearman(floors, distances), spearman(floors, [-accuracy for accuracy in accuracies]))
@@ -345,7 +355,7 @@ def study(
         found: The search that has found the runs. The study then also counts and names those that have not finished.
 
     Raises:
-        DataError: If there are no runs, or two runs have the same settings and seeds.
+        DataError: If there are no runs, or if a run is a duplicate. Only live runs may repeat their settings and seeds.
         UsageError: If `best`, `color` or `panel` is not a setting that varies, or two of them are the same.
     """
     if not runs:
@@ -452,12 +462,21 @@ def _with_matching_rounds(baselines: Sequence[Measured], group: RunGroup) -> lis
 
 
 def _add_run(runs_by_seeds: dict[Hashable, Measured], run: Measured) -> None:
-    """Add a run to a group under its seeds, or raise `DataError` if the group already has those seeds."""
+    """Add a run to a group, or raise `DataError` if it is a duplicate. Live runs with one seed are repetitions."""
     seeds = repetition_of(run)
-    if seeds in runs_by_seeds:
-        names = " and ".join(_run_name(duplicate) for duplicate in (runs_by_seeds[seeds], run))
-        raise DataError(f"{names} are two runs with the same settings and the same seed. Analyze only one of them.")
-    runs_by_seeds[seeds] = run
+    if seeds not in runs_by_seeds:
+        runs_by_seeds[seeds] = run
+        return
+    run_id = run.summary.get("run_id")
+    for other in runs_by_seeds.values():
+        if repetition_of(other) != seeds:
+            continue
+        names = f"{_run_name(other)} and {_run_name(run)}"
+        if is_simulated(run) or is_simulated(other):
+            raise DataError(f"{names} are two runs with the same settings and the same seed. Analyze only one of them.")
+        if run_id and run_id == other.summary.get("run_id"):
+            raise DataError(f"{names} are copies of the same run. Analyze only one of them.")
+    runs_by_seeds[seeds, len(runs_by_seeds)] = run
 
 
 def _block_sort_key(values: tuple[Any, ...]) -> tuple[tuple[int, float, str], ...]:

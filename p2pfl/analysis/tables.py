@@ -29,6 +29,7 @@ if TYPE_CHECKING:
 # digits. Programs select columns by these headings, so reword them only in `display_labels`.
 HEADINGS: Mapping[str, tuple[str, float, int]] = {
     "seeds": ("seeds", 1, 0),
+    "runs": ("runs", 1, 0),
     "folds": ("held-back parts", 1, 0),
     "failed": ("failed", 1, 0),
     "missing": ("missing", 1, 0),
@@ -60,6 +61,7 @@ HEADINGS: Mapping[str, tuple[str, float, int]] = {
 }
 _GROUP_ONLY_COLUMNS = (
     "seeds",
+    "runs",
     "folds",
     "failed",
     "missing",
@@ -71,6 +73,7 @@ _GROUP_ONLY_COLUMNS = (
 # Subsets of the columns that fit in a terminal or on a page. The output files contain all columns.
 REACHED = (
     "seeds",
+    "runs",
     "folds",
     "failed",
     "missing",
@@ -84,6 +87,7 @@ REACHED = (
 )
 REACHED_LOSS = (
     "seeds",
+    "runs",
     "folds",
     "failed",
     "missing",
@@ -97,6 +101,7 @@ REACHED_LOSS = (
 TO_TARGET = ("reached", "to_rounds", "to_steps", "to_megabytes", "to_wall_s", "to_simulated_s")
 BRIEF = (
     "seeds",
+    "runs",
     "folds",
     "failed",
     "missing",
@@ -160,6 +165,8 @@ def comparison_table(study: "Study", target: float | None = None) -> "pd.DataFra
     `failed` counts the runs that ended with an error, which are excluded from all metrics. It is NaN if no run in the
     study failed. Likewise, `missing` counts the planned runs that have neither finished nor failed. `reached` counts
     the seeds that reached the target accuracy, and the costs to the target are averaged over those seeds.
+
+    If live runs repeat a seed, they are averaged first, and the column `runs` counts them all, as does `reached`.
     """
     import pandas as pd
 
@@ -173,15 +180,18 @@ def comparison_table(study: "Study", target: float | None = None) -> "pd.DataFra
             row[study.best.setting] = group.at
         fold_count = len({run.recipe.fold for run in group.runs.values()})
         row |= {"seeds": group.seed_count, "folds": fold_count if fold_count > 1 else math.nan}
+        if study.has_repetitions:
+            row["runs"] = len(group.runs)
         row["failed"] = group.failed if any_failed else math.nan
         if target is not None:
             row["reached"] = sum(not math.isnan(metrics["to_rounds"]) for metrics in run_metrics)
         row |= {"noise_floor": group.noise_floor, "spectral_gap": group.spectral_gap}
         counts = {f"{name}_n": len(values) for name, values in study.baseline_values(group).items()}
         for name in run_metrics[0]:
-            values = [metrics[name] for metrics in run_metrics if not math.isnan(metrics.get(name, math.nan))]
-            stats = mean_std(values) if values else None
-            row[name], counts[f"{name}_n"] = stats.mean if stats else math.nan, len(values)
+            values = [metrics.get(name, math.nan) for metrics in run_metrics]
+            counts[f"{name}_n"] = sum(not math.isnan(value) for value in values)
+            stats = mean_std(group.observations(values)) if counts[f"{name}_n"] else None
+            row[name] = stats.mean if stats else math.nan
             row[f"{name}_std"] = stats.std if stats and stats.std is not None else math.nan
         row |= dict.fromkeys(measures.REFERENCES, math.nan) | study.group_baselines(group) | counts
         row |= study.settings_of(group) | _custom_metric_columns(group)
@@ -210,8 +220,9 @@ def _custom_metric_columns(group: "RunGroup") -> dict[str, float]:
     finals = pd.DataFrame([_final_custom_metrics(run) for run in group.runs.values()])
     columns = {}
     for name, values in finals.items():
-        columns[f"metric_{name}"] = values.mean()
-        columns[f"metric_{name}_std"] = values.std()
+        observed = pd.Series(group.observations(values), dtype=float)
+        columns[f"metric_{name}"] = observed.mean()
+        columns[f"metric_{name}_std"] = observed.std()
         columns[f"metric_{name}_n"] = values.count()
     return columns
 
@@ -243,7 +254,7 @@ def format_comparison(
     for name in selected:
         heading, unit, digits = HEADINGS[name]
         spreads = table.get(f"{name}_std", missing)
-        runs = table.get("seeds", missing) * table.get("folds", missing).fillna(1)
+        runs = table.get("runs", table.get("seeds", missing) * table.get("folds", missing).fillna(1))
         formatted[heading] = [
             format_cell(value * unit, spread * unit, digits) + (f" ({n:g} of {total:g})" if 0 < n < total else "")
             for value, spread, n, total in zip(table[name], spreads, table.get(f"{name}_n", missing), runs, strict=True)

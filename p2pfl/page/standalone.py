@@ -12,6 +12,8 @@ from urllib.parse import quote
 
 import msgspec
 
+from p2pfl.analysis.loading.interface import repetition_of
+from p2pfl.analysis.repetitions import aggregate_over_runs
 from p2pfl.analysis.report.html import InteractiveViews
 from p2pfl.page.runs.run_view import RunViewUpdate
 
@@ -42,15 +44,16 @@ def embed_study(study: "Study", title: str) -> InteractiveViews:
             study.ranking_metric,
         )
         for group in study.groups
-        for seeds in group.runs
+        for seeds in dict.fromkeys(map(repetition_of, group.runs.values()))
     ]
+    run_count = sum(len(group.runs) for group in study.groups)
     sweep = {
         "title": title,
         "compared": ", ".join((study.compared, *study.within)),
         "measure": "accuracy" if has_accuracy else "loss",
         "metric": study.ranking_metric,
-        "done": len(runs),
-        "total": len(runs),
+        "done": run_count,
+        "total": run_count,
         "runs": runs,
         "absent": study.describe_absent(),
     }
@@ -58,8 +61,11 @@ def embed_study(study: "Study", title: str) -> InteractiveViews:
 
 
 def _run_entry(group: "RunGroup", seeds: Hashable, settings: Mapping[str, Any], metric: str) -> dict[str, Any]:
-    """Return the entry for one run in the format of `server.Site.sweep`."""
+    """Return the entry for one run, or for the mean of its repetitions, in the format of `server.Site.sweep`."""
     run, curves = group.runs[seeds], group.curves[seeds]
+    if group.has_repetitions:
+        repeats = {key: other for key, other in group.runs.items() if repetition_of(other) == seeds}
+        curves = aggregate_over_runs(repeats.values(), [group.curves[key] for key in repeats], "mean")
     values = curves[metric].dropna()
     stride = -(-len(values) // _MAX_POINTS) or 1
     values = values.iloc[(len(values) - 1) % stride :: stride]  # always includes the last round

@@ -111,9 +111,9 @@ def test_live_runs_are_compared_by_neighbor_distance(tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
-def test_duplicate_run_with_same_seed_is_rejected(tmp_path: Path) -> None:
-    folders = write_peer_folders(tmp_path / "first") + write_peer_folders(tmp_path / "second")
-    with pytest.raises(DataError, match=naming("same settings", "same seed")):
+def test_copy_of_a_live_run_is_rejected(tmp_path: Path) -> None:
+    folders = [write_live_run(tmp_path / name, summary={"run_id": "one"})[0] for name in ("original", "copy")]
+    with pytest.raises(DataError, match=naming("original", "copy", "same run")):
         study(find_runs(folders))
 
 

@@ -1,15 +1,15 @@
 """Plots the user's custom metrics for one or several runs, with one figure per metric."""
 
 import re
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from typing import TYPE_CHECKING, Any
 
-from p2pfl.analysis.group import aggregate_over_seeds
 from p2pfl.analysis.loading.interface import Measured
 from p2pfl.analysis.measures import custom_metric_curves
 from p2pfl.analysis.plots.curves import plot_curves
 from p2pfl.analysis.plots.style import CaptionedFigure
 from p2pfl.analysis.plots.x_axes import describe_x_axes
+from p2pfl.analysis.repetitions import aggregate_over_runs
 from p2pfl.telemetry.run_folder.outcome import SavedModel
 
 if TYPE_CHECKING:
@@ -38,7 +38,7 @@ def plot_own_accuracy(
 
 
 def plot_custom_metrics(
-    runs: Mapping[str, Iterable[Measured]],
+    runs: Mapping[str, Collection[Measured]],
     curves: Mapping[str, "pd.DataFrame"],
     *,
     suffix: str = "",
@@ -61,8 +61,8 @@ def plot_custom_metrics(
         saved: The model to mark, if there is only one run.
     """
     by_run = {label: [custom_metric_curves(run) for run in label_runs] for label, label_runs in runs.items()}
-    mean_metrics = {label: aggregate_over_seeds(tables, "mean") for label, tables in by_run.items()}
-    stds = {label: aggregate_over_seeds(tables, "std") for label, tables in by_run.items()}
+    mean_metrics = {label: aggregate_over_runs(runs[label], tables, "mean") for label, tables in by_run.items()}
+    stds = {label: aggregate_over_runs(runs[label], tables, "std") for label, tables in by_run.items()}
     names = dict.fromkeys(
         name for table in mean_metrics.values() for name in table.columns if table[name].notna().any()
     )

@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
-from p2pfl.analysis import measures, tables
+from p2pfl.analysis import tables
 from p2pfl.analysis.group import describe_sample_sizes, nan_mean
 from p2pfl.analysis.loading.interface import is_simulated
 from p2pfl.analysis.plots import curves, custom_metrics, final_results, style, suboptimality, x_axes
@@ -104,7 +104,7 @@ def plot_block(study: Study, groups: Sequence[RunGroup], description: str) -> li
         points = {
             label: (
                 group.noise_floor,
-                nan_mean([measures.steady_state_mean(curve["consensus_distance"]) for curve in group.curves.values()]),
+                nan_mean(group.steady_distances),
                 _final_accuracy_stats(group)[0],
             )
             for label, group in groups_by_label.items()
@@ -169,8 +169,8 @@ def _label_sort_key(label: str) -> tuple[int, float, str]:
 
 def _final_accuracy_stats(group: RunGroup) -> tuple[float, float | None, float]:
     finals = [tables.final_metrics(run, group.curves[seeds]) for seeds, run in group.runs.items()]
-    means = list(group.ended_with("accuracy").values())
+    means = group.final_observations("accuracy")
     if not means:
         return float("nan"), None, float("nan")
-    worst = nan_mean([final["worst"] for final in finals])
+    worst = nan_mean(group.observations(final["worst"] for final in finals))
     return float(np.mean(means)), float(np.std(means, ddof=1)) if len(means) > 1 else None, worst

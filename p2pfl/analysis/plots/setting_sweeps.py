@@ -9,7 +9,6 @@ from matplotlib.axes import Axes
 from matplotlib.figure import Figure
 from matplotlib.ticker import FixedLocator, FuncFormatter, NullLocator
 
-from p2pfl.analysis import measures
 from p2pfl.analysis.group import describe_sample_sizes
 from p2pfl.analysis.measures import ROUNDING
 from p2pfl.analysis.plots import labels, ticks
@@ -217,8 +216,7 @@ def _final_metric_stats(
     groups: Sequence["RunGroup"], position: int, numbers: NumericSetting, column: str
 ) -> dict[float, MeanStd]:
     final_values = {
-        numbers.by_value[str(_setting_values(group)[position])]: list(group.ended_with(column).values())
-        for group in groups
+        numbers.by_value[str(_setting_values(group)[position])]: group.final_observations(column) for group in groups
     }
     return {number: mean_std(values) for number, values in final_values.items() if values}
 
@@ -228,8 +226,7 @@ def _consensus_distance_stats(
 ) -> dict[float, MeanStd]:
     stats = {}
     for group in groups:
-        steady_distances = [measures.steady_state_mean(curve["consensus_distance"]) for curve in group.curves.values()]
-        if measured := [value for value in steady_distances if not math.isnan(value)]:
+        if measured := group.steady_distances:
             stats[numbers.by_value[str(_setting_values(group)[position])]] = mean_std(measured)
     return stats
 

@@ -8,6 +8,7 @@ from p2pfl.analysis.diagnosis.headline import shareable_lines
 from p2pfl.analysis.group import describe_sample_sizes
 from p2pfl.analysis.loading.interface import is_simulated, peers_of
 from p2pfl.analysis.plots.style import CaptionedFigure
+from p2pfl.analysis.repetitions import REPETITIONS_NOTE
 from p2pfl.analysis.report import figures
 from p2pfl.analysis.report.html import InteractiveViews, ReportSection, render_page
 from p2pfl.analysis.settings.display_labels import for_display
@@ -147,6 +148,8 @@ def study_notes(study: Study) -> list[str]:
         notes.append("Final scores of the peers are measured after fine-tuning, and curves before it.")
     if all(len(group.runs) == 1 for group in groups):
         return notes
+    if study.has_repetitions:
+        return [*notes, f"{REPETITIONS_NOTE}."]
     folds = {run.recipe.fold for group in groups for run in group.runs.values()}
     if len(folds) > 1:
         notes.append(f"± is the standard deviation over seeds and {len(folds)} cross-validation folds.")

@@ -120,7 +120,7 @@ def _describe_certainty(study: Study, lead: Lead) -> str:
     if group_score(lead.rival, metric) > group_score(lead.group, metric):
         return f"The mean of {rival} is better, but does not count because some of its runs failed."
     if lead.p is None:
-        has_pairs = len(lead.group.runs.keys() & lead.rival.runs.keys()) > 1
+        has_pairs = len(lead.group.ended_with(metric).keys() & lead.rival.ended_with(metric).keys()) > 1
         cause = "the difference is the same for all seeds" if has_pairs else "they have fewer than two seeds in common"
         return f"Its lead over {rival} cannot be tested, because {cause}."
     p = format_p_value(lead.p)

@@ -19,6 +19,7 @@ from p2pfl.analysis.loading.find import search_run_folders
 from p2pfl.analysis.plots import curves, groups
 from p2pfl.analysis.plots.style import CaptionedFigure
 from p2pfl.analysis.ranking import RANKING_METRICS, RankingMetric
+from p2pfl.analysis.repetitions import REPETITIONS_NOTE
 from p2pfl.analysis.report.lead import Lead, describe_leads, find_leads
 from p2pfl.analysis.study import Comparison, Study, study
 from p2pfl.printable import pluralize, printable
@@ -97,13 +98,14 @@ class SweepOverview:
         tests = {(c.within, c.label, c.against): c.test for c in self._family}
         rows = []
         for group in self._cells:
-            values = pd.Series(list(group.ended_with(self.study.ranking_metric).values()), dtype=float)
+            values = pd.Series(group.final_observations(self.study.ranking_metric), dtype=float)
+            runs = len(group.final_values(self.study.ranking_metric))
             reference = self._references[group.within]
             against = None if reference is None or reference is group else reference.label
             test = tests.get((*group.key, against or "")) if against is not None else None
             low, high = test.interval if test and test.interval else (math.nan, math.nan)
             row: dict[str, Any] = dict(zip(self.study.labels, (group.label, *group.within, group.at), strict=False))
-            row |= {"display_name": self.study.display(group.label), "seeds": group.seed_count, "runs": len(values)}
+            row |= {"display_name": self.study.display(group.label), "seeds": group.seed_count, "runs": runs}
             row |= {"failed": group.failed, "metric": self.study.ranking_metric, "mean": values.mean()}
             row |= {"std": values.std(), "is_best": group.key in self._best_keys, "against": against}
             row |= {"pairs": test.n if test else 0, "difference": test.difference if test else math.nan}
@@ -130,7 +132,7 @@ class SweepOverview:
             row["p, Holm"] = format_p_value(None if math.isnan(cell["holm_p"]) else cell["holm_p"])
             if self._references[group.within] is group:
                 row["p, Holm"] = self.study.best_adjective
-            elif _has_unpaired_runs(cell):
+            elif self._has_unpaired_runs(group, cell):
                 row["p, Holm"] += f" ({cell['pairs']})"
             if (target := self.reachable_target) is not None:
                 rounds = format_cell(cell["median_rounds"], math.nan, 1)
@@ -149,7 +151,9 @@ class SweepOverview:
         unit = self._unit
         compared = self.study.compared
         tests = [c.test for c in self._family]
-        if any(len(group.runs) > 1 for group in self._cells):
+        if self.study.has_repetitions:
+            notes = ["Mean ± standard deviation over seeds", REPETITIONS_NOTE]
+        elif any(len(group.runs) > 1 for group in self._cells):
             notes = [f"Mean ± standard deviation over {unit}s"]
         else:
             notes = [f"No result has more than one {unit}"]
@@ -164,16 +168,16 @@ class SweepOverview:
             notes.append("The results are measured after personalization, and the curves before it")
         scope = f" with the same {' and '.join(self.study.within)}" if self.study.within else ""
         if size := sum(test.t_p is not None for test in tests):
-            pairing = "seed" if unit == "seed" else "seed and fold (Nadeau-Bengio correction)"
+            pairing = "seed and fold (Nadeau-Bengio correction)" if self._has_folds else "seed"
             notes.append(
                 f"p: two-sided t-test, paired by {pairing}, against the {self.study.best_adjective} {compared}{scope}. "
                 f"Holm's correction covers every pair of rows{scope} ({pluralize(size, 'test')})"
             )
         rows = zip(self._cells, self.table.to_dict("records"), strict=True)
-        compared_rows = [row for group, row in rows if self._references[group.within] is not group]
-        if any(map(_has_unpaired_runs, compared_rows)):
+        compared_rows = [(group, row) for group, row in rows if self._references[group.within] is not group]
+        if any(self._has_unpaired_runs(group, row) for group, row in compared_rows):
             notes.append("The number of pairs follows p if the reference lacks some of a row's runs")
-        if any(row["runs"] and math.isnan(row["holm_p"]) for row in compared_rows):
+        if any(row["runs"] and math.isnan(row["holm_p"]) for _, row in compared_rows):
             notes.append("A dash for p: no test, because there are fewer than two pairs or all differences are equal")
         if (target := self.reachable_target) is not None:
             notes.append(
@@ -259,8 +263,12 @@ class SweepOverview:
         return RANKING_METRICS[self.study.ranking_metric]
 
     @property
+    def _has_folds(self) -> bool:
+        return any(group.folds > 1 for group in self._cells)
+
+    @property
     def _unit(self) -> str:
-        return "run" if any(group.folds > 1 for group in self._cells) else "seed"
+        return "run" if self._has_folds or self.study.has_repetitions else "seed"
 
     @property
     def _settings(self) -> str:
@@ -278,7 +286,6 @@ class SweepOverview:
         median = float(np.median(rounds_of_all)) if rounds_of_all else math.nan
         return {"target_accuracy": target, "reached": sum(map(math.isfinite, rounds)), "median_rounds": median}
 
-
-def _has_unpaired_runs(row: Mapping[Any, Any]) -> bool:
-    """Return whether a row of `SweepOverview.table` has a test that covers only some of its runs."""
-    return not math.isnan(row["holm_p"]) and bool(row["pairs"] < row["runs"])
+    def _has_unpaired_runs(self, group: RunGroup, row: Mapping[Any, Any]) -> bool:
+        """Return whether a group's row of `table` has a test that covers only some of its runs."""
+        return not math.isnan(row["holm_p"]) and bool(row["pairs"] < len(group.ended_with(self.study.ranking_metric)))

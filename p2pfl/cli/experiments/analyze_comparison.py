@@ -56,6 +56,7 @@ def compare_runs(
 ) -> dict[str, Any]:
     """Print and write the comparison of several runs, and return it for the JSON output."""
     from p2pfl.analysis import tables
+    from p2pfl.analysis.repetitions import REPETITIONS_NOTE
     from p2pfl.analysis.report import compose
     from p2pfl.analysis.report.lead import leads_to_json
     from p2pfl.analysis.report.sweep_overview import SweepOverview
@@ -89,6 +90,8 @@ def compare_runs(
         columns = tables.BRIEF if study.ranking_metric == "accuracy" else tables.REACHED_LOSS
         brief = for_display(tables.format_comparison(comparison.groups, comparison.labels, columns))
         absent_note = "".join(f" {line}" for line in study.describe_absent())
+        if study.has_repetitions:
+            absent_note += f" {REPETITIONS_NOTE}."
         for name, table in (("comparison", brief), ("tests", comparison.tests), ("prediction", comparison.ranks)):
             if len(table):
                 caption = tables.caption(compose.title(study), name, table, target, study.best_adjective) + absent_note

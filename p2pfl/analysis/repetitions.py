@@ -1,0 +1,65 @@
+"""Averages the live runs that repeat one seed, because they are not independent observations."""
+
+import math
+from collections.abc import Collection, Hashable, Iterable
+from typing import TYPE_CHECKING, TypeVar
+
+import numpy as np
+
+from p2pfl.analysis.loading.interface import Measured, repetition_of
+
+if TYPE_CHECKING:
+    import pandas as pd
+
+_T = TypeVar("_T")
+REPETITIONS_NOTE = (
+    "Repetitions of a seed are averaged first, so they count as one seed in means and tests. In a row with only one "
+    "seed, ± is the standard deviation over its repetitions"
+)
+
+
+def mean_by_seed(runs: Iterable[Measured], values: Iterable[float]) -> dict[Hashable, float]:
+    """Return the mean of each seed's values, keyed by `repetition_of`, given one value per run. NaN is skipped."""
+    measured = {seeds: _without_nan(repeated) for seeds, repeated in _by_seed(runs, values).items()}
+    return {seeds: float(np.mean(repeated)) for seeds, repeated in measured.items() if repeated}
+
+
+def observations(runs: Collection[Measured], values: Iterable[float]) -> list[float]:
+    """Return the values whose mean and standard deviation describe a group, given one value per run."""
+    measured = map(_without_nan, _sampling_units(runs, values))
+    return [float(np.mean(unit)) for unit in measured if unit]
+
+
+def aggregate_over_runs(runs: Collection[Measured], curves: Iterable["pd.DataFrame"], statistic: str) -> "pd.DataFrame":
+    """Return the "mean" or "std" of a group's per-round metrics, given one table per run."""
+    units = _sampling_units(runs, curves)
+    means = [unit[0] if len(unit) == 1 else aggregate_over_seeds(unit, "mean") for unit in units]
+    return aggregate_over_seeds(means, statistic)
+
+
+def aggregate_over_seeds(curves: Collection["pd.DataFrame"], statistic: str) -> "pd.DataFrame":
+    """Return the "mean" or "std" of per-round metrics, such that all points of a metric cover the same runs."""
+    import pandas as pd
+
+    stacked = pd.concat(list(curves), keys=range(len(curves)), names=["seed", "round"])
+    by_round = stacked.groupby(level="round")
+    aggregated: pd.DataFrame = by_round.mean() if statistic == "mean" else by_round.std(ddof=1)
+    has_metric = stacked.groupby(level="seed").count() > 0  # whether each run ever measured each metric
+    return aggregated.where(by_round.count() == has_metric.sum())[by_round.size() == len(curves)]
+
+
+def _sampling_units(runs: Collection[Measured], values: Iterable[_T]) -> list[list[_T]]:
+    """Return the lists of values that count as one observation: those of a seed, or single ones if there is one seed."""
+    units = list(_by_seed(runs, values).values())
+    return [[value] for value in units[0]] if len(units) == 1 else units
+
+
+def _by_seed(runs: Iterable[Measured], values: Iterable[_T]) -> dict[Hashable, list[_T]]:
+    grouped: dict[Hashable, list[_T]] = {}
+    for run, value in zip(runs, values, strict=True):
+        grouped.setdefault(repetition_of(run), []).append(value)
+    return grouped
+
+
+def _without_nan(values: Iterable[float]) -> list[float]:
+    return [value for value in values if not math.isnan(value)]
