@@ -5,6 +5,7 @@ from typing import TYPE_CHECKING, Any, TypeAlias
 
 from p2pfl.analysis import measures, rates
 from p2pfl.analysis.loading.interface import Measured, is_simulated, peers_of, topology_label
+from p2pfl.analysis.missing_records import missing_records_to_json
 from p2pfl.analysis.predictions import predict_run
 from p2pfl.printable import pluralize
 
@@ -30,6 +31,7 @@ def summarize_run(run: Measured, curve: "pd.DataFrame", target: float | None = N
         "folder": str(folder) if folder is not None else None,
         "peers": peers_of(run),
         "measured_peers": _count_measured_peers(run),
+        "missing_records": missing_records_to_json([run]),
         "rounds": int(curve["rounds"].iloc[-1]),
         "topology": topology_label(run),
         "algorithm": run.recipe.algorithm,
@@ -119,7 +121,8 @@ def _score_rows(facts: dict[str, Any]) -> list[_Row]:
         comparison = ", ".join(
             f"{baseline_labels[name]} {100 * value:.1f} %" for name, value in facts["references"].items()
         )
-        is_single_peer = facts["measured_peers"] == 1
+        is_shared = any(record["shared_score"] == "accuracy" for record in facts.get("missing_records", ()))
+        is_single_peer = facts["measured_peers"] == 1 and not is_shared
         rows.append(
             (
                 "accuracy" if is_single_peer else "accuracy, mean over peers",

@@ -49,7 +49,7 @@ def aggregate_over_seeds(curves: Collection["pd.DataFrame"], statistic: str) -> 
 
 
 def _sampling_units(runs: Collection[Measured], values: Iterable[_T]) -> list[list[_T]]:
-    """Return the lists of values that count as one observation: those of a seed, or single ones if there is one seed."""
+    """Group the values into observations: by seed, or one by one if there is only one seed."""
     units = list(_by_seed(runs, values).values())
     return [[value] for value in units[0]] if len(units) == 1 else units
 

@@ -21,6 +21,7 @@ from p2pfl.analysis.group import RunGroup as RunGroup
 from p2pfl.analysis.loading.find import RunSearchResult
 from p2pfl.analysis.loading.find import find_runs as find_runs
 from p2pfl.analysis.loading.interface import Measured, is_simulated, repetition_of
+from p2pfl.analysis.missing_records import CSV_COLUMN, describe_missing_records, list_missing_records
 from p2pfl.analysis.ranking import all_runs_are_quadratic, choose_ranking_metric, group_score
 from p2pfl.analysis.repetitions import observations
 from p2pfl.analysis.settings.input_labels import sweep_labels
@@ -161,7 +162,7 @@ class Study:
         return any(not group.first.recipe.averages_models for group in self.groups)
 
     def describe_absent(self, with_error: bool = False) -> list[str]:
-        """Return at most two lines that name the runs without a final result. Every ranking shows them."""
+        """Return at most three lines on the runs without a final result and on missing records. Rankings show them."""
         lines = self.roster.describe(with_error=True) if with_error else [*self._roster_lines]
         failed = [group for group in (*(self.tried or self.groups), *self.empty_groups) if group.failed]
         if failed and not self.roster.entries:  # the caller has passed only the failed runs
@@ -173,7 +174,23 @@ class Study:
             size = pluralize(len(self._cut_short), "run")
             text = printable(f"Failed or ended early, and counted with the last measured value ({size}): {folders}.")
             lines = [*lines[:1], " ".join([*lines[1:], text])]
-        return lines
+        return [*lines, self.missing_records_note] if self.missing_records_note else lines
+
+    @cached_property
+    def runs(self) -> list[Measured]:
+        """The runs of all groups, each listed once."""
+        return list({id(run): run for group in self.groups for run in group.runs.values()}.values())
+
+    @cached_property
+    def missing_records_note(self) -> str:
+        """The sentences that name the peers whose records the runs lack, or an empty string."""
+        return describe_missing_records(self.runs)
+
+    def missing_records_cell(self, *groups: RunGroup) -> dict[str, str]:
+        """Return the column that names the peers whose records a row lacks, or nothing if the study lacks none."""
+        if not self.missing_records_note:
+            return {}
+        return {CSV_COLUMN: list_missing_records(run for group in groups for run in group.runs.values())}
 
     @cached_property
     def _roster_lines(self) -> list[str]:
@@ -182,8 +199,7 @@ class Study:
     @cached_property
     def _cut_short(self) -> list[Measured]:
         """The runs that are included although they did not finish, because their own folders were passed."""
-        runs = {id(run): run for group in self.groups for run in group.runs.values()}.values()
-        return [run for run in runs if not run.summary or run.summary.get("error") or run.summary.get("stopped")]
+        return [run for run in self.runs if not run.summary or run.summary.get("error") or run.summary.get("stopped")]
 
     @cached_property
     def cells(self) -> dict[tuple[Any, ...], list[RunGroup]]:

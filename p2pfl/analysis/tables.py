@@ -167,6 +167,7 @@ def comparison_table(study: "Study", target: float | None = None) -> "pd.DataFra
     the seeds that reached the target accuracy, and the costs to the target are averaged over those seeds.
 
     If live runs repeat a seed, they are averaged first, and the column `runs` counts them all, as does `reached`.
+    If records of live peers are missing, the column `missing_records` names those peers.
     """
     import pandas as pd
 
@@ -195,7 +196,7 @@ def comparison_table(study: "Study", target: float | None = None) -> "pd.DataFra
             row[f"{name}_std"] = stats.std if stats and stats.std is not None else math.nan
         row |= dict.fromkeys(measures.REFERENCES, math.nan) | study.group_baselines(group) | counts
         row |= study.settings_of(group) | _custom_metric_columns(group)
-        rows.append(row | {"missing": group.missing if any_missing else math.nan})
+        rows.append(row | {"missing": group.missing if any_missing else math.nan} | study.missing_records_cell(group))
     for group in study.empty_groups:
         row = dict.fromkeys(rows[0], math.nan) | {study.compared: group.label} | study.settings_of(group)
         row |= {"seeds": 0, "failed": group.failed if any_failed else math.nan}
@@ -307,7 +308,10 @@ def exact_tests_table(comparisons: Sequence["Comparison"], study: "Study") -> "p
         pair = [comparison.label, *comparison.within, comparison.against, test.n]
         rows.append([*pair, unit * test.difference, interval, t_p, test.holm_p, wilcoxon_p, low, high])
     results = [difference_column, "95 % interval", "p, paired t", "p, Holm", "p, Wilcoxon", "low", "high"]
-    return pd.DataFrame(rows, columns=[study.compared, *study.within, "against", "seeds", *results])
+    table = pd.DataFrame(rows, columns=[study.compared, *study.within, "against", "seeds", *results])
+    groups = {group.key: group for group in study.groups}
+    cells = [study.missing_records_cell(groups[c.within, c.label], groups[c.within, c.against]) for c in comparisons]
+    return table.join(pd.DataFrame(cells))
 
 
 def _difference_format(study: "Study") -> tuple[str, int, int]:

@@ -10,7 +10,6 @@ from safetensors.numpy import save_file
 
 from p2pfl.analysis.loading.find import find_runs
 from p2pfl.analysis.loading.interface import members
-from p2pfl.analysis.loading.join import describe_missing_records
 from p2pfl.analysis.measures import curves, final_accuracy, volume
 from p2pfl.analysis.report import figures
 from p2pfl.analysis.study import study
@@ -133,10 +132,3 @@ def test_folders_are_joined_by_run_id(tmp_path, ids, run_count):
     alice = write_live_run(tmp_path / "monday", summary={"run_id": "one", "previous_run_id": "zero"})[0]
     bob = write_live_run(tmp_path / "tuesday", summary=ids)[1]
     assert len(find_runs([alice, bob])) == run_count
-
-
-def test_peers_without_a_folder_are_named(tmp_path):
-    folders = write_live_run(tmp_path)
-    (sentence,) = describe_missing_records(find_runs(folders[:1]))
-    assert mentions(sentence, "bob", "carol")
-    assert describe_missing_records(find_runs(folders)) == []

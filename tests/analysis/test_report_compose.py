@@ -134,9 +134,12 @@ def test_data_sized_by_peer_count_does_not_form_blocks() -> None:
     assert (study(runs).compared, study(runs).within) == ("peers", ())
 
 
-def test_duplicate_runs_and_empty_study_are_rejected() -> None:
+def test_duplicate_simulations_and_empty_study_are_rejected() -> None:
+    runs = [synthetic_run(rounds=2), synthetic_run(rounds=2)]
+    for run in runs:
+        run.summary["engine"] = "matrix"
     with pytest.raises(DataError, match=naming("same settings", "same seed")):
-        study([synthetic_run(rounds=2), synthetic_run(rounds=2)])
+        study(runs)
     with pytest.raises(DataError, match="no runs"):
         study([])
 

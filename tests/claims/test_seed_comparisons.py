@@ -19,6 +19,11 @@ class FinalScores(RunGroup):
     def ended_with(self, column):
         return self.runs
 
+    final_values = ended_with
+
+    def observations(self, values):
+        return list(values)
+
 
 def draw_study(rng, means, seeds):
     scores = np.array(means)[:, None] + rng.normal(0, 0.02, seeds) + rng.normal(0, 0.01, (len(means), seeds))

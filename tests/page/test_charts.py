@@ -2,6 +2,7 @@
 
 import csv
 import io
+import re
 from collections.abc import Iterator
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -170,3 +171,20 @@ def test_accuracy_description_explains_overlap(browser: "Browser", overlap: bool
         description = page.get_by_text("The fraction of test samples that each peer's model predicts correctly.")
         description.wait_for()
         assert mentions(description.inner_text(), "last round", "averaged") == overlap
+
+
+def test_curves_include_shared_scores_and_name_the_peers_without_any(page: "Page", view: RunView) -> None:
+    from playwright.sync_api import expect
+
+    view.update_run(kind="peer", me=0)
+    add_training_rows(view, ["alice"], rounds=4)
+    view.update_peer(1, name="bob")
+    view.update_peer(2, name="carol")
+    view.add_row(round=3, peer=1, shared_accuracy=0.2)
+    chart = page.get_by_role("img", name="Accuracy of the peers' models")
+    expect(chart).to_have_attribute("aria-label", re.compile(r"alice 50\s%.*bob 20\s%"))
+    expect(page.locator("figcaption", has_text="Accuracy")).to_contain_text("Missing records: carol.")
+    for index in range(2, 15):  # each counts with its latest score: (0.5 + 0.2 + 13 · 0.8) / 15
+        view.update_peer(index, name=f"pupil {index}")
+        view.add_row(round=index % 3, peer=index, shared_accuracy=0.8)
+    expect(chart).to_have_attribute("aria-label", re.compile(r"mean of 15 peers 74\s%.*worst peer 20\s%"))

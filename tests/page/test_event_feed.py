@@ -24,6 +24,7 @@ from p2pfl.graphs.named import schedule
 from p2pfl.page.runs import event_feed
 from p2pfl.page.runs.event_feed import EventFeed
 from p2pfl.page.runs.run_view import RunView, RunViewUpdate
+from p2pfl.page.viewer import update_for_viewer
 from tests.support.messages import mentions
 
 pytestmark = pytest.mark.slow
@@ -346,3 +347,16 @@ def test_paused_run_is_not_shown_as_training() -> None:
     feed(Told(peer=IDS[2], text="continues", pause=""))
     assert view.run_metadata()["pause"] == ""
     assert {peer["state"] for peer in view.peer_metadata()} == {"training"}
+
+
+def test_shared_scores_join_the_curves_once_this_peer_has_finished_their_round() -> None:
+    view, feed = single_peer_feed()
+    feed(ScoreShared(peer=IDS[2], other=IDS[0], round=1, metric="accuracy", together=0.25))
+    feed(ScoreShared(peer=IDS[2], other=IDS[0], round=9, metric="accuracy", together=0.75))
+    feed(ScoreShared(peer=IDS[2], other=IDS[1], round=1, metric="AUC", together=0.5, is_final=True))
+    assert not snapshot(view).cells
+    feed(round_finished(2, 0))
+    update = snapshot(view)
+    assert (update.cells["round"], update.cells["shared_accuracy"][0]) == ([0, 0], 0.25)
+    assert view.peer_metadata()[int(update.cells["peer"][0])]["name"] == "alice"
+    assert "shared_accuracy" not in update_for_viewer(update, view.run_metadata()).cells

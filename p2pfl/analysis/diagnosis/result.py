@@ -44,6 +44,10 @@ def _has_several_scores(model: SavedModel) -> bool:
     return len(model.files) > 1 or any(score.worst is not None for score in model.scores.values())
 
 
+def _are_scored_at_same_peers(model: SavedModel, other: SavedModel) -> bool:
+    return len(model.files) == len(other.files) and _has_several_scores(model) == _has_several_scores(other)
+
+
 def _describe_score(model: SavedModel, name: str, *, with_spread: bool) -> str:
     score = model.scores[name]
     mean = format_score(name, score.mean)
@@ -65,7 +69,7 @@ def describe_references(outcome: Outcome, majority: float | None) -> str:
     others = {
         _OTHER_MODEL_NAMES.get(model.kind, model.kind): model.scores
         for model in outcome.other_models
-        if model.kind == "average" or len(model.files) == len(outcome.model.files)  # scored at the same peers
+        if model.kind == "average" or _are_scored_at_same_peers(model, outcome.model)
     }
     for metric in (outcome.metric, "accuracy", "loss"):  # the baselines may lack the user's metric
         result = format_score(metric, outcome.mean(metric))

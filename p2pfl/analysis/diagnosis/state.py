@@ -6,6 +6,7 @@ from typing import TYPE_CHECKING
 import msgspec
 
 from p2pfl.analysis.loading.interface import Measured, is_simulated
+from p2pfl.analysis.loading.join import shared_scores_of
 from p2pfl.optimization.trend import Curve, Floats, LearningCurves, State, beats_constant, find_state, finite_curve
 from p2pfl.printable import format_names, format_percent, pluralize
 from p2pfl.recipe.recipe import Recipe
@@ -48,11 +49,15 @@ def learning_curves(run: Measured, table: "pd.DataFrame") -> LearningCurves:
     def curve(name: str, column: str) -> Curve | None:
         if column not in table:
             return None
-        values = table[column]
+        values, peers = table[column], []
+        if shared_scores_of(run).final:  # the result covers more peers than the curve
+            peers = list(run.metrics["peer"].unique())
         if table["peers"].nunique() > 1 and (regulars := _scores_of_regulars(run, column)) is not None:
             values = regulars.mean(axis=1).reindex(table.index)
             if len(regulars.columns) < run.metrics["peer"].nunique() <= _MAX_NAMED_PEERS:
-                name += f" of {format_names(list(regulars.columns), 2, conjunction='and')}"
+                peers = list(regulars.columns)
+        if peers:
+            name += f" of {format_names(peers, 2, conjunction='and')}"
         found = finite_curve(name, table["rounds"], values, is_accuracy=column.endswith("accuracy"))
         return None if found is None else replace(found, name=name + _stage_suffix(run.outcome, column, found))
 
@@ -92,7 +97,10 @@ def _stage_suffix(outcome: Outcome, column: str, curve: Curve) -> str:
 def verdict_outcomes(run: Measured, comparison: str) -> list[str | None]:
     """Return each live peer's outcome of `versus_alone` or `versus_trivial`, with None if it has none."""
     verdicts = [part.summary.get("verdict") or {} for part in getattr(run, "parts", (run,))]
-    return [(verdict.get(comparison) or {}).get("outcome") for verdict in verdicts]
+    outcomes = [(verdict.get(comparison) or {}).get("outcome") for verdict in verdicts]
+    if comparison == "versus_alone":
+        outcomes += [score.outcome or None for score in shared_scores_of(run).final.values()]
+    return outcomes
 
 
 def _beats_trivial(run: Measured) -> bool | None:

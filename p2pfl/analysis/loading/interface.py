@@ -5,7 +5,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, Protocol
 
 from p2pfl.errors import DataError, TopologyError
-from p2pfl.storage.run_layout import TOPOLOGY_FILE
+from p2pfl.storage.run_layout import ROUNDS_FILE, TOPOLOGY_FILE
 from p2pfl.types import seat_order
 
 if TYPE_CHECKING:
@@ -51,6 +51,16 @@ def members(run: Measured) -> tuple[str, ...]:
     if reporting_peers <= set(partition_peers):
         return partition_peers
     return tuple(sorted(reporting_peers, key=seat_order))
+
+
+def unrecorded_members(run: Measured) -> tuple[str, ...]:
+    """Return the members of a live run that have neither metrics nor a summary in its folders."""
+    folder = getattr(run, "folder", None)
+    if folder is None or is_simulated(run) or (folder / ROUNDS_FILE).exists():
+        return ()
+    writers = (part.summary.get("peer") for part in getattr(run, "parts", (run,)))
+    recorded = {*map(str, run.metrics["peer"].unique()), *writers}
+    return tuple(name for name in members(run) if name not in recorded)
 
 
 def member_lists(run: Measured) -> list[tuple[str, ...]]:

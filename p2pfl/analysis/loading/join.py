@@ -5,9 +5,10 @@ from dataclasses import dataclass
 from functools import cached_property
 from typing import TYPE_CHECKING, Any
 
+from p2pfl.analysis.loading.interface import Measured, members, unrecorded_members
 from p2pfl.analysis.loading.run import Run
-from p2pfl.events import Listening, PeerJoined, RunEvent, Started
-from p2pfl.printable import format_names
+from p2pfl.analysis.loading.shared_scores import SharedScores, collect_shared_scores, to_outcome
+from p2pfl.events import Listening, PeerJoined, RunEvent, ScoreShared, Started
 from p2pfl.storage.run_layout import ROUNDS_FILE
 from p2pfl.telemetry.run_folder.folder import RunFolder
 from p2pfl.telemetry.run_folder.outcome import Outcome, merge_outcomes
@@ -19,7 +20,7 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True)
 class JoinedRun(Run):
-    """A live run assembled from one folder per peer.
+    """A live run assembled from one folder per peer, and from the scores that the other members have shared.
 
     Attributes:
         folder: The folder of the first peer.
@@ -31,12 +32,12 @@ class JoinedRun(Run):
     @cached_property
     def summary(self) -> dict[str, Any]:
         """The first peer's summary, with accuracy, consensus distance and traffic aggregated over all peers."""
-        from p2pfl.analysis.loading.interface import members
-
         summaries = [part.summary for part in self.parts if part.summary]
+        if not summaries:
+            return {}
         accuracies = [peer_summary["accuracy"]["mean"] for peer_summary in summaries if peer_summary.get("accuracy")]
         return {
-            **(summaries[0] if summaries else {}),
+            **summaries[0],
             "peers": len(members(self)),
             "accuracy": mean_and_worst(accuracies),
             "consensus_distance": self._final_consensus_distance(),
@@ -48,7 +49,17 @@ class JoinedRun(Run):
     @cached_property
     def outcome(self) -> Outcome:
         """The outcome of the whole run. Each model file is relative to the folder of its peer."""
-        return merge_outcomes([part.outcome for part in self.parts])
+        outcomes = [part.outcome for part in self.parts]
+        recorded = merge_outcomes(outcomes)
+        shared = [to_outcome(name, score, recorded) for name, score in self.shared_scores.final.items()]
+        return merge_outcomes([*outcomes, *shared]) if shared else recorded
+
+    @cached_property
+    def shared_scores(self) -> SharedScores:
+        """The scores of the members without a folder. Final scores count only beside a saved model."""
+        shared = collect_shared_scores((part.events for part in self.parts), unrecorded_members(self))
+        has_model = merge_outcomes([part.outcome for part in self.parts]).model is not None
+        return shared if has_model else SharedScores(shared.history)
 
     @cached_property
     def metrics(self) -> "pd.DataFrame":
@@ -80,8 +91,6 @@ class JoinedRun(Run):
 
     def _final_consensus_distance(self) -> float | None:
         """Return the consensus distance of the peers that finished the last round, or None if a model is missing."""
-        from p2pfl.analysis.loading.interface import members
-
         last_rounds = self.metrics.groupby("peer")["round"].max()
         finished = [part for part in self.parts if part.metrics["round"].max() == last_rounds.max()]
         model_files = [path for part in finished for path in RunFolder(part.folder).model_files()]
@@ -98,8 +107,13 @@ class JoinedRun(Run):
         return consensus_distance_from_files(model_files, self.recipe.share)
 
 
+def shared_scores_of(run: Measured) -> SharedScores:
+    """Return the shared scores that the analysis of a run includes."""
+    return run.shared_scores if isinstance(run, JoinedRun) else SharedScores()
+
+
 def merge_peer_runs(runs: Sequence[Run]) -> list[Run]:
-    """Merge the folders written by peers of the same live run, and return all other runs unchanged.
+    """Merge the folders of each live run with each other and with shared scores, and return other runs unchanged.
 
     Folders with the same recipe belong together if they have the same run ID, or if one's run continues the other's. A
     folder without an ID, such as that of a killed peer, joins one whose events mention its peer.
@@ -111,10 +125,12 @@ def merge_peer_runs(runs: Sequence[Run]) -> list[Run]:
             groups.append([part])
         else:
             matching_group.append(part)
-    return [
-        parts[0].run if len(parts) == 1 else JoinedRun(parts[0].run.folder, tuple(part.run for part in parts))
-        for parts in groups
-    ]
+    merged: list[Run] = []
+    for parts in groups:
+        first = parts[0].run
+        is_joined = len(parts) > 1 or parts[0].has_scores_of_others()
+        merged.append(JoinedRun(first.folder, tuple(part.run for part in parts)) if is_joined else first)
+    return merged
 
 
 @dataclass(frozen=True)
@@ -146,6 +162,11 @@ class _PeerFolder:
         )
         return cls(run, frozenset(writer_ids), frozenset(member_ids), run.summary.get("run_id") or "", earlier_ids)
 
+    def has_scores_of_others(self) -> bool:
+        """Return whether a member that did not write the folder has shared a score, in a run with metrics."""
+        events = self.run.events if self.writer_ids and self.run.outcome.rounds else ()
+        return any(isinstance(event, ScoreShared) and event.other not in self.writer_ids for event in events)
+
     def _has_related_id(self, other: "_PeerFolder") -> bool:
         return self.run_id in (other.run_id, *other.earlier_ids) or other.run_id in self.earlier_ids
 
@@ -158,22 +179,3 @@ class _PeerFolder:
         if self.run_id and identified:
             return any(map(self._has_related_id, identified))
         return any(self.writer_ids & other.member_ids or self.member_ids & other.writer_ids for other in others)
-
-
-def describe_missing_records(runs: Sequence[Run]) -> list[str]:
-    """Return a sentence for each set of peers that took part in live runs, but whose folders were not passed."""
-    from p2pfl.analysis.loading.interface import is_simulated, members
-
-    folders: dict[tuple[str, ...], list[str]] = {}
-    for run in runs:
-        if is_simulated(run) or (run.folder / ROUNDS_FILE).exists():
-            continue
-        parts = run.parts if isinstance(run, JoinedRun) else (run,)
-        recorded = {*run.metrics["peer"].astype(str), *(part.summary.get("peer") for part in parts)}
-        if missing := tuple(name for name in members(run) if name not in recorded):
-            folders.setdefault(missing, []).append(str(run.folder))
-    return [
-        f"The values of {format_names(names)} lack the records of {format_names(missing)}, so they do not describe the "
-        "whole network. Add those peers' folders."
-        for missing, names in folders.items()
-    ]

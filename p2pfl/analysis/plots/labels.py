@@ -1,6 +1,7 @@
 """Adds legends, titles and axis labels to figures, and wraps or shortens them to fit."""
 
 from collections.abc import Sequence
+from dataclasses import replace
 from itertools import count, pairwise
 from math import ceil
 from textwrap import fill
@@ -12,12 +13,16 @@ from matplotlib.figure import Figure
 from matplotlib.font_manager import FontProperties
 from matplotlib.textpath import text_to_path
 
+from p2pfl.analysis.plots.style import CaptionedFigure
+
 _INCHES_PER_POINT = 1 / 72  # inches per point
 _LEGEND_ROW_HEIGHT = 1.7  # height of a legend row, relative to the font size
 _MAX_ORDERED_ROWS = 6  # a legend with more rows may be reordered to save space
 _MARGIN_INCHES = 0.1  # inches on each side of the legend
 _LINE_HEIGHT_INCHES = 0.13  # height of a line of text, in inches
 _MAX_ROTATED_LABEL_INCHES = 1.2  # maximum length of a rotated tick label, in inches
+_NOTE_SIZE = 6.5  # in points
+_WRAP_MARGIN = 0.9  # some lines have wider letters than the whole text
 
 
 def legend_below(fig: Figure, handles: Sequence[Any], labels: Sequence[str]) -> None:
@@ -47,6 +52,18 @@ def legend_below(fig: Figure, handles: Sequence[Any], labels: Sequence[str]) -> 
 def title(fig: Figure, text: str) -> None:
     """Add a title above all panels, wrapped to fit the figure's width."""
     fig.suptitle(wrapped(text, fig.get_figwidth() - 2 * _MARGIN_INCHES), fontsize=rcParams["axes.titlesize"])
+
+
+def add_note(captioned: CaptionedFigure, note: str) -> CaptionedFigure:
+    """Add a note to a caption and above the figure's panels, so that an image file has it too. "" adds nothing."""
+    if not note:
+        return captioned
+    fig = captioned.figure
+    room = fig.get_figwidth() - 2 * _MARGIN_INCHES
+    text = fill(note, int(_WRAP_MARGIN * len(note) * room / width_of(note, _NOTE_SIZE)))
+    fig.set_figheight(fig.get_figheight() + (text.count("\n") + 1) * _LINE_HEIGHT_INCHES)
+    fig.suptitle(text, fontsize=_NOTE_SIZE, color="0.3", parse_math=False)
+    return captioned if note in captioned.caption else replace(captioned, caption=f"{captioned.caption} {note}")
 
 
 def wrapped(text: str, room: float) -> str:

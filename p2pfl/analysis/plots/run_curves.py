@@ -1,25 +1,30 @@
 """Plots one metric of a single run: its mean, the curves of a few live peers, and the saved model."""
 
 from collections.abc import Mapping, Sequence
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, TypeAlias
 
 import numpy as np
 from matplotlib.axes import Axes
 from matplotlib.figure import Figure
+from msgspec.structs import asdict
 
 from p2pfl.analysis.loading.interface import Measured, is_simulated, members
+from p2pfl.analysis.loading.join import shared_scores_of
 from p2pfl.analysis.loading.time_axis import axis_columns, finish_times
 from p2pfl.analysis.plots import curves, ticks
 from p2pfl.analysis.plots.saved_model import mark_saved_model
 from p2pfl.analysis.plots.style import COLORS, MEAN_STYLE, line, panels, with_style
 from p2pfl.analysis.plots.x_axes import COST_AXES, steps_per_round
+from p2pfl.telemetry.shared_scores import to_curve_point
 
 if TYPE_CHECKING:
     import pandas as pd
 
+_Series: TypeAlias = "tuple[str, pd.DataFrame, str, dict[str, Any]]"  # label, table, column and style
 MAX_PEER_LINES = len(COLORS)
 _ROW_COLUMNS = {"accuracy": "test_accuracy"}  # the columns of metrics.csv that `measures.curves` renames
 _VALIDATION_STYLE: Mapping[str, Any] = {"color": "0.5", "linestyle": "--", "marker": None}
+_CROWD_STYLE: Mapping[str, Any] = {"color": "0.65", "marker": ".", "linewidth": 0.5, "zorder": 1.5}
 _MARKERS_PER_LINE = 7
 _TOP_AXIS_INCHES = 0.3
 
@@ -41,6 +46,29 @@ def peer_curves(run: Measured, curve: "pd.DataFrame", column: str) -> dict[str, 
         for peer, own in rows.groupby("peer")
     }
     return {peer: tables[peer] for peer in (*members(run), *tables) if peer in tables}
+
+
+def shared_curves(run: Measured, curve: "pd.DataFrame", column: str) -> dict[str, "pd.DataFrame"]:
+    """Return the values of a metric that members without a record have shared, beside the costs of the run."""
+    tables, settings = {}, asdict(run.recipe)
+    for name, scores in shared_scores_of(run).history.items():
+        points = filter(None, (to_curve_point(score, settings) for score in scores))
+        values = {point.round: point.value for point in points if point.column == column}
+        table = curve[["rounds", "steps", "bytes", "wall_s"]].assign(**{column: curve.index.map(values)})
+        if table[column].count():
+            tables[name] = table
+    return {name: tables[name] for name in members(run) if name in tables} if tables else {}
+
+
+def _shared_series(shared: Mapping[str, "pd.DataFrame"], column: str, first_color: int) -> list[_Series]:
+    """Return a named line for each member, or gray lines with one legend entry if there are too few colors."""
+    series: list[_Series] = []
+    for index, (name, table) in enumerate(shared.items()):
+        if first_color + len(shared) <= MAX_PEER_LINES:
+            series.append((f"{name}, as shared", table, column, {**line(first_color + index), "linewidth": 0.8}))
+        else:
+            series.append(("" if index else "other peers, as shared", table, column, dict(_CROWD_STYLE)))
+    return series
 
 
 @with_style
@@ -65,6 +93,7 @@ def plot_run_metric(
     partial_rounds = _rounds_without_some_peer(peers, column)
     mean_name = "mean, in rounds with all peers" if partial_rounds else _name_mean(run)
     series.append((mean_name, curve, column, dict(MEAN_STYLE) if peers else line(0)))
+    series += _shared_series(shared_curves(run, curve, column), column, first_color=max(1, len(peers)))
     is_training = column == "train_loss"
     if is_training and curve["validation_loss"].notna().any():
         series.append(("validation loss", curve, "validation_loss", dict(_VALIDATION_STYLE)))
@@ -101,7 +130,9 @@ def _rounds_without_some_peer(peers: Mapping[str, "pd.DataFrame"], column: str) 
 
 def _name_mean(run: Measured) -> str:
     peers = run.metrics["peer"].unique()
-    return f"peer {peers[0]}" if len(peers) == 1 else "mean over peers"
+    if len(peers) == 1:
+        return f"peer {peers[0]}"
+    return "mean over peers with records" if shared_scores_of(run).history else "mean over peers"
 
 
 def _add_steps_axis(panel: Axes, steps: float) -> None:

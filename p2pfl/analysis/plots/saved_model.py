@@ -49,7 +49,8 @@ def mark_saved_model(
 
 
 def _describe(model: SavedModel) -> str:
-    noun = "models" if model.kind != "common" and len(model.files) != 1 else "model"
+    has_several = len(model.files) != 1 or len(model.accuracies) > 1
+    noun = "models" if model.kind != "common" and has_several else "model"
     if model.kind == "fine-tuned":
         return f"fine-tuned {noun}"
     return f"saved {noun}" if model.files else f"final {noun}"

@@ -7,6 +7,7 @@ from p2pfl.analysis import measures, overview, tables
 from p2pfl.analysis.diagnosis.headline import shareable_lines
 from p2pfl.analysis.group import describe_sample_sizes
 from p2pfl.analysis.loading.interface import is_simulated, peers_of
+from p2pfl.analysis.missing_records import describe_missing_records
 from p2pfl.analysis.plots.style import CaptionedFigure
 from p2pfl.analysis.repetitions import REPETITIONS_NOTE
 from p2pfl.analysis.report import figures
@@ -72,10 +73,12 @@ def of_run(
         interactive: The interactive views to embed, from `page.standalone`.
     """
     notes = [] if overview.has_saved_scores(run) else ["The scores below are the last that the run measured."]
+    missing = [note] if (note := describe_missing_records([run])) else []
+    scores = _score_tables(run.outcome)
     curves = [captioned for captioned in drawn if captioned.name not in _NETWORK_FIGURES]
     parts = [
-        ReportSection("Scores of the saved models", tables=_score_tables(run.outcome)),
-        ReportSection("Results", notes, [for_display(overview.format_summary(facts))]),
+        ReportSection("Scores of the saved models", missing if scores else [], scores),
+        ReportSection("Results", [*missing, *notes], [for_display(overview.format_summary(facts))]),
         ReportSection("Learning curves and consensus", figures=curves),
         ReportSection("Network and data", figures=[captioned for captioned in drawn if captioned not in curves]),
         ReportSection("Definitions of the metrics", terms=GLOSSARY, collapsed=True),
@@ -83,7 +86,7 @@ def of_run(
     ]
     lead = f"{pluralize(facts['rounds'], 'round')} of {run.recipe.algorithm}, {_describe_task(run)}."
     sections = [part for part in parts if _has_content(part)]
-    return render_page(overview.title(run), lead, sections, _FOOTER, interactive, shareable_lines(run))
+    return render_page(overview.title(run), lead, sections, _FOOTER, interactive, [*shareable_lines(run), *missing])
 
 
 def of_run_without_rounds(run: "Measured") -> str:
@@ -230,7 +233,7 @@ def of_study(
         parts.append(ReportSection("Predicted versus measured ranking", text=[explanation, *absent], tables=[ranks]))
     parts.append(
         ReportSection(
-            "All metrics", tables=[for_display(tables.format_comparison(table, labels), study.names)], collapsed=True
+            "All metrics", absent, [for_display(tables.format_comparison(table, labels), study.names)], collapsed=True
         )
     )
     seed_note = f"These figures show the first seed of each {study.compared}."

@@ -16,9 +16,11 @@ from p2pfl.analysis.loading.mixing import (
     is_plain_averaging,
     mixing_schedule,
 )
+from p2pfl.analysis.missing_records import describe_missing_records
 from p2pfl.analysis.plots import curves, custom_metrics, run_curves, setting_sweeps, suboptimality, x_axes
 from p2pfl.analysis.plots.groups import group_line_styles, plot_block
 from p2pfl.analysis.plots.label_counts import plot_label_counts
+from p2pfl.analysis.plots.labels import add_note
 from p2pfl.analysis.plots.style import CaptionedFigure
 from p2pfl.analysis.settings.display_labels import short_name
 from p2pfl.analysis.study import Study
@@ -59,7 +61,7 @@ def plot_run(run: Measured, curve: "pd.DataFrame") -> list[CaptionedFigure]:
     if run.outcome.end == "diverged":
         notes = f" The run diverged, and values that are not finite are not drawn.{notes}"
     test_figures = _plot_test_scores(run, curve, costs, notes)
-    return [
+    figures = [
         *test_figures,
         *_plot_training_loss(run, curve, costs, notes, has_test_scores=bool(test_figures)),
         *custom_metrics.plot_own_accuracy({"mean over peers": curve}, saved=saved),
@@ -68,8 +70,9 @@ def plot_run(run: Measured, curve: "pd.DataFrame") -> list[CaptionedFigure]:
         *custom_metrics.plot_custom_metrics(
             {label: [run]}, {label: curves.with_missed_rounds(curve)}, costs=costs, saved=saved
         ),
-        *of_network(run),
     ]
+    missing = describe_missing_records([run])
+    return [*(add_note(captioned, missing) for captioned in figures), *of_network(run)]
 
 
 def _plot_test_scores(run: Measured, curve: "pd.DataFrame", costs: list[str], notes: str) -> list[CaptionedFigure]:
@@ -136,13 +139,14 @@ def of_network(run: Measured) -> list[CaptionedFigure]:
     """
     figures: list[CaptionedFigure] = []
     names, schedule = members(run), mixing_schedule(run) or schedule_of(run)
+    missing = describe_missing_records([run])
     if schedule is not None and 2 < schedule.nodes == len(names) <= _MAX_PLOTTED_NODES:
         subject = short_name(topology_label(run)) + ("" if schedule.static else " in the first round")
         if not is_complete_graph(run):
-            figures.append(_plot_network(run, subject))
+            figures.append(add_note(_plot_network(run, subject), missing))
         if mixing_schedule(run) is not None and not averages_exactly(run):
             figures += _plot_weights(schedule.at(0), names, subject)
-    return figures + _plot_labels(run)
+    return figures + [add_note(captioned, missing) for captioned in _plot_labels(run)]
 
 
 def _plot_network(run: Measured, subject: str) -> CaptionedFigure:
@@ -229,7 +233,7 @@ def plot_study(study: Study) -> dict[str, list[CaptionedFigure]]:
         figures[description] = plot_block(study, groups, description)
     if setting_figures := setting_sweeps.plot_numeric_settings(study, group_line_styles(study)):
         figures = {NUMBERS: setting_figures} | figures
-    return figures
+    return {key: [add_note(each, study.missing_records_note) for each in plots] for key, plots in figures.items()}
 
 
 def of_groups(study: Study) -> dict[str, list[CaptionedFigure]]:
@@ -246,16 +250,13 @@ def of_groups(study: Study) -> dict[str, list[CaptionedFigure]]:
 
 
 def _describe_attendance(run: Measured) -> str:
-    """Return the caption sentences about peers that were not measured, joined late, or missed rounds."""
+    """Return the caption sentences about peers that joined late or missed rounds."""
     rows = run.metrics
     if is_simulated(run):
         counts = rows.groupby("round").size()
         varies = counts.min() < counts.max()
         return f" The number of peers per round ranges from {counts.min()} to {counts.max()}." if varies else ""
     notes = []
-    names = list(rows["peer"].unique())
-    if len(names) < peers_of(run):
-        notes.append(f"Of the {peers_of(run)} peers, only {format_names(names, conjunction='and')} supplied metrics.")
     last_round = rows["round"].max()
     rounds_by_peer = {str(peer): np.unique(own) for peer, own in rows.groupby("peer")["round"]}
     partial = [

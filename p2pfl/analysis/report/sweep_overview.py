@@ -17,6 +17,7 @@ from p2pfl.analysis.formats.numbers import format_cell, format_p_value
 from p2pfl.analysis.group import GroupKey, RunGroup, describe_sample_sizes
 from p2pfl.analysis.loading.find import search_run_folders
 from p2pfl.analysis.plots import curves, groups
+from p2pfl.analysis.plots.labels import add_note
 from p2pfl.analysis.plots.style import CaptionedFigure
 from p2pfl.analysis.ranking import RANKING_METRICS, RankingMetric
 from p2pfl.analysis.repetitions import REPETITIONS_NOTE
@@ -78,7 +79,7 @@ class SweepOverview:
 
     @property
     def answer(self) -> list[str]:
-        """At most four lines: how many runs are compared, which have no result, and which value leads."""
+        """At most five lines: how many runs are compared, what is missing, and which value leads."""
         groups = self.study.tried or self.study.groups
         roster = self.study.roster
         compared = {id(run) for group in groups for run in group.runs.values()}
@@ -110,9 +111,8 @@ class SweepOverview:
             row |= {"std": values.std(), "is_best": group.key in self._best_keys, "against": against}
             row |= {"pairs": test.n if test else 0, "difference": test.difference if test else math.nan}
             row |= {"low": low, "high": high, "t_p": test and test.t_p, "holm_p": test and test.holm_p}
-            rows.append(
-                row | self._rounds_to_target(group) | self.study.settings_of(group) | {"missing": group.missing}
-            )
+            row |= self._rounds_to_target(group) | self.study.settings_of(group)
+            rows.append(row | {"missing": group.missing} | self.study.missing_records_cell(group))
         return pd.DataFrame(rows).astype({"t_p": float, "holm_p": float})
 
     @cached_property
@@ -226,7 +226,8 @@ class SweepOverview:
             logarithmic = "" if self._metric.is_accuracy else f" s ({curves.ON_LOGARITHMIC_AXES})"
             caption += f" Bands show one standard deviation{logarithmic}."
         caption = " ".join([caption, *study.describe_absent()])
-        return CaptionedFigure(self.name, caption, curves.plot_panels(panels, metric, per_row, self.reachable_target))
+        figure = curves.plot_panels(panels, metric, per_row, self.reachable_target)
+        return add_note(CaptionedFigure(self.name, caption, figure), study.missing_records_note)
 
     @cached_property
     def _cells(self) -> Sequence[RunGroup]:

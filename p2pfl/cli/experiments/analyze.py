@@ -94,7 +94,6 @@ def command(
     with console.status("reading runs …") as status:
         import_for_command("pandas", "p2pfl.analysis.loading.find", "p2pfl.analysis.overview")
         from p2pfl.analysis.loading.find import search_run_folders
-        from p2pfl.analysis.loading.join import describe_missing_records
         from p2pfl.analysis.report.figure_record import FigureRecord, stamp_inputs
 
         if width is not None:
@@ -117,7 +116,6 @@ def command(
             warnings = search_result.roster.describe(with_error=True)  # the diagnosis says how the run ended
         else:
             results = compare_runs(output, search_result, best, color, panel, csv, latex)
-            warnings += describe_missing_records(loaded_runs)
         for warning in warnings:
             printing.print_prose(console, warning)
     if json:

@@ -55,7 +55,7 @@ def compare_runs(
     output: AnalysisOutput, found: "RunSearchResult", best: str, color: str, panel: str, csv: bool, latex: bool
 ) -> dict[str, Any]:
     """Print and write the comparison of several runs, and return it for the JSON output."""
-    from p2pfl.analysis import tables
+    from p2pfl.analysis import missing_records, tables
     from p2pfl.analysis.repetitions import REPETITIONS_NOTE
     from p2pfl.analysis.report import compose
     from p2pfl.analysis.report.lead import leads_to_json
@@ -72,6 +72,8 @@ def compare_runs(
         study = build()  # the names of the other files depend on the default grouping
     answer = [*overviews[0].answer, *(own.answer[-1] for own in overviews[1:])]
     completion = found.roster.describe_completion()
+    if study.missing_records_note:
+        completion = [*completion, missing_records.ADVICE]
     for line in (*answer, *completion):
         print_line(output.console, line)
     comparison = ComparisonTables.from_study(study, output.target)
@@ -104,6 +106,7 @@ def compare_runs(
         "answer": [*answer, *completion],
         "leads": leads_to_json(overviews[0].study, overviews[0].leads),
         "absent": found.roster.to_json(),
+        "missing_records": missing_records.missing_records_to_json(runs),
         "is_complete": study.is_complete,
         "runs": len(runs),
         **exported,

@@ -21,7 +21,7 @@ if TYPE_CHECKING:
 
 def analyze_run(output: AnalysisOutput, run: "Run", csv: bool, latex: bool) -> dict[str, Any]:
     """Print the diagnosis and the main metrics of a run, write its files, and return the JSON output."""
-    from p2pfl.analysis import measures, overview, tables
+    from p2pfl.analysis import measures, missing_records, overview, tables
     from p2pfl.analysis.diagnosis import diagnose
     from p2pfl.analysis.report.compose import GLOSSARY, of_run_without_rounds
 
@@ -37,10 +37,17 @@ def analyze_run(output: AnalysisOutput, run: "Run", csv: bool, latex: bool) -> d
     summary = overview.summarize_run(run, curve, output.target)
     print_run_summary(output.console, run, summary)
     output.draw(lambda: _plot_run(run, curve, summary))
+    note = missing_records.describe_missing_records([run])
+    if note:
+        printing.print_prose(output.console, f"{note} {missing_records.ADVICE}")
     if csv:
-        output.written.append(tables.write(output.folder / "curves.csv", dataframe_to_csv(curve.reset_index())))
+        table = curve.reset_index()
+        if note:
+            table[missing_records.CSV_COLUMN] = missing_records.list_missing_records([run])
+        output.written.append(tables.write(output.folder / "curves.csv", dataframe_to_csv(table)))
     if latex:
-        text = tables.to_latex(for_display(overview.format_summary(summary)), f"{overview.title(run)}.", "tab:run")
+        caption = f"{overview.title(run)}. {note}".rstrip()
+        text = tables.to_latex(for_display(overview.format_summary(summary)), caption, "tab:run")
         output.written.append(tables.write(output.folder / "summary.tex", text))
     return {**answer, **summary, **output.files(), "definitions": dict(GLOSSARY)}
 
@@ -56,7 +63,7 @@ def _plot_run(run: "Run", curve: "pd.DataFrame", summary: dict[str, Any]) -> Dra
         from p2pfl.page import standalone
         from p2pfl.page.runs import folder_feed
 
-        is_single_folder = not isinstance(run, JoinedRun)  # the web page can replay only a single run folder
+        is_single_folder = not isinstance(run, JoinedRun) or len(run.parts) == 1  # the page replays only one folder
         views = standalone.embed_run(folder_feed.load_snapshot(run.folder)) if is_single_folder else None
         return compose.of_run(run, summary, plots, views)
 

@@ -34,10 +34,12 @@ from p2pfl.page.runs.path_settings import strip_directories
 from p2pfl.page.runs.run_view import Metadata, RunView, planned_rounds
 from p2pfl.printable import format_path, printable
 from p2pfl.telemetry.event_messages import event_message
+from p2pfl.telemetry.shared_scores import CurvePoint, to_curve_point
 from p2pfl.types import PeerId, Seat, Setting
 
 _MAX_DEPARTED_PEERS = 200  # departed peers to display; above this, new peers reuse their indices
 _MAX_BUFFERED_EVENTS = 100  # buffered events of peers that are not identified yet
+_MAX_EARLY_POINTS = 1000  # shared scores of rounds that this peer has not finished yet
 _MAX_PEERS_FOR_JOIN_NOTICES = 8  # largest demo in which each new connection is reported
 _MAX_SETTING_LENGTH = 200  # maximum characters per setting, because a custom graph lists every edge
 _MAX_LISTED_NAMES = 12  # maximum number of member names per message
@@ -72,6 +74,7 @@ class EventFeed:
         self._members: tuple[int, ...] = ()
         self._last_change = 0  # first round with the current members
         self._rounds = 0
+        self._early_points: deque[tuple[int, CurvePoint]] = deque(maxlen=_MAX_EARLY_POINTS)  # with the peer's index
         self._start_point = (0, 0.0)  # first round of this feed, and its start time
         self._global_warnings: set[str] = set()
         self._is_multi_peer = bool(names)
@@ -143,7 +146,7 @@ class EventFeed:
             case RoundFinished():
                 self._on_round_finished(local_index, event)
             case ScoreShared(other=other) if other in self._index:
-                self._view.update_peer(self._index[other], score=msgspec.to_builtins(event))
+                self._on_score_shared(self._index[other], event)
             case RoundsSkipped():
                 self._view.add_notice(event_message(event), event.time_s, peer=local_index)
             case IsolationChanged(isolated=isolated):
@@ -328,9 +331,27 @@ class EventFeed:
         self._graph.set_members(round, {i: seats.get(i, str(i)) for i in members}, topology, self._settings)
         self._set_remote_states("paused" if self._paused else "training")
 
+    def _on_score_shared(self, member: int, event: ScoreShared) -> None:
+        self._view.update_peer(member, score=msgspec.to_builtins(event))
+        if member not in self._local_rounds and (point := to_curve_point(event, self._settings)):
+            self._early_points.append((member, point))
+            self._add_shared_points()
+
+    def _add_shared_points(self) -> None:
+        """Add the shared scores of the rounds that this peer has finished. Later rounds would move the page ahead."""
+        done = max(self._local_rounds.values(), default=0)
+        for _ in range(len(self._early_points)):
+            member, point = self._early_points.popleft()
+            if point.round < done:
+                self._view.add_row(round=point.round, peer=member, **{f"shared_{point.column}": point.value})
+            else:
+                self._early_points.append((member, point))
+
     def _on_round_finished(self, local_index: int, event: RoundFinished) -> None:
         view, done = self._view, event.round + 1
         self._local_rounds[local_index] = done
+        if self._early_points:
+            self._add_shared_points()
         view.update_peer(local_index, round=done)
         self._set_problem(local_index, "slow", local_index, event_message(event), event)
         if self._include_metrics:

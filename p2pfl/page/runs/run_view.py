@@ -28,6 +28,8 @@ COLUMNS = (  # numeric columns of `RunViewUpdate.cells`; unknown values are NaN,
     "mix_s",
     "bytes_sent",
     "bytes_received",
+    "shared_accuracy",  # what other members share; separate, because viewers do not receive it
+    "shared_test_loss",
 )
 MAX_METRIC_ROWS = 250_000  # maximum rows; above this, every second older round is dropped
 _MAX_TRANSFERS = 4096  # model transfers buffered for slow clients

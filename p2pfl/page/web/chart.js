@@ -20,7 +20,8 @@ const MAX_ROWS = 200; // maximum number of rows in the table view
  *   that values are at most 1.
  * @param {object[]} lines Series, as {label, values, color, dash, width}. A null value is a gap. `color` names a CSS
  *   variable, and `dash` is a key of DASHES. The optional `displayValues` replace `values` in the legend and the table.
- *   The optional `fillTo` is the index of another series, and the area between the two is shaded.
+ *   The optional `fillTo` is the index of another series, and the area between the two is shaded. With
+ *   `hasMarkers`, the points are marked in a chart of any length.
  * @param {{label: string, value: number, color: string, dash: string}[]} [baselines] Horizontal reference lines.
  * @param {{label: string, values: number[], color: string, dash: string}[]} [markers] Vertical lines at x values.
  * @param {boolean} [bars] Whether to draw stacked bars. `values` are then cumulative: the top of each segment.

@@ -2,6 +2,7 @@
 // of points, so the cost per round does not grow with the length of the run.
 
 import { hasEnded } from "./format.js";
+import { mean } from "./measure.js";
 
 const MAX_POINTS = 1000; // in longer runs, each point is the mean of 2, 4, 8, … rounds
 
@@ -75,6 +76,23 @@ export class Curves {
     });
   }
 
+  /** Return the mean, minimum and maximum of each peer's latest value, for peers that report in different rounds. */
+  latest(column) {
+    const tracks = [...this.measuredBy(column)].map((peer) => this.track(column, peer));
+    const known = new Map();
+    const rows = this.points.map((point) => {
+      for (const track of tracks) if (track.count[point]) known.set(track, track.sum[point] / track.count[point]);
+      const values = [...known.values()];
+      return values.length ? [mean(values), Math.min(...values), Math.max(...values)] : [null, null, null];
+    });
+    return [0, 1, 2].map((statistic) => rows.map((row) => row[statistic]));
+  }
+
+  /** Return whether the curves of a metric include scores that other members have shared. */
+  isShared(column) {
+    return Boolean(this.cells.columns[`shared_${column}`]);
+  }
+
   /** Return the set of indices of the peers that have reported a metric. */
   measuredBy(column) {
     return this.track(column, -1).peers;
@@ -99,10 +117,10 @@ export class Curves {
       });
     }
     const track = this.tracks.get(key);
-    const { round, peer: peers, [column]: values } = this.cells.columns;
-    if (!values) return track;
+    const { round, peer: peers, [column]: values, [`shared_${column}`]: shared } = this.cells.columns;
+    if (!values && !shared) return track;
     for (; track.read < this.rowsRead; track.read++) {
-      const value = values[track.read];
+      const value = Number.isFinite(shared?.[track.read]) ? shared[track.read] : values?.[track.read];
       if (!Number.isFinite(value) || (peer >= 0 && peers[track.read] !== peer)) continue;
       const point = Math.floor((round[track.read] - this.first) / this.step);
       track.peers.add(peers[track.read]);

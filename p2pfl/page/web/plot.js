@@ -82,7 +82,11 @@ export function plotOptions(propsRef, zoomRef, axisTicks, container, setCursorIn
         width: bars ? 0 : (line.width ?? 2),
         dash: DASHES[line.dash ?? "solid"],
         spanGaps,
-        points: { size: 5, fill: () => themeColor("--back"), show: (_, line, from, to) => to - from < MAX_MARKERS },
+        points: {
+          size: 5,
+          fill: () => themeColor("--back"),
+          show: (_, index, from, to) => Boolean(line.hasMarkers) || to - from < MAX_MARKERS,
+        },
         ...(bars && {
           fill: () => themeColor(line.color),
           paths: uPlot.paths.bars({ size: [0.8, 60] }),

@@ -6,7 +6,7 @@ import { axisEnd, curvesOf } from "./curves.js";
 import { html } from "./lib/preact.js";
 import { measureOf } from "./measure.js";
 import { SaveButtons } from "./save.js";
-import { bytes, count, fileName, formatNumber, memberNoun, percent, uniquePeerNames } from "./format.js";
+import { bytes, count, fileName, formatNumber, hasEnded, memberNoun, names, percent, uniquePeerNames } from "./format.js";
 
 const MAX_NAMED = 12; // maximum number of peers with a line each; for more, the mean and the worst are shown
 const LOG_SCALE_RATIO = 1000; // ratio of largest to smallest value above which the y axis is logarithmic
@@ -24,7 +24,8 @@ export function Results({ run, round, peer }) {
     now: round + 1,
     version: run.metricsVersion,
   };
-  const several = curves.measuredBy("accuracy").size > 1; // a live peer's page has only that peer's metrics
+  const several = curves.measuredBy("accuracy").size > 1;
+  const hasResultsOfSeveral = several && !curves.isShared("accuracy"); // shared_scores.js shows the other members'
   const overlapNote = run.facts.settings?.overlap
     ? " Except in the last round, the latest local training has not been averaged yet."
     : "";
@@ -82,7 +83,7 @@ export function Results({ run, round, peer }) {
     );
   if (!charts.length && !run.facts.results) return null;
   return html`<div class="results">
-    <${ResultsTable} run=${run} measure=${measure} several=${several || !measure.higherIsBetter} />
+    <${ResultsTable} run=${run} measure=${measure} several=${hasResultsOfSeveral || !measure.higherIsBetter} />
     <div class="charts">${charts}</div>
   </div>`;
 }
@@ -115,17 +116,38 @@ function baselineLines(run, isMainMetric, chosen) {
 function MetricChart({ run, column, peer: chosen, ...chart }) {
   const curves = curvesOf(run);
   const lines = buildLines(curves, column, uniquePeerNames(run), chosen, memberNoun(run));
-  const description =
-    curves.step > 1 ? `${chart.description} Each point is the mean of ${curves.step} rounds.` : chart.description;
+  const stepNote = curves.step > 1 ? `Each point is the mean of ${curves.step} rounds.` : "";
+  const description = [chart.description, stepNote, ...describeCoverage(run, curves, column)].filter(Boolean).join(" ");
   const y = { ...chart.y, log: !chart.y.isFraction && needsLogScale(lines) };
   return html`<${Chart} ...${chart} description=${description} lines=${lines} y=${y} />`;
 }
 
-function buildLines(curves, column, names, chosen, member) {
-  const measured = curves.measuredBy(column); // a live peer's page has only that peer's metrics
-  const [mean, min, max] = ["mean", "least", "most"].map((statistic) => curves.series(column, statistic));
-  const peerLine = (peer) => ({ label: names[peer], values: curves.series(column, "mean", peer) });
-  if (measured.size > 1 && mean.every((_, index) => max[index] - min[index] <= SAME_LINE_TOLERANCE * max[index])) {
+/** Return the sentences that say whose values a chart lacks, and how it uses shared scores. */
+function describeCoverage(run, curves, column) {
+  const { kind } = run.facts;
+  if (kind === "simulation" || (kind !== "peer" && !hasEnded(run.facts))) return [];
+  const measured = curves.measuredBy(column);
+  const missing = uniquePeerNames(run).filter((_, index) => !measured.has(index));
+  const sentences = missing.length ? [`Missing records: ${names(missing)}.`] : [];
+  if (curves.isShared(column)) {
+    const isSummarized = measured.size > MAX_NAMED;
+    sentences.push(isSummarized ? "Each peer counts with its latest shared score." : "Others share only some rounds.");
+  }
+  return sentences;
+}
+
+function buildLines(curves, column, labels, chosen, member) {
+  const measured = curves.measuredBy(column);
+  const isShared = curves.isShared(column);
+  const [mean, min, max] = isShared
+    ? curves.latest(column)
+    : ["mean", "least", "most"].map((statistic) => curves.series(column, statistic));
+  const peerLine = (peer) => ({
+    label: labels[peer],
+    values: curves.series(column, "mean", peer),
+    hasMarkers: curves.measuredBy(`shared_${column}`).has(peer), // there may be only one point
+  });
+  if (measured.size > 1 && !isShared && mean.every((_, index) => max[index] - min[index] <= SAME_LINE_TOLERANCE * max[index])) {
     return [{ label: `each of ${count(measured.size, member)}`, values: mean, color: "--c0" }];
   }
   if (measured.size <= MAX_NAMED) {
