@@ -85,6 +85,7 @@ nav:
           - guides/network_time.md
           - guides/analyze.md
           - guides/sweeps.md
+          - guides/lan_sweep.md
           - guides/papers.md
       - Choose an algorithm:
           - guides/algorithms.md
@@ -217,6 +218,7 @@ nav:
       - Experiments:
           - implementers/simulator.md
           - implementers/sweeps.md
+          - implementers/lan_sweeps.md
           - implementers/analysis.md
           - implementers/topologies.md
       - Privacy:

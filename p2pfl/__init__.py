@@ -62,8 +62,8 @@ if TYPE_CHECKING:
     from p2pfl.simulation.results.simulated_run import SimulatedRun
     from p2pfl.simulation.scalars.engine import average
     from p2pfl.simulation.simulate import simulate
-    from p2pfl.simulation.sweeps.sweep import sweep
     from p2pfl.storage.keys.network_keys import create_network, join_network
+    from p2pfl.sweeps.sweep import sweep
     from p2pfl.telemetry.run_folder.outcome import Outcome
 
 # Public names are imported on first use, so that the command line starts without importing torch.
@@ -116,7 +116,7 @@ _HOMES = {
     "secure_statistics": "p2pfl.fits.queries.secure_statistics",
     "sendable": "p2pfl.grid.remote.models",
     "simulate": "p2pfl.simulation.simulate",
-    "sweep": "p2pfl.simulation.sweeps.sweep",
+    "sweep": "p2pfl.sweeps.sweep",
     "workers": "p2pfl.grid.remote.workers",
 }
 _MODULES = ("analysis", "audit", "demo", "plots", "presets", "schedules")

@@ -25,7 +25,7 @@ DEPRECATED: Mapping[str, str] = {
     "p2pfl.ledger": "p2pfl.budget.ledger",
     "p2pfl.local": "p2pfl.live.local",
     "p2pfl.peer": "p2pfl.live.peer",
-    "p2pfl.simulation.sweep": "p2pfl.simulation.sweeps.sweep",
+    "p2pfl.simulation.sweep": "p2pfl.sweeps.sweep",
     "p2pfl.statistics": "p2pfl.fits.queries.secure_statistics",
     "p2pfl.topology_files": "p2pfl.recipe.topology_files",
 }
@@ -50,6 +50,7 @@ MOVED: Mapping[str, str] = {
     "p2pfl.live.statistics.secure_statistics": "p2pfl.fits.queries.secure_statistics",
     "p2pfl.simulation.data_split": "p2pfl.simulation.setup.data_split",
     "p2pfl.simulation.resolve": "p2pfl.simulation.setup.resolve",
+    "p2pfl.simulation.sweeps.sweep": "p2pfl.sweeps.sweep",
     "p2pfl.simulation.simulated_run": "p2pfl.simulation.results.simulated_run",
     "p2pfl.storage.ledger": "p2pfl.budget.ledger",
     "p2pfl.storage.budget.ledger": "p2pfl.budget.ledger",

@@ -27,6 +27,7 @@ if TYPE_CHECKING:
 
     from tests.support.live import Live
     from tests.support.raw_connections import ConnectionFactory
+    from tests.support.standby import StandbyLab
 
 # This must be set before the numerical libraries are loaded. The test models are too small to benefit from several
 # threads, and other workers use the remaining cores.
@@ -186,6 +187,15 @@ def live(tmp_path: Path) -> Iterator[Live]:
 
     with Live(tmp_path) as live:
         yield live
+
+
+@pytest.fixture
+def lab(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[StandbyLab]:
+    """Yield a network whose standby machines run in this process."""
+    from tests.support.standby import StandbyLab
+
+    with StandbyLab(tmp_path, monkeypatch) as lab:
+        yield lab
 
 
 @pytest.fixture(scope="module")

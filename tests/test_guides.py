@@ -40,6 +40,7 @@ EXHAUSTIVE_GUIDES = (
     "in_process",
     "keys",
     "lan",
+    "lan_sweep",
     "project",
     "remote_tensors",
     "secure_aggregation",

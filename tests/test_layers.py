@@ -68,6 +68,8 @@ LAYERS = {
     "loop": 6,
     "page": 6,
     "service": 6,
+    "standby": 6,
+    "sweeps": 6,
     "cli": 7,
     # public modules
     "__main__": 8,

@@ -1,13 +1,12 @@
 """Provides `p2pfl.connect`, which connects a scientist's program or notebook to a network of data owners."""
 
-import socket
 from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
 from p2pfl.errors import UsageError
 from p2pfl.events import Sink
-from p2pfl.grid.node.node import GridNode
+from p2pfl.grid.node.node import GridNode, default_scientist_name
 from p2pfl.grid.node.session import Session
 from p2pfl.grid.questions.found_datasets import FoundDatasets, search
 from p2pfl.setting_references import PROPOSAL
@@ -248,7 +247,7 @@ def connect(
     Raises:
         UsageError: If this machine has no key for the network, or another process is using `name`.
     """
-    node_name = name or f"{socket.gethostname().partition('.')[0] or 'a'}-scientist"[-64:]
+    node_name = name or default_scientist_name()
     node = GridNode(
         node_name,
         network=network,

@@ -354,7 +354,7 @@ def listen_to_parent(
     threading.Thread(target=listen, name="p2pfl-parent", daemon=True).start()
 
 
-def describe_exception(error: Exception) -> str:
+def describe_exception(error: BaseException) -> str:
     """Format an exception as one line that includes its type, message, file name and line number."""
     frame = traceback.extract_tb(error.__traceback__)[-1]
     return f"{type(error).__name__}: {' '.join(str(error).split())} ({frame.filename}, line {frame.lineno})"

@@ -28,3 +28,5 @@ SWEEP_RESULTS_FILE = "results.csv"
 SWEEP_INPUTS_FILE = "observed.json"  # in the folder of each run of a sweep that uses custom code
 SWEEP_RECORD_FILE = "sweep.json"  # in the folder of each run of a sweep
 SWEEP_PLAN_FILE = "plan.json"
+SWEEP_PLACEMENT_FILE = "placement.json"  # only in a sweep on the LAN
+SWEEP_ATTEMPT_FILE = "attempt.txt"  # in the folder of a run on the LAN, until its record is complete

@@ -9,7 +9,7 @@ from p2pfl.page.runs.sweep_view import SweepView, is_sweep
 
 @pytest.fixture(scope="module")
 def sweep_folder(tmp_path_factory):
-    from p2pfl.simulation.sweeps.sweep import sweep
+    from p2pfl.sweeps.sweep import sweep
 
     out = tmp_path_factory.mktemp("runs") / "swept"
     base = {"peers": 4, "rounds": 3, "steps": 1, "data": "digits", "model": "logistic"}

@@ -25,8 +25,8 @@ from p2pfl.simulation.state import resuming
 from p2pfl.simulation.sweeps import processes
 from p2pfl.simulation.sweeps.jobs import SweepJob, baseline_recipe, create_job, load_finished_result, run_job
 from p2pfl.simulation.sweeps.results_table import own_columns
-from p2pfl.simulation.sweeps.sweep import Step
 from p2pfl.storage.run_lock import lock_run_folder
+from p2pfl.sweeps.sweep import Step
 from p2pfl.telemetry.run_folder.folder import SIMULATION
 from tests.support import forked
 from tests.support.messages import mentions, naming

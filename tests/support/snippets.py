@@ -6,7 +6,7 @@ namespace that has only a loopback interface. The fence of a block determines wh
 - `sh`: each command runs in its own terminal.
 - `sh bob carol`: the commands run on each of these additional machines. A machine has its own `P2PFL_HOME` and a copy
   of the network key in the file `key`. Where the page has `--part 1/3`, each machine takes the next partition. Where
-  it has `bob.csv`, each machine takes the file with its own name.
+  it has `bob.csv` or `--name bob`, each machine takes its own name.
 - `python`: the block runs as a program.
 - `toml rows.toml` or `python mine.py`: the block is written to that file.
 - Other blocks, such as `console` and `text`, are not run.
@@ -59,6 +59,7 @@ INTERRUPT_AFTER = {
 }
 # Commands that keep running in the background, and the output after which a reader continues with the page.
 READY_AFTER = {
+    "p2pfl start --standby": "standing by",
     "p2pfl start": "is listening in network",
     "p2pfl statistics": "waiting until",
     "p2pfl serve": "Press Ctrl-C to stop",
@@ -158,6 +159,7 @@ class SnippetRunner:
                     command = re.sub(r"--part 1/(?=[3-9])", f"--part {number}/", line)
                     if block.names:
                         command = command.replace(f"{block.names[0]}.csv", f"{machine}.csv")
+                        command = command.replace(f"--name {block.names[0]}", f"--name {machine}")
                     self.run_command(self._adapt(command), block.location, machine)
 
     def run_command(self, line: str, location: str, machine: str = "") -> None:
@@ -212,7 +214,7 @@ class SnippetRunner:
 
     def wait_for_peers(self, *, stop_others: bool = False) -> None:
         """Wait until peers that train together have finished. With `stop_others`, interrupt all other commands."""
-        servers = ("p2pfl serve", "p2pfl relay", "p2pfl network")
+        servers = ("p2pfl serve", "p2pfl relay", "p2pfl network", "p2pfl start --standby")
         peers = [
             process for line, process in self._running if not line.startswith(servers) and "--rounds 0" not in line
         ]

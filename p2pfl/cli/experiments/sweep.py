@@ -1,4 +1,4 @@
-"""`p2pfl sweep`: simulates every combination in a parameter grid, in parallel on local CPU cores or on Ray."""
+"""`p2pfl sweep`: simulates every combination in a parameter grid, on CPU cores or Ray, or runs it on the LAN."""
 
 import re
 import sys
@@ -40,7 +40,7 @@ if TYPE_CHECKING:
     import pandas as pd
 
     from p2pfl.recipe.toml import Sweep
-    from p2pfl.simulation.sweeps.sweep import Step
+    from p2pfl.sweeps.sweep import Step
 
 EXAMPLES = """Examples:
 
@@ -51,6 +51,7 @@ p2pfl sweep --data digits --peers 25 --alpha .1 --grid "algorithm=gossip d2 grad
 p2pfl sweep --data digits --grid "topology=ring complete" --folds 5
 p2pfl sweep --peers 20 --topology random-regular:k=8 --attackers 4 --grid "attack=sign-flip alie gaussian" \
 --grid "robust=mean median:attackers=3 krum:attackers=3" --worst robust
+p2pfl sweep --on lan --peers 5 --alpha .1 --grid topology=ring,star --grid seed=0,1
 p2pfl sweep sweep.toml --shard "$SLURM_ARRAY_TASK_ID/8"
 p2pfl sweep sweep.toml --on ray --address auto"""
 
@@ -115,17 +116,35 @@ def command(
         ),
     ] = None,
     on: Annotated[
-        Literal["cores", "ray"],
+        Literal["cores", "ray", "lan"],
         typer.Option(
-            metavar="cores|ray",
-            help="Run on the CPU cores of this machine or on a Ray cluster.",
-            hidden=True,
+            metavar="cores|ray|lan",
+            help="Simulate here or on Ray, or run live on the machines that stand by.",
             rich_help_panel=SWEEP_PANEL,
         ),
     ] = "cores",
     settings: Settings,
     preset: options.Preset = None,
-    address: options.RayAddress = None,
+    address: Annotated[
+        str | None,
+        typer.Option(
+            metavar="HOST:PORT",
+            help="Address of the Ray cluster, or auto. With --on lan, that of one machine, if multicast is blocked.",
+            show_default=False,
+            hidden=True,
+            rich_help_panel=SWEEP_PANEL,
+        ),
+    ] = None,
+    network: Annotated[
+        str | None,
+        typer.Option(
+            metavar="NAME",
+            help="With --on lan, the network of the machines.",
+            show_default="the only one with a key on this machine",
+            hidden=True,
+            rich_help_panel=SWEEP_PANEL,
+        ),
+    ] = None,
     references: options.Baselines = None,
     out: Annotated[
         Path | None,
@@ -171,7 +190,7 @@ def command(
     checks.check_size_limits(file, {**settings, **varied_values}, preset)
     with console.status("loading PyTorch …"):
         from p2pfl.recipe.toml import Sweep, read_sweep
-        from p2pfl.simulation.sweeps.sweep import sweep
+        from p2pfl.sweeps.sweep import sweep
 
     plan = read_sweep(file) if file is not None else Sweep({})
     merged_settings = apply_preset(preset, {**settings, **dict.fromkeys(varied_values, "")}, console)
@@ -200,6 +219,7 @@ def command(
             workers=at_once,
             on=on,
             address=address,
+            network=network,
             track=track,
             references=None if references is None else parse_references(references),
             progress=on_progress,
@@ -418,7 +438,8 @@ def _print_results(
     custom = own_columns(frame.drop(columns="is_finished"))
     budgets = [name for name in custom if name in _EPSILON_COLUMNS]
     custom = [name for name in custom if name not in budgets]
-    metrics = [*metrics[:2], *on_own_data, "consensus_distance", *custom[:_MAX_CUSTOM_METRICS]]
+    distance = [name for name in ("consensus_distance",) if frame[name].notna().any()]
+    metrics = [*metrics[:2], *on_own_data, *distance, *custom[:_MAX_CUSTOM_METRICS]]
     columns = [*map(TableColumn, groups), *(number_column(name.replace("_", " ")) for name in ("runs", *metrics))]
     columns += [number_column("largest epsilon") for _ in budgets]
     failed = frame["error"].notna()

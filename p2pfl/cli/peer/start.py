@@ -22,6 +22,7 @@ from p2pfl.cli.options.run_folders import create_run_folder, lock_new_run_folder
 from p2pfl.cli.options.service import install_and_report, is_service
 from p2pfl.cli.options.suggested_commands import (
     join_command,
+    passed_arguments,
     predict_command,
     recorded_arguments,
     resume_command,
@@ -34,7 +35,7 @@ from p2pfl.cli.output.printing import print_json, print_line
 from p2pfl.cli.output.tables import print_column_summary
 from p2pfl.cli.peer.next_machine import NextMachineRecorder, Part
 from p2pfl.cli.peer.start_extension import CommandExtension
-from p2pfl.cli.peer.start_options import StartOptions
+from p2pfl.cli.peer.start_options import STANDBY_OPTIONS, StartOptions
 from p2pfl.cli.peer.start_output import PeerPrinter
 from p2pfl.cli.peer.start_page import PeerPage, serve_peer_page
 from p2pfl.cli.peer.start_run import EXIT_NEVER_AVERAGED, ForegroundRun, exit_status, print_summary
@@ -64,6 +65,7 @@ EXAMPLES = """Examples:
 p2pfl network create home
 p2pfl start --data mnist10k --part 1/2
 p2pfl start --data mnist10k --part 2/2
+p2pfl start --standby --max-peers 8
 p2pfl start --run monday --hold --part auto/30
 p2pfl start my-project/ --data my-patients.csv
 p2pfl start --network lab --data scans/ --model auto --min-peers 3
@@ -77,7 +79,15 @@ def _start(**arguments: Any) -> None:
 
     Exits with 3 if it received or delivered no model, or lacks the common model.
     """
-    _PeerStart(StartOptions(**arguments)).run()
+    options = StartOptions(**arguments)
+    if options.standby:
+        from p2pfl.cli.peer.standby import stand_by
+
+        stand_by(options)
+    elif flags := passed_arguments(options.context, options.context.params.keys() - STANDBY_OPTIONS):
+        raise UsageError(f"{flags[0]} only applies to a machine that stands by. Add --standby.")
+    else:
+        _PeerStart(options).run()
 
 
 vars(_start)["__signature__"] = inspect.signature(StartOptions)

@@ -11,7 +11,14 @@ from p2pfl.cli.options.page import AllowHost, NoPage, Page
 from p2pfl.cli.options.project_folder import ProjectFolderArgument
 from p2pfl.cli.options.recipe_flags import Settings, setting_option
 from p2pfl.cli.options.service import AsService
+from p2pfl.limits import MAX_MEMBERS
 from p2pfl.recipe.settings import DATA, NETWORK, OUTPUT, SETTINGS, TRAINING
+
+STANDBY_OPTIONS = ("max_peers", "max_hours", "max_gb", "submitter")
+
+
+def _standby_option(text: str, metavar: str, **limits: Any) -> Any:
+    return typer.Option(metavar=metavar, help=f"With --standby, {text}", hidden=True, rich_help_panel=NETWORK, **limits)
 
 
 @dataclass(kw_only=True)
@@ -110,6 +117,19 @@ class StartOptions:
         ),
     ] = False
     service: AsService = False
+    standby: Annotated[
+        bool,
+        typer.Option("--standby", help="Wait for the runs of p2pfl sweep --on lan.", rich_help_panel=NETWORK),
+    ] = False
+    max_peers: Annotated[
+        int, _standby_option("the number of peers that this machine may host.", "N", min=1, max=MAX_MEMBERS)
+    ] = 1
+    max_hours: Annotated[float, _standby_option("the hours that runs may take per day.", "HOURS", min=0, max=24)] = 12
+    max_gb: Annotated[float, _standby_option("the disk space that runs may fill.", "GB", min=0, max=1e6)] = 10
+    submitter: Annotated[
+        list[str] | None,
+        _standby_option("the name or ID of a member who may submit runs. Required with your own data.", "MEMBER"),
+    ] = None
     page: Page = None
     allow_host: AllowHost = None
     no_page: NoPage = False

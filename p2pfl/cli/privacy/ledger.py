@@ -14,6 +14,7 @@ from p2pfl.cli.output.tables import number_column, print_table
 from p2pfl.command_lines import command_line
 from p2pfl.errors import UsageError
 from p2pfl.printable import printable
+from p2pfl.storage.keys.known_peers import resolve_peer_id
 
 if TYPE_CHECKING:
     from p2pfl.budget.ledger import Ledger, Limit
@@ -144,7 +145,7 @@ def approve(
     if epsilon:
         check_privacy_parameters(1e-5, epsilon)
     name = _resolve_ledger_name(data, name_of(data))
-    peer_id = _resolve_peer_id(peer, network)
+    peer_id = resolve_peer_id(peer, network)
     current_limit = _load_limit(name)
     set_limit(
         name, msgspec.structs.replace(current_limit, recipients={**(current_limit.recipients or {}), peer_id: epsilon})
@@ -225,30 +226,6 @@ def _resolve_ledger_name(data: str, name: str) -> str:
             "ledger"
         )
     return name
-
-
-def _resolve_peer_id(text: str, network: str | None) -> str:
-    """Resolve a peer name or ID prefix to the full ID of a known peer.
-
-    A full ID is accepted even if the peer is unknown. Raises `UsageError` if no peer or several peers match.
-    """
-    from p2pfl.storage.keys.known_peers import known_peer_names
-
-    known_peers = known_peer_names(network)
-    matches = [peer for peer, name in known_peers.items() if name == text or (len(text) >= 4 and peer.startswith(text))]
-    if len(matches) == 1:
-        return matches[0]
-    if len(text) == 52 and text.isalnum():
-        return text
-    if matches:
-        raise UsageError(
-            f"{text!r} matches several peers: {', '.join(peer[:16] for peer in matches)}. Use a longer prefix of the "
-            "ID."
-        )
-    raise UsageError(
-        f"this machine does not know a peer {text!r}. Run p2pfl peers to list names and IDs, or pass the peer's full "
-        "ID."
-    )
 
 
 def rebuild() -> None:

@@ -177,7 +177,7 @@ def describe_log_entry(entry: ReleaseLogEntry) -> str:
         "upload": f"an encrypted model, via {entry.via}",
         "accuracy": "the model's test accuracy",
         "validation": "the validation loss of each round",
-        "scores": "the test scores, trained together and alone",
+        "scores": entry.columns or "the test scores, trained together and alone",
         "totals": f"totals of {entry.columns}",
         "schema": entry.columns,
         "scales": f"means and standard deviations of {entry.columns}",
@@ -191,7 +191,7 @@ def _summary_key(entry: ReleaseLogEntry) -> tuple[str, ...]:
     if entry.request:
         return "training", entry.request
     if entry.what in _METADATA_KINDS:
-        return "description", entry.run or entry.content
+        return "description", entry.run or entry.content, entry.data
     return "model", entry.what, entry.data, entry.run, entry.via
 
 

@@ -7,6 +7,7 @@ bans and peer IDs.
 import asyncio
 import json
 import secrets
+import socket
 import time
 from collections import Counter
 from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Coroutine, Iterable
@@ -48,7 +49,14 @@ R = TypeVar("R", bound=Request[Any])
 A = TypeVar("A")
 
 FORWARDER_SEAT = "forwarder"  # marks a node whose announced addresses lead to a member that only forwards
+STANDBY_SEAT = "standby"  # marks a machine that waits for the runs of a sweep
+_STATE_BY_SEAT = {FORWARDER_SEAT: "forwards", STANDBY_SEAT: "stands by"}
 _FORWARDING_DELAY_S = 15.0  # additional time while a first connection is being opened, maybe through a slow proxy
+
+
+def default_scientist_name() -> str:
+    """Return the name under which this machine asks data owners and standby machines for work."""
+    return f"{socket.gethostname().partition('.')[0] or 'a'}-scientist"[-64:]
 
 
 class GridNode:
@@ -168,8 +176,12 @@ class GridNode:
     @property
     def peers_and_forwarders(self) -> tuple[MemberRecord, ...]:
         """The `peers`, and the online members that only forward."""
-        online = (m for m in self._connections.roster.members if m.peer != self.id and self.is_online(m.peer))
-        return tuple(member for member in online if member.state != "observer" or member.seat == FORWARDER_SEAT)
+        return tuple(m for m in self.online_members if m.state != "observer" or m.seat == FORWARDER_SEAT)
+
+    @property
+    def online_members(self) -> tuple[MemberRecord, ...]:
+        """The other nodes that are online, including observers."""
+        return tuple(m for m in self._connections.roster.members if m.peer != self.id and self.is_online(m.peer))
 
     @property
     def catalog_partners(self) -> list[PeerId]:
@@ -275,6 +287,10 @@ class GridNode:
     def is_online(self, peer: PeerId) -> bool:
         """Return whether another node can be asked. In a large network, that does not require an open link."""
         return self._connections.roster.is_online(peer)
+
+    def has_left(self, peer: PeerId) -> bool:
+        """Return whether another node has announced that it leaves the network."""
+        return any(member.peer == peer and member.state == "left" for member in self._connections.roster.members)
 
     async def wait_until(self, condition: Callable[[], bool], timeout_s: float) -> bool:
         """Wait until `condition` is true, rechecking it after each event. Return False on timeout."""
@@ -434,7 +450,7 @@ class GridNode:
             "addresses": self.addresses,
             "network": self.network,
             "version": installed_version(),
-            "state": "forwards" if self._seat == FORWARDER_SEAT else "looks" if self._observer else "serves",
+            "state": _STATE_BY_SEAT.get(self._seat, "looks" if self._observer else "serves"),
             "encrypted": self._access.encrypted,
         }
         return json.dumps(status | self._links.status()).encode()

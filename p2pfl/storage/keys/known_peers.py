@@ -15,6 +15,8 @@ from p2pfl.types import PeerId
 
 _MAX_USER_ADDRESSES = 4  # user-provided addresses stored per peer, most recent first
 
+_LIST_HINT = "Run p2pfl peers to list names and IDs, or pass the peer's full ID."
+
 
 class KnownPeer(msgspec.Struct, frozen=True):
     """The ID, name and addresses of a peer from an earlier run."""
@@ -58,6 +60,26 @@ def known_peer_names(network: str | None = None) -> dict[PeerId, str]:
         network_name for name in network_names for network_name in (companion_network_name(name, GRID_PURPOSE), name)
     )
     return {entry.peer: entry.name for network_name in all_networks for entry in load_known_peers(network_name)}
+
+
+def resolve_peer_id(text: str, network: str | None, hint: str = _LIST_HINT) -> PeerId:
+    """Resolve a peer name or ID prefix to the full ID of a known peer. A full ID is accepted even if it is unknown.
+
+    Raises:
+        UsageError: Several peers match, or none does. In that case, the message ends with `hint`.
+    """
+    known_peers = known_peer_names(network)
+    matches = [peer for peer, name in known_peers.items() if name == text or (len(text) >= 4 and peer.startswith(text))]
+    if len(matches) == 1:
+        return matches[0]
+    if len(text) == 52 and text.isalnum():
+        return text
+    if matches:
+        raise UsageError(
+            f"{text!r} matches several peers: {', '.join(peer[:16] for peer in matches)}. Use a longer prefix of the "
+            "ID."
+        )
+    raise UsageError(f"this machine does not know a peer {text!r}. {hint}")
 
 
 def store_join_address(network: str, address: str) -> None:

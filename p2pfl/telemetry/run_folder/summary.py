@@ -94,6 +94,20 @@ class DemoSummary(RunSummary):
     privacy: NotRequired[Mapping[str, Any] | None]  # the accuracy cost of differential privacy
 
 
+class LanSummary(RunSummary):
+    """The run summary of a sweep's run on standby machines, which covers all its peers."""
+
+    members: Sequence[str]
+    machines: Mapping[str, str]  # the machine of each peer
+    encrypted: bool
+    stopped: bool
+    data: str
+    steps: int
+    loss: MeanAndWorst | None
+    metrics: Mapping[str, float]
+    control_bytes_sent: int
+
+
 class SimulationSummary(RunSummary):
     """The run summary of a simulation."""
 

@@ -168,6 +168,7 @@ class RunFolderSink:
         self.bytes_received = 0
         self.control_bytes_sent = 0
         self.settings: dict[str, Any] = {}
+        self.recipe: NetworkRecipe | None = None  # to write instead of the agreed settings, such as with the data
         self.is_auto_encoded: Callable[[], bool] = bool  # a local setting, which the recipe needs to repeat the run
         self.arguments: Mapping[str, Sequence[str]] | None = None  # of the command, from which another can be built
 
@@ -250,7 +251,7 @@ class RunFolderSink:
     def _write_tables(self, event: RunEvent) -> None:
         match event:
             case Started():
-                recipe = build_network_recipe(event.settings)
+                recipe = self.recipe or build_network_recipe(event.settings)
                 self._flush_round = recipe.rounds - 1 if recipe.overlap else None
                 local = b"auto_encoding = true\n" if self.is_auto_encoded() else b""
                 self._writer.replace(RECIPE_FILE, format_recipe_file(recipe) + local)

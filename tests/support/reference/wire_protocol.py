@@ -20,11 +20,12 @@ from p2pfl.network.paths.signals import Signal
 from p2pfl.protocol import messages
 from p2pfl.protocol.starting.introducer import Introduction
 from p2pfl.protocol.starting.lobby_gossip import LobbyNotice
+from p2pfl.standby import messages as standby_messages
 from tests.support.reference.formatting import page
 from tests.support.reference.structs import describe_struct, describe_type, link, nested_structs
 
 _TEMPLATE = Path(__file__).with_name("wire_protocol.template.md")
-_REQUEST_MODULES = (catalog_exchange, model_download, questions, training)
+_REQUEST_MODULES = (catalog_exchange, model_download, questions, training, standby_messages)
 # Records that are sent inside a binary field, where the type annotations do not lead to them.
 _EMBEDDED_CONTROL_RECORDS = (messages.AdmissionRecord, Introduction, LobbyNotice)
 _EMBEDDED_GRID_RECORDS = (Catalog,)

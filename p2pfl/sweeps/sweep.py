@@ -1,10 +1,11 @@
-"""Implements `sweep`, which runs a parameter grid of simulations in parallel and skips finished runs."""
+"""Implements `sweep`, which simulates a parameter grid or runs it on the LAN, and skips finished runs."""
 
+import logging
 import re
 import time
 import warnings
-from collections.abc import Callable, Iterable, Mapping, Sequence
-from contextlib import closing
+from collections.abc import Callable, Generator, Iterable, Mapping, Sequence
+from contextlib import ExitStack, closing
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
@@ -35,13 +36,16 @@ from p2pfl.simulation.sweeps.unused_settings import UnusedSweepSettings
 from p2pfl.specs.arguments import COLLECTION, COUNT, FUNCTION, INTEGER, PATH, STRING, instance_of, with_method
 from p2pfl.storage.run_layout import SWEEP_PLAN_FILE
 from p2pfl.storage.run_lock import lock_run_folder, wait_until_unlocked
+from p2pfl.sweeps.placement import check_is_not_live
 from p2pfl.telemetry.trackers.resolve import resolve_tracker
 from p2pfl.telemetry.trackers.tracker import Tracker
+from p2pfl.types import Setting
 
 if TYPE_CHECKING:
     import pandas as pd
 
 _STOPPING_MESSAGE = "stopping after the current rounds and saving progress (press Ctrl-C again to quit immediately)"
+_STOPPING_LAN_MESSAGE = "ending the current run on all machines. The same command continues the sweep."
 
 
 @dataclass(frozen=True)
@@ -65,6 +69,14 @@ class Step:
     left_s: float | None
 
 
+@dataclass(frozen=True)
+class _Runner:
+    """Where the jobs run. `run` takes the jobs and a function that returns whether to stop, and yields their rows."""
+
+    run: Callable[[Sequence[SweepJob], Callable[[], bool]], Generator[Row, None, None]]
+    stopping_message: str
+
+
 @isolated()
 @PYTHON.entry_point
 def sweep(
@@ -73,8 +85,9 @@ def sweep(
     *,
     out: str | Path,
     workers: int = 0,
-    on: Literal["cores", "ray"] = "cores",
+    on: Literal["cores", "ray", "lan"] = "cores",
     address: str | None = None,
+    network: str | None = None,
     track: str | Tracker | None = None,
     references: Sequence[str] | None = None,
     folds: int | str = 0,
@@ -104,8 +117,11 @@ def sweep(
         out: The folder for the runs and results.csv.
         workers: The number of concurrent runs, each on one core. Use 0 for as many as the available cores and memory
             allow, or 1 to run in this process.
-        on: "cores" to run on this machine, or "ray" to run on a Ray cluster. Its nodes need no shared disk.
-        address: The address of the Ray cluster. By default, a local cluster is started.
+        on: "cores" to simulate on this machine, or "ray" to simulate on a Ray cluster, whose nodes need no shared disk.
+            "lan" runs live peers on the machines that were started with `p2pfl start --standby`, one run at a time.
+        address: The address of the Ray cluster. By default, a local cluster is started. With "lan", the host:port of
+            one machine, for networks without multicast.
+        network: With "lan", the name of the network. Defaults to the only network with a key on this machine.
         track: A tracker that receives each run's per-round metrics: tensorboard:DIR, or a function such as
             mine.py:tracker.
         references: The baselines to run ("alone", "pooled" or "fedavg"). Runs that differ only in topology and mixing
@@ -126,7 +142,9 @@ def sweep(
     Raises:
         RecipeError: A setting is unknown or has an invalid value. An incompatible combination, or an error within a
             run, is reported in its row instead.
-        UsageError: The folder is not writable or is in use by another run, or Ray is not installed.
+        UsageError: The folder is not writable or is in use by another run, or Ray is not installed. With "lan", also
+            if a setting only applies to simulations, or too few machines fit.
+        NetworkError: A machine of a sweep on the LAN has not been ready for ten minutes.
     """
     FUNCTION.check(progress=progress, say=say)
     PATH.check(out=out)
@@ -138,13 +156,20 @@ def sweep(
     (PATH | with_method("a dict", "keys") | instance_of("a Recipe", Recipe, Sweep)).check(base=base)
     if references is not None:
         references = STRING.to_tuple("references", references)
-    if on not in ("cores", "ray"):
-        raise UsageError(f"on is {on!r}. Choose from: cores, ray.")
+    STRING.check(network=network)
+    if on not in ("cores", "ray", "lan"):
+        raise UsageError(f"on is {on!r}. Choose from: cores, ray, lan.")
+    if on == "lan" and (workers > 1 or shard is not None):
+        raise UsageError("a sweep on the LAN makes one run at a time, so it cannot use shards or parallel runs")
+    if on == "lan" and track is not None:
+        raise UsageError("a tracker only receives simulated runs. To watch a sweep on the LAN, use its page.")
     grids = as_grids(grid)
     if folds and any("fold" in each for each in grids):
         raise UsageError("folds and the grid's fold both define the folds. Remove one of them.")
-    if address is not None and on != "ray":
+    if address is not None and on == "cores":
         warn_unused("address", "the sweep does not run on ray")
+    if network is not None and on != "lan":
+        warn_unused("network", "the sweep does not run on the LAN")
     if track is not None:
         resolve_tracker(track)  # fail early if the tracker is invalid
     folder = Path(out)
@@ -152,20 +177,35 @@ def sweep(
     if folds:
         grids = [{**each, "fold": expand_folds(folds)} for each in grids]
     overrides = settings if isinstance(track, str) else settings | {"track": track}
-    with lock_run_folder(folder if count == 1 else folder / f".shard-{index}-of-{count}"):
-        plans = [build_plan(base, overrides, each, references, folder) for each in grids]
+
+    def build_plans(**more: Setting) -> list[Plan]:
+        return [build_plan(base, overrides | more, each, references, folder) for each in grids]
+
+    with lock_run_folder(folder if count == 1 else folder / f".shard-{index}-of-{count}"), ExitStack() as resources:
+        plans = build_plans()
         check_total_size(plans)
-        if not (folder / SWEEP_PLAN_FILE).exists():
-            for plan in plans:
-                plan.check_default_model()
         note = partial(_show_note, say)
+        if on == "lan":
+            from p2pfl.standby.messages import OWN_DATA
+            from p2pfl.sweeps.on_lan import LanSweep
+
+            lan = LanSweep(folder, network, address, say or logging.getLogger("p2pfl").warning)
+            resources.callback(lan.close)
+            plans = lan.prepare(plans, partial(build_plans, data=OWN_DATA))
+            runner = _Runner(lan.run, _STOPPING_LAN_MESSAGE)
+        else:
+            check_is_not_live(folder)
+            if not (folder / SWEEP_PLAN_FILE).exists():
+                for plan in plans:
+                    plan.check_default_model()
+            runner = _Runner(partial(_simulate, on, folder, workers, address, say, note), _STOPPING_MESSAGE)
         table, jobs = _prepare(plans, folder, slice(index - 1, None, count), note)
         jobs = [msgspec.structs.replace(job, track=track) if isinstance(track, str) else job for job in jobs]
         typed = {name for plan in plans for name in (*plan.sweep.base, *plan.axes)}
         unused = UnusedSweepSettings(table.jobs, typed, say)
         unused.warn()
         rewind()  # workers receive the user's code as it is now
-        frame = _run_jobs(jobs, table, workers, on, address, progress, say, note)
+        frame = _run_jobs(jobs, table, runner, progress, say)
         unused.warn()
         return frame
 
@@ -216,15 +256,27 @@ def _prepare(
     return ResultsTable(folder, cells, axes, plans[0].sweep.references), observed
 
 
+def _simulate(
+    on: str,
+    folder: Path,
+    workers: int,
+    address: str | None,
+    log: Callable[[str], None] | None,
+    warn: Callable[[str], None],
+    jobs: Sequence[SweepJob],
+    is_stopped: Callable[[], bool],
+) -> Generator[Row, None, None]:
+    if on == "ray" and jobs:
+        return run_on_ray(jobs, folder, workers, address, is_stopped, log)
+    return run_in_processes(jobs, workers, is_stopped, warn)
+
+
 def _run_jobs(
     jobs: Sequence[SweepJob],
     table: ResultsTable,
-    workers: int,
-    on: Literal["cores", "ray"],
-    address: str | None,
+    runner: _Runner,
     progress: Callable[[Step], None] | None,
     log: Callable[[str], None] | None,
-    warn: Callable[[str], None],
 ) -> "pd.DataFrame":
     """Execute the unfinished jobs of a sweep and return the results table. The caller must hold the folder's lock."""
     output = WarningOutput(log)
@@ -254,14 +306,10 @@ def _run_jobs(
         table.refresh()
         reporter.report(row)
 
-    with handle_interrupts(stop, log, _STOPPING_MESSAGE):
+    with handle_interrupts(stop, log, runner.stopping_message):
         try:
             reporter.report(None)
-            if on == "ray" and pending:
-                results = run_on_ray(pending, table.folder, workers, address, lambda: stopped, log)
-            else:
-                results = run_in_processes(pending, workers, lambda: stopped, warn)
-            with closing(results):
+            with closing(runner.run(pending, lambda: stopped)) as results:
                 for row in results:
                     on_result(row)
         finally:

@@ -1,0 +1,122 @@
+"""Starts the child process of a run, stores its record, and ends it when a limit is reached."""
+
+import asyncio
+import time
+from contextlib import suppress
+from pathlib import Path
+
+import msgspec
+
+from p2pfl.errors import P2pflError
+from p2pfl.grid.node.node import GridNode
+from p2pfl.runtime.processes import AsyncPipe, start_interpreter, stop_children
+from p2pfl.standby.child import run_peers
+from p2pfl.standby.child_messages import PULSE_INTERVAL_S, ChildEnded, FromChild, PeerListening, RecordLines, RunJob
+from p2pfl.standby.messages import FindSweepRun
+from p2pfl.standby.record import MAX_RECORD_BYTES, Cause, Failure
+from p2pfl.standby.stored_runs import RECORD_FILE, RunEnd, StoredRun, folder_bytes, is_disk_full
+
+_MAX_MESSAGE_BYTES = 1 << 20
+_SLEEP_S = 5.0  # a gap of this length between two checks means that the machine was asleep
+_SILENT_CHILD_S = 20.0  # without a pulse
+_FIND_INTERVAL_S = 0.1
+_CHILD_ENVIRONMENT = {"HF_HUB_OFFLINE": "1"}  # a submitter cannot make the machine download a pretrained model
+
+
+class SupervisedRun:
+    """One run on this machine, as the waiting process sees it.
+
+    Attributes:
+        addresses: Where the peer in seat 0 listens, if this machine hosts it.
+        end: How the run has ended, once its child process is gone.
+        message: The details of a failure, which only the owner sees.
+    """
+
+    def __init__(self, node: GridNode, job: RunJob, allowed_s: float, allowed_bytes: int) -> None:
+        self.job = job
+        self.stored = StoredRun(Path(job.folder))
+        self.addresses: tuple[str, ...] = ()
+        self.end: RunEnd | None = None
+        self.message = ""
+        self._node = node
+        self._deadline = time.monotonic() + allowed_s
+        self._allowed_bytes = allowed_bytes
+        self._last_message_time = time.monotonic()
+        self._last_check_time = time.time()  # unlike the monotonic clock, this one advances during sleep
+        self._decision: asyncio.Future[RunEnd] = asyncio.get_running_loop().create_future()
+
+    def stop(self, cause: Cause) -> None:
+        """End the run, unless it has already ended."""
+        self._decide(Failure(cause))
+
+    async def run(self) -> RunEnd:
+        """Run the child process until it ends or is stopped, and store and return the end."""
+        child = start_interpreter(run_peers, environment=_CHILD_ENVIRONMENT)
+        pipe = await AsyncPipe.from_connection(child.pipe)
+        pipe.send(msgspec.msgpack.encode(self.job))
+        self._last_check_time = time.time()
+        tasks = [asyncio.create_task(work) for work in (self._receive(pipe), self._watch(), self._find_run(pipe))]
+        try:
+            end = await self._decision
+        finally:
+            for task in tasks:
+                task.cancel()
+            pipe.close()  # which stops the peers
+            await asyncio.to_thread(stop_children, [child])
+        await asyncio.to_thread(self.stored.write_end, end)
+        self.end = end
+        return end
+
+    def _decide(self, failure: Failure | None) -> None:
+        if failure is not None and self._has_slept():  # sleep also makes a peer lose the others
+            failure = Failure("asleep")
+        elif failure is not None and is_disk_full(self.stored.folder):
+            failure = Failure("disk full")
+        if not self._decision.done():
+            self._decision.set_result(RunEnd(failure))
+
+    def _has_slept(self) -> bool:
+        return time.time() - self._last_check_time > _SLEEP_S
+
+    async def _receive(self, pipe: AsyncPipe) -> None:
+        try:
+            with (self.stored.folder / RECORD_FILE).open("ab") as record:
+                async for encoded in pipe.messages(_MAX_MESSAGE_BYTES):
+                    self._last_message_time = time.monotonic()
+                    match msgspec.msgpack.decode(encoded, type=FromChild):
+                        case RecordLines(lines) if record.tell() + len(lines) > MAX_RECORD_BYTES:
+                            self.stop("disk limit")
+                        case RecordLines(lines):
+                            record.write(lines)
+                            record.flush()
+                        case PeerListening(addresses):
+                            self.addresses = addresses[:16]
+                        case ChildEnded(failure, text):
+                            self.message = self.message or text
+                            self._decide(failure)
+        except OSError:
+            self.stop("disk full")
+        finally:
+            self.stop("killed")  # unless the child has reported its end
+
+    async def _watch(self) -> None:
+        while True:
+            await asyncio.sleep(PULSE_INTERVAL_S)
+            if self._has_slept() or time.monotonic() - self._last_message_time > _SILENT_CHILD_S:
+                self.stop("asleep")
+            self._last_check_time = time.time()
+            if time.monotonic() > self._deadline:
+                self.stop("time limit")
+            if folder_bytes(self.stored.folder) > self._allowed_bytes:
+                self.stop("disk limit")
+
+    async def _find_run(self, pipe: AsyncPipe) -> None:
+        """Ask the machine with seat 0 for that peer's addresses, and pass them to the child."""
+        request = self.job.request
+        addresses: tuple[str, ...] = ()
+        while not addresses and 0 not in request.seats:
+            await asyncio.sleep(_FIND_INTERVAL_S)
+            with suppress(P2pflError):  # the submitter names a machine that does not answer
+                addresses = await self._node.ask(request.first_machine, FindSweepRun(request.id))
+        for address in addresses:
+            pipe.send(address.encode())

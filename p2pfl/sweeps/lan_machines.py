@@ -1,0 +1,94 @@
+"""Finds the standby machines of a network, and checks whether they fit a sweep's runs."""
+
+import asyncio
+import time
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from dataclasses import dataclass
+from pathlib import Path
+
+from p2pfl.errors import Denied, NetworkError
+from p2pfl.grid.node.node import STANDBY_SEAT, GridNode
+from p2pfl.printable import pluralize, printable
+from p2pfl.standby.messages import OWN_DATA, DescribeMachine, Offer, RunSpec
+from p2pfl.standby.project_code import read_project_code
+from p2pfl.standby.record import Failure, describe_failure
+from p2pfl.standby.terms import find_misfit
+from p2pfl.types import PeerId
+
+ASK_TIMEOUT_S = 5.0
+_SEARCH_S = 12.0  # the longest search for machines
+_SETTLE_S = 2.0  # a search that has found enough machines ends once no other has appeared for this long
+_SEARCH_INTERVAL_S = 0.25
+
+
+@dataclass(frozen=True)
+class FoundMachine:
+    """A standby machine with its offer, or with the reason why it has made none."""
+
+    id: PeerId
+    name: str
+    offer: Offer | None
+    refusal: str = ""
+
+    def find_problem(self, specs: Iterable[RunSpec], folders: Iterable[Path]) -> str:
+        """Return why the machine cannot take part in these runs now, as a clause, or an empty string.
+
+        Args:
+            folders: The submitter's folders with the code of the runs.
+        """
+        offer = self.offer
+        if offer is None:
+            return self.refusal
+        if misfit := next(filter(None, (find_misfit(offer, spec) for spec in specs)), ""):
+            return printable(misfit)
+        for folder in folders:
+            for file, digest in read_project_code(folder).digests.items():
+                if offer.code.digests.get(file, digest) != digest:
+                    return f"its {printable(file)} differs from {folder / file}. Copy the file to its project"
+        if offer.user:
+            return f"it is in use by {printable(offer.user)}"
+        return "" if offer.obstacle is None else describe_failure(Failure(offer.obstacle))
+
+
+async def describe_machine(node: GridNode, machine: PeerId) -> FoundMachine:
+    """Ask a machine for its offer."""
+    name = printable(node.peer_name(machine))
+    try:
+        return FoundMachine(machine, name, await node.ask(machine, DescribeMachine(), timeout_s=ASK_TIMEOUT_S))
+    except Denied as refusal:
+        return FoundMachine(machine, name, None, printable(refusal.detail or refusal.reason))
+    except NetworkError:
+        return FoundMachine(machine, name, None, "it does not answer")
+
+
+async def find_machines(node: GridNode, peers: int) -> list[FoundMachine]:
+    """Return the standby machines by name. Search until they can host `peers` peers, or for a limited time."""
+    found: dict[PeerId, FoundMachine] = {}
+    start_time = change_time = time.monotonic()
+    while time.monotonic() < start_time + _SEARCH_S:
+        if new := [each.peer for each in node.online_members if each.seat == STANDBY_SEAT and each.peer not in found]:
+            found |= zip(new, await asyncio.gather(*(describe_machine(node, each) for each in new)), strict=True)
+            change_time = time.monotonic()
+        capacity = sum(1 if machine.offer is None else machine.offer.max_peers for machine in found.values())
+        if capacity >= peers and time.monotonic() > change_time + _SETTLE_S:
+            break
+        await asyncio.sleep(_SEARCH_INTERVAL_S)
+    return sorted(found.values(), key=lambda machine: (machine.name, machine.id))
+
+
+def list_machines(
+    network: str, machines: Sequence[FoundMachine], problems: Mapping[PeerId, str], say: Callable[[str], None]
+) -> None:
+    """Report the machines that were found: those that fit in one line, and each of the others with its problem."""
+    fitting = [_describe_fitting(each.name, each.offer) for each in machines if each.offer and not problems[each.id]]
+    if fitting:
+        say(f"{pluralize(len(fitting), 'machine')} standing by in network {network!r}: {', '.join(fitting)}")
+    for machine in machines:
+        if problems[machine.id]:
+            say(f"{machine.name} cannot take part: {problems[machine.id]}.")
+
+
+def _describe_fitting(name: str, offer: Offer) -> str:
+    if offer.data == OWN_DATA:
+        return f"{name} (own data)"
+    return name if offer.max_peers == 1 else f"{name} (up to {offer.max_peers} peers)"

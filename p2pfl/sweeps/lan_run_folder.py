@@ -1,0 +1,233 @@
+"""Writes the folder of a live sweep's run from the records of its machines, which are untrusted."""
+
+from collections import Counter
+from collections.abc import Callable, Container, Sequence
+from pathlib import Path
+from typing import Any
+
+import msgspec
+from msgspec.structs import asdict, replace
+
+from p2pfl.errors import UsageError
+from p2pfl.events import Finished, Listening, RoundFinished, ShareReceived, ShareRejected, Started, StateChanged
+from p2pfl.reasons import EXPLANATIONS
+from p2pfl.recipe.auto import AUTOMATIC_SETTINGS, is_auto
+from p2pfl.recipe.from_settings import convert_types, peer_settings_error
+from p2pfl.recipe.recipe import Recipe
+from p2pfl.simulation.sweeps.jobs import SweepJob, add_identity, to_json_values
+from p2pfl.standby.messages import RunSpec
+from p2pfl.standby.record import (
+    MAX_LABELS,
+    MAX_METRICS,
+    DownloadEntry,
+    Entry,
+    LabelEntry,
+    PhaseEntry,
+    RejectionEntry,
+    ResultEntry,
+    RoundEntry,
+    StartEntry,
+)
+from p2pfl.standby.terms import named_function
+from p2pfl.storage.run_layout import LIVE_FILES, PARTITION_FILE, RECIPE_FILE, SUMMARY_FILE
+from p2pfl.sweeps.placement import PlacedPeer
+from p2pfl.telemetry.run_folder.folder import RunFolder
+from p2pfl.telemetry.run_folder.outcome import (
+    Outcome,
+    Participant,
+    SavedModel,
+    choose_metric,
+    combine_scores,
+    merge_outcomes,
+)
+from p2pfl.telemetry.run_folder.summary import LanSummary, mean_and_worst
+from p2pfl.telemetry.run_folder.tables import METRICS_COLUMNS
+from p2pfl.telemetry.run_folder.writer import RunFolderSink
+from p2pfl.telemetry.version import installed_version
+
+_OTHER_FILES = (RECIPE_FILE, PARTITION_FILE, SUMMARY_FILE)
+
+
+class LanRunFolder:
+    """One folder with the rows of all peers of a run. Every name in it comes from the placement.
+
+    Attributes:
+        round: The number of rounds that the fastest peer has completed, or None before the run starts.
+    """
+
+    def __init__(self, job: SweepJob, spec: RunSpec, peers: Sequence[PlacedPeer], warn: Callable[[str], None]) -> None:
+        self._job = job
+        self._spec = spec
+        self._peers = peers
+        self._names = tuple(peer.name for peer in peers)
+        self._files = RunFolderSink(Path(job.folder), warn)
+        self._started: set[int] = set()
+        self._settings = spec.settings
+        self._rounds: Counter[int] = Counter()  # by seat
+        self._steps: Counter[int] = Counter()
+        self._metric_names: set[str] = set()
+        self._labels: dict[int, dict[str, int]] = {seat: {} for seat in range(len(peers))}
+        self._results: dict[int, ResultEntry] = {}
+        self.round: int | None = None
+
+    def open(self) -> None:
+        """Replace the files of an earlier attempt with empty ones, or raise `OSError`."""
+        self.discard()
+        self._files.open()
+        for seat, name in enumerate(self._names):
+            self._files(Listening(peer=name, name=name, seat=str(seat), addresses=()))
+
+    def close(self) -> None:
+        self._files.close()
+
+    def discard(self) -> None:
+        """Delete what has been written, or raise `OSError`."""
+        self.close()
+        parts = RunFolder(self._files.folder).event_files()
+        for path in (*parts, *(self._files.folder / name for name in (*LIVE_FILES, *_OTHER_FILES))):
+            path.unlink(missing_ok=True)
+
+    def add(self, entries: Sequence[Entry], seats: Container[int]) -> None:
+        """Write entries of the machine that has these seats, or raise `ValueError` at the first invalid one."""
+        for entry in entries:
+            if entry.seat not in seats or entry.seat in self._results:
+                raise ValueError("an entry is about the peer of another machine, or follows the peer's result")
+            if isinstance(entry, StartEntry):
+                self._add_start(entry)
+            else:
+                self._check(entry)
+                self._add(entry)
+
+    def has_results(self, seats: Sequence[int]) -> bool:
+        return all(seat in self._results for seat in seats)
+
+    def _add_start(self, entry: StartEntry) -> None:
+        if entry.seat in self._started:
+            raise ValueError("a peer has started twice")
+        if not self._started:
+            self._adopt_choices(entry)
+        self._started.add(entry.seat)
+        self.round = self.round or 0
+        peer = self._names[entry.seat]
+        started = Started(peer=peer, settings=self._settings, round=0, members=self._names, ids=self._names)
+        self._files(replace(started, time_s=entry.time_s))
+
+    def _adopt_choices(self, entry: StartEntry) -> None:
+        """Complete the settings with what `auto` has chosen. A machine cannot change any other setting."""
+        requested = self._spec.settings
+        choices = {}
+        if is_auto(requested.get("model")):
+            open_keys = {"model", *AUTOMATIC_SETTINGS, "algorithm"} - (requested.keys() - {"model"})
+            choices = {key: value for key, value in entry.choices.items() if key in open_keys}
+        self._settings = requested | choices
+        if any(named_function(str(value)) for value in choices.values()) or peer_settings_error(self._settings):
+            raise ValueError("the choices of auto are invalid")
+        graph = {key: value for key, value in requested.items() if key == "topology"}  # needs no file or function
+        try:
+            self._recipe = convert_types(self._job.settings | graph | choices, Recipe)
+        except UsageError as error:
+            raise ValueError("the choices of auto are invalid") from error
+        self._files.recipe = self._recipe
+
+    def _check(self, entry: Entry) -> None:
+        if entry.seat not in self._started:
+            raise ValueError("an entry precedes the peer's start")
+        if getattr(entry, "other", 0) >= len(self._names):
+            raise ValueError("an entry names a seat that the run does not have")
+        if max(getattr(entry, name, 0) for name in ("round", "rounds", "model_round")) > self._recipe.rounds:
+            raise ValueError("an entry is about a round that the run does not have")
+        if isinstance(entry, RejectionEntry) and entry.reason not in EXPLANATIONS:
+            raise ValueError("an entry has an unknown reason code")
+        if isinstance(entry, LabelEntry) and len(self._labels[entry.seat]) >= MAX_LABELS:
+            raise ValueError("a peer has too many labels")
+        if isinstance(entry, RoundEntry):
+            self._metric_names |= entry.metrics.keys()
+            if len(self._metric_names) > MAX_METRICS or not self._metric_names.isdisjoint(METRICS_COLUMNS):
+                raise ValueError("the run has too many metrics, or one with the name of a column")
+
+    def _add(self, entry: Entry) -> None:
+        peer = self._names[entry.seat]
+        fields: dict[str, Any] = asdict(entry)
+        del fields["seat"]
+        if "other" in fields:
+            fields["other"] = self._names[fields["other"]]
+        match entry:
+            case PhaseEntry():
+                self._files(StateChanged(peer=peer, **fields))
+            case DownloadEntry():
+                self._files(ShareReceived(peer=peer, **fields))
+            case RejectionEntry():
+                self._files(ShareRejected(peer=peer, **fields))
+            case RoundEntry():
+                self._files(RoundFinished(peer=peer, **fields))
+                self._rounds[entry.seat] += 1
+                self._steps[entry.seat] += entry.steps
+                self.round = max(self.round or 0, entry.round + 1)
+            case LabelEntry():
+                self._labels[entry.seat][entry.label] = entry.count
+            case ResultEntry():
+                self._results[entry.seat] = entry
+
+    def finish(self) -> dict[str, Any]:
+        """Write and return the summary once every peer has a result, or raise `OSError`."""
+        for seat, result in self._results.items():
+            self._files(Finished(peer=self._names[seat], round=result.rounds, reason="rounds"))
+        self.close()
+        folder = RunFolder(self._files.folder)
+        counts = [(self._names[seat], *item) for seat, labels in self._labels.items() for item in labels.items()]
+        if counts:
+            folder.write_partition(counts)
+        summary = add_identity(self._job, to_json_values(self._summarize()))
+        folder.write_summary(summary)
+        return summary
+
+    def _summarize(self) -> LanSummary:
+        results = [self._results[seat] for seat in range(len(self._names))]
+        outcome = merge_outcomes([self._outcome_of(result) for result in results])
+        metrics = {name: score.mean for name, score in outcome.scores.items() if name not in ("accuracy", "loss")}
+        if epsilons := [result.epsilon for result in results if result.epsilon is not None]:
+            metrics["epsilon"] = max(epsilons)
+        named_as = str(self._job.settings.get("topology", self._recipe.topology))
+        has_one_model = all(result.model_kind == "common" for result in results)
+        return {
+            "version": installed_version(),
+            "peers": len(results),
+            "members": self._names,
+            "machines": {peer.name: peer.machine for peer in self._peers},
+            "encrypted": True,
+            "rounds": outcome.rounds,
+            "steps": self._steps.total(),
+            "topology": Path(named_as).stem if named_as.endswith(".toml") else named_as,
+            "algorithm": self._recipe.algorithm,
+            "objective": self._recipe.objective,
+            "seed": self._recipe.seed,
+            "data": self._recipe.data,
+            "wall_s": round(max(result.wall_s for result in results), 3),
+            "accuracy": mean_and_worst([each.scores["accuracy"] for each in results if "accuracy" in each.scores]),
+            "loss": mean_and_worst([each.scores["loss"] for each in results if "loss" in each.scores], worst=max),
+            "metrics": metrics,
+            "alone": None,
+            "pooled": None,
+            "consensus_distance": 0.0 if has_one_model else None,  # the models stay on the machines
+            "bytes_sent": sum(result.bytes_sent for result in results),
+            "bytes_received": sum(result.bytes_received for result in results),
+            "control_bytes_sent": sum(result.control_bytes_sent for result in results),
+            "failures": self._files.failures,
+            "stopped": False,
+            "error": None,
+            "folder": self._job.folder,
+            "outcome": msgspec.to_builtins(outcome),
+        }
+
+    def _outcome_of(self, result: ResultEntry) -> Outcome:
+        name = self._names[result.seat]
+        scores = combine_scores([result.scores])
+        accuracies = {name: result.scores["accuracy"]} if "accuracy" in result.scores else {}
+        return Outcome(
+            result.end,
+            rounds=result.rounds,
+            planned_rounds=self._recipe.rounds,
+            metric=choose_metric(scores),
+            model=SavedModel(result.model_kind, result.model_round, scores, accuracies=accuracies),
+            participants=(Participant(name, self._rounds[result.seat], self._steps[result.seat]),),
+        )

@@ -1,0 +1,96 @@
+"""Converts a sweep's job into the run that standby machines receive, or refuses what only a simulation can do."""
+
+from collections.abc import Mapping
+from pathlib import Path
+
+from p2pfl.errors import UsageError
+from p2pfl.graphs import named
+from p2pfl.recipe.checks import NON_AVERAGING_ALGORITHMS
+from p2pfl.recipe.from_settings import MAX_SETTING_LENGTH, convert_types
+from p2pfl.recipe.read_options import READ_SETTINGS
+from p2pfl.recipe.recipe import Recipe
+from p2pfl.recipe.settings import SETTINGS, NetworkSettings
+from p2pfl.recipe.topology_writing import portable_topology
+from p2pfl.simulation.sweeps.jobs import SweepJob
+from p2pfl.specs import is_file_function_reference, plugins, split_names
+from p2pfl.standby.messages import OWN_DATA, RunSpec
+from p2pfl.standby.terms import CODE_SETTINGS, hash_columns, named_function, names_builtin_data
+from p2pfl.telemetry.version import installed_version
+from p2pfl.types import Setting
+
+_LIVE_SETTINGS = {*NetworkSettings.__struct_fields__, "peers", "data", "validation", "metrics"}
+_SET_BY_SWEEP = "workers"
+
+
+def build_run_spec(job: SweepJob) -> RunSpec:
+    """Return what the machines need to run a job.
+
+    Raises:
+        UsageError: The job has a setting that live peers cannot honor.
+    """
+    recipe = convert_types(job.settings, Recipe)
+    _check_is_live(job, recipe)
+    settings = {key: value for key, value in job.settings.items() if key in NetworkSettings.__struct_fields__}
+    settings.pop("epochs" if recipe.steps else "steps", None)
+    settings = {key: value for key, value in settings.items() if value or key not in ("epsilon", "noise")}
+    if "topology" in settings:
+        settings["topology"] = _topology_as_data(recipe)
+    settings |= {key: plugins.strip_directory(str(settings[key])) for key in CODE_SETTINGS if key in settings}
+    return RunSpec(
+        release=installed_version(),
+        peers=recipe.peers,
+        settings=settings | {"min_peers": recipe.peers},
+        data=recipe.data,
+        columns=hash_columns(job.settings),
+        validation=recipe.validation,
+        metrics=tuple(map(plugins.strip_directory, split_names(recipe.metrics))),
+    )
+
+
+def code_folders(settings: Mapping[str, Setting]) -> set[Path]:
+    """Return the submitter's folders that contain the code which the machines will run."""
+    return {Path(function.rpartition(":")[0]).expanduser().parent for function in _functions(settings)}
+
+
+def _functions(settings: Mapping[str, Setting]) -> list[str]:
+    texts = [str(settings.get(key, "")) for key in CODE_SETTINGS if key != "topology"]
+    texts += split_names(str(settings.get("metrics", "")))
+    return list(filter(None, map(named_function, texts)))
+
+
+def _check_is_live(job: SweepJob, recipe: Recipe) -> None:
+    if objects := sorted(job.objects.keys() - {"track"}):
+        raise UsageError(f"{objects[0]} is a Python object, but only settings travel to the machines. Name it instead.")
+    for function in _functions(job.settings):
+        if not is_file_function_reference(function):
+            raise UsageError(
+                f"no code travels to the machines, so they cannot run {function}. Define it in a file of a project "
+                "that they have too, and name it as FILE.py:FUNCTION."
+            )
+    if recipe.algorithm in NON_AVERAGING_ALGORITHMS:
+        raise UsageError(f"the baseline {recipe.algorithm} only exists in simulations. Simulate it in another folder.")
+    if recipe.data != OWN_DATA and not names_builtin_data(recipe.data):
+        raise UsageError(
+            f"no data travels to the machines, so they cannot train on {recipe.data}. Choose a built-in dataset, or "
+            f"set data to {OWN_DATA}, with which each machine uses the data that its owner has named."
+        )
+    allowed = {*_LIVE_SETTINGS, _SET_BY_SWEEP, *(READ_SETTINGS if recipe.data == OWN_DATA else ())}
+    for key in sorted(job.settings.keys() - allowed):
+        if job.settings[key] != SETTINGS[key].default:
+            raise UsageError(f"--{key.replace('_', '-')} is not available on the LAN. Remove it, or simulate.")
+    if not recipe.rounds:
+        raise UsageError("a run of a sweep needs a number of rounds, or auto")
+
+
+def _topology_as_data(recipe: Recipe) -> str:
+    """Return the recipe's topology as a built-in name, or as the edges of a file or of a function's graphs."""
+    if named.is_custom(recipe.topology):
+        topology = named.to_inline_spec(recipe.unweighted_schedule(recipe.peers))
+    else:
+        topology = portable_topology(recipe.topology)
+    if len(topology) > MAX_SETTING_LENGTH:
+        raise UsageError(
+            f"the edges of topology {recipe.topology} take {len(topology):,} characters, but at most "
+            f"{MAX_SETTING_LENGTH:,} can be sent to the machines. Use a built-in topology."
+        )
+    return topology

@@ -1,0 +1,264 @@
+"""Runs the jobs of a sweep on standby machines, one after another."""
+
+import asyncio
+import time
+from collections.abc import Callable, Generator, Mapping, Sequence
+from contextlib import ExitStack
+from functools import cached_property, partial
+from pathlib import Path
+
+import msgspec
+from msgspec.structs import replace
+
+from p2pfl.budget.source import random_id
+from p2pfl.errors import NetworkError, UsageError
+from p2pfl.grid.node.node import GridNode, default_scientist_name
+from p2pfl.grid.node.session import Session
+from p2pfl.printable import pluralize
+from p2pfl.recipe.from_settings import build_network_recipe, build_run_recipe
+from p2pfl.simulation.identity.observed import write_inputs
+from p2pfl.simulation.sweeps.jobs import Row, SweepJob, failed_row
+from p2pfl.simulation.sweeps.plan import Plan
+from p2pfl.standby.messages import OWN_DATA, RunId, RunSpec
+from p2pfl.standby.terms import hash_columns
+from p2pfl.storage.files import atomic_files
+from p2pfl.storage.run_layout import SWEEP_ATTEMPT_FILE
+from p2pfl.storage.run_lock import lock_run_folder
+from p2pfl.sweeps.lan_attempt import LanAttempt, MachineFailure, stop_run
+from p2pfl.sweeps.lan_machines import FoundMachine, describe_machine, find_machines, list_machines
+from p2pfl.sweeps.lan_run_folder import LanRunFolder
+from p2pfl.sweeps.lan_settings import build_run_spec, code_folders
+from p2pfl.sweeps.placement import extend_placement, read_placement, write_placement
+from p2pfl.telemetry.run_folder.endings import reason_code_of
+from p2pfl.types import PeerId
+
+MAX_ATTEMPTS = 3  # at one run
+MAX_WAIT_S = 600.0  # for a machine that is not ready
+_WAIT_INTERVAL_S = 0.5
+_PROGRESS_INTERVAL_S = 30.0
+
+
+class LanSweep:
+    """The submitter of a sweep, which joins the network only if it has to place or run something."""
+
+    def __init__(self, folder: Path, network: str | None, address: str | None, say: Callable[[str], None]) -> None:
+        """Read the folder's placement, or raise `UsageError` if the folder contains a simulated sweep."""
+        self._folder = folder
+        self._network = network
+        self._addresses = () if address is None else (address,)
+        self._say = say
+        self._placement = read_placement(folder)
+        self._resources = ExitStack()
+        self._has_listed = False
+        self._last_id: str | None = None  # of the attempt that has reserved the machines
+        self._abandoned_ids: set[str] = set()
+
+    @cached_property
+    def _session(self) -> Session:
+        node = GridNode(
+            default_scientist_name(), network=self._network, observer=True, next_if_taken=True, peers=self._addresses
+        )
+        return self._resources.enter_context(Session(node))
+
+    def close(self) -> None:
+        """Free the machines for other submitters, and leave the network."""
+        with self._resources:
+            if self._last_id is not None:
+                machines = self._placement.machines(len(self._placement.seats))
+                self._session.run_coroutine(partial(stop_run, self._session.node, self._last_id, machines))
+
+    def prepare(self, plans: list[Plan], with_own_data: Callable[[], list[Plan]]) -> list[Plan]:
+        """Check the plans, find machines for all their seats, and return the plans to run.
+
+        Args:
+            with_own_data: Builds the plans for machines that all have their own data, if the sweep names no dataset.
+
+        Raises:
+            UsageError: A setting only applies to simulations, or too few machines fit.
+        """
+        if any(plan.sweep.references for plan in plans):
+            raise UsageError("baselines only exist in simulations. Remove the references, or simulate them elsewhere.")
+        is_data_open = not any("data" in plan.sweep.base or "data" in plan.axes for plan in plans)
+        if is_data_open and (self._placement.has_own_data or any(map(_sets_columns, plans))):
+            plans = with_own_data()
+            is_data_open = False
+        jobs = self._jobs_of(plans)
+        peers = max(build_run_spec(job).peers for job in jobs)
+        if peers <= len(self._placement.seats):
+            return plans
+        machines = self._session.run_coroutine(partial(find_machines, self._session.node, peers))
+        offers = [machine.offer for machine in machines if machine.offer is not None]
+        if is_data_open and not self._placement.seats and offers and all(offer.data == OWN_DATA for offer in offers):
+            plans = with_own_data()
+            jobs = self._jobs_of(plans)
+            self._placement = replace(self._placement, has_own_data=True)
+        self._place(jobs, machines, peers)
+        return plans
+
+    def _jobs_of(self, plans: Sequence[Plan]) -> list[SweepJob]:
+        return [cell.job for plan in plans for cell in plan.cells(self._folder)]
+
+    def _place(self, jobs: Sequence[SweepJob], machines: Sequence[FoundMachine], peers: int) -> None:
+        """List the machines, and assign the seats to those that fit."""
+        node = self._session.node
+        specs = [build_run_spec(job) for job in jobs]
+        folders = {folder for job in jobs for folder in code_folders(job.settings)}
+        problems = {machine.id: machine.find_problem(specs, folders) for machine in machines}
+        list_machines(node.network, machines, problems, self._say)
+        self._has_listed = True
+        capacities = {each.id: each.offer.max_peers for each in machines if each.offer and not problems[each.id]}
+        placement = extend_placement(self._placement, peers, {each.id: each.name for each in machines}, capacities)
+        if len(placement.seats) < peers:
+            raise UsageError(self._describe_shortage(peers, len(placement.seats), machines, problems, specs[0]))
+        write_placement(self._folder, placement)
+        self._placement = placement
+
+    def _describe_shortage(
+        self, peers: int, seats: int, machines: Sequence[FoundMachine], problems: Mapping[PeerId, str], spec: RunSpec
+    ) -> str:
+        node = self._session.node
+        needs = f"the sweep needs {pluralize(peers, 'peer')}"
+        command = "p2pfl start --standby"
+        if spec.data == OWN_DATA:
+            command += f" --data ITS-OWN-DATA --submitter {node.id}"
+        if not machines:
+            return (
+                node.lockout_message
+                or f"{needs}, but no machine is standing by in network {node.network!r}. On each machine, run:\n"
+                f"  {command}\n"
+                f"An owner who offers data with --data allows this member with --submitter {node.id}"
+            )
+        text = f"{needs}, but the machines that fit can host {seats}."
+        if unfit := [f"{each.name}: {problems[each.id]}" for each in machines if problems[each.id]]:
+            return f"{text} {unfit[0]}."
+        larger = "" if spec.data == OWN_DATA else ", or let a machine host several with --max-peers"
+        return f"{text} Set peers to {seats}{larger}. To add a machine, run there:  {command}"
+
+    def run(self, jobs: Sequence[SweepJob], is_stopped: Callable[[], bool]) -> Generator[Row, None, None]:
+        """Yield the row of each job that has ended. A run that an earlier call has left behind comes first."""
+        for job in sorted(jobs, key=lambda job: _read_attempt(job) is None):
+            if is_stopped():
+                return
+            try:
+                build_run_recipe(job.settings)
+                spec = build_run_spec(job)
+                build_network_recipe(spec.settings).schedule(spec.peers)
+            except UsageError as error:
+                yield failed_row(job, str(error), reason_code_of(error))
+                continue
+            try:
+                with lock_run_folder(Path(job.folder)):
+                    row = self._session.run_coroutine(partial(self._run_job, job, spec, is_stopped))
+            except OSError as error:
+                raise UsageError(f"cannot write to {job.folder}: {error.strerror}. Repeat the command.") from error
+            if row is not None:
+                yield row
+
+    async def _run_job(self, job: SweepJob, spec: RunSpec, is_stopped: Callable[[], bool]) -> Row | None:
+        """Attempt a run until it has a result, and return its row, or None if the sweep was stopped."""
+        attempts = 0
+        while await self._wait_for_machines(job, spec, is_stopped):
+            attempts += 1
+            id = self._last_id = _read_attempt(job) or random_id()
+            _write_attempt(job, id)
+            folder = LanRunFolder(job, spec, self._placement.seats[: spec.peers], self._say)
+            failures = await self._attempt(id, job, spec, folder, is_stopped)
+            if not failures and folder.has_results(range(spec.peers)):
+                if job.observed is not None:
+                    write_inputs(Path(job.folder), job.observed)
+                summary = folder.finish()
+                _write_attempt(job, None)
+                return {"folder": job.folder, "error": None, "summary": summary}
+            folder.discard()
+            if sum(each.is_silent for each in failures) < len(self._placement.machines(spec.peers)):
+                _write_attempt(job, None)  # otherwise, the submitter may be the one that was cut off
+                self._abandoned_ids.add(id)
+            if is_stopped():
+                break
+            cause = failures[0].describe(self._placement)
+            if attempts == MAX_ATTEMPTS or not failures[0].failure.is_disturbance:
+                return failed_row(job, cause, failures[0].failure.reason_code)
+            name = Path(job.folder).name
+            self._say(f"{name} was disturbed by {cause}. Repeating it (attempt {attempts + 1} of {MAX_ATTEMPTS}).")
+        return None
+
+    async def _attempt(
+        self, id: str, job: SweepJob, spec: RunSpec, folder: LanRunFolder, is_stopped: Callable[[], bool]
+    ) -> list[MachineFailure]:
+        async def report_progress() -> None:
+            while True:
+                await asyncio.sleep(_PROGRESS_INTERVAL_S)
+                state = "the peers are starting" if folder.round is None else f"{pluralize(folder.round, 'round')} done"
+                self._say(f"{Path(job.folder).name}: {state}")
+
+        attempt = LanAttempt(self._session.node, id, spec, self._placement.machines(spec.peers), folder)
+        folder.open()
+        progress = asyncio.create_task(report_progress())
+        try:
+            return await attempt.follow(is_stopped)
+        finally:
+            progress.cancel()
+
+    async def _wait_for_machines(self, job: SweepJob, spec: RunSpec, is_stopped: Callable[[], bool]) -> bool:
+        """Wait until the machines of a run can start it, and return False if the sweep was stopped first.
+
+        Raises:
+            NetworkError: A machine has not become ready within `MAX_WAIT_S`.
+        """
+        node = self._session.node
+        seats = self._placement.machines(spec.peers)
+        deadline = time.monotonic() + MAX_WAIT_S
+        reported: set[str] = set()
+        while not is_stopped():
+            machines = await asyncio.gather(*(describe_machine(node, each) for each in seats))
+            problems = {each.id: await self._find_problem(each, job, spec, len(seats[each.id])) for each in machines}
+            waits = [f"{self._placement.machine_name(each)}: {text}" for each, text in problems.items() if text]
+            if not waits:
+                if not self._has_listed:
+                    list_machines(node.network, machines, problems, self._say)
+                    self._has_listed = True
+                return True
+            if time.monotonic() > deadline:
+                raise NetworkError(
+                    f"gave up after {MAX_WAIT_S / 60:g} minutes waiting for {waits[0]}. Repeat the command to "
+                    "continue, or choose another output folder to use other machines."
+                )
+            for text in waits:
+                if text not in reported:
+                    reported.add(text)
+                    self._say(f"waiting for {text}.")
+            await asyncio.sleep(_WAIT_INTERVAL_S)
+        return False
+
+    async def _find_problem(self, machine: FoundMachine, job: SweepJob, spec: RunSpec, peers: int) -> str:
+        offer = machine.offer
+        if offer is not None and offer.run is not None:
+            if offer.run == _read_attempt(job):
+                return ""
+            if offer.run in self._abandoned_ids:  # the machine did not answer when the run was stopped
+                await stop_run(self._session.node, offer.run, [machine.id])
+            return "it is still in an earlier run"
+        if offer is not None and offer.max_peers < peers:
+            return f"it has {peers} seats in this sweep, but its owner now allows {offer.max_peers}"
+        return machine.find_problem([spec], code_folders(job.settings))
+
+
+def _sets_columns(plan: Plan) -> bool:
+    """Return whether a plan says how to read a file, which only makes sense for the machines' own data."""
+    return bool(hash_columns(plan.sweep.base))
+
+
+def _write_attempt(job: SweepJob, id: str | None) -> None:
+    file = Path(job.folder, SWEEP_ATTEMPT_FILE)
+    if id is None:
+        file.unlink(missing_ok=True)
+    else:
+        atomic_files.write(file, id.encode())
+
+
+def _read_attempt(job: SweepJob) -> str | None:
+    """Return the ID of the attempt that the machines may still be running, or may have finished."""
+    try:
+        return msgspec.convert(Path(job.folder, SWEEP_ATTEMPT_FILE).read_text(), RunId)
+    except (OSError, ValueError, msgspec.ValidationError):
+        return None

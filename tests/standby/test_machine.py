@@ -1,0 +1,98 @@
+"""Tests the waiting process of a standby machine through its requests."""
+
+import time
+
+import pandas as pd
+import pytest
+
+from p2pfl.budget.source import random_id
+from p2pfl.errors import Denied, UsageError
+from p2pfl.events import Told
+from p2pfl.standby.machine import describe_own_data
+from p2pfl.standby.messages import DescribeMachine, FetchRecord, StartSweepRun, StopSweepRun
+from tests.support.commands import run_command
+from tests.support.standby import run_spec
+
+
+def _request(machine, spec=None, seats=(0,)):
+    return StartSweepRun(random_id(), spec or run_spec(), seats, machine.id)
+
+
+def _failure(ask, machine, id):
+    offset = 0
+    while not (part := ask(machine, FetchRecord(id, offset))).is_last:
+        offset += len(part.lines)
+        time.sleep(0.01)
+    return part.failure
+
+
+def test_refused_run_imports_reads_and_writes_nothing(lab, tmp_path):
+    machine = lab.add("a", project=str(tmp_path))
+    ask = lab.member("laptop")
+    for request in (
+        _request(machine, run_spec({"model": "this:load"})),
+        _request(machine, run_spec(data=str(tmp_path / "rows.csv"))),
+        _request(machine, run_spec({"topology": "ring.toml"})),
+        _request(machine, seats=(0, 1)),
+        _request(machine, seats=(2,)),
+    ):
+        with pytest.raises(Denied, match="not allowed"):
+            ask(machine, request)
+    assert (lab.children, lab.runs_of("a")) == ([], [])
+
+
+def test_only_named_submitters_learn_anything(lab):
+    machine = lab.add("a", submitters=frozenset({"x" * 52}))
+    ask = lab.member("laptop")
+    for request in (DescribeMachine(), _request(machine), FetchRecord(random_id(), 0)):
+        with pytest.raises(Denied, match="--submitter"):
+            ask(machine, request)
+
+
+def test_run_belongs_to_its_submitter(lab):
+    machine = lab.add("a")
+    first, second = lab.member("first"), lab.member("second")
+    request = _request(machine)  # its second peer never starts
+    first(machine, request)
+    first(machine, request)
+    assert second(machine, DescribeMachine()).user == "first"
+    with pytest.raises(Denied, match="in use by first"):
+        second(machine, _request(machine))
+    with pytest.raises(Denied):
+        second(machine, FetchRecord(request.id, 0))
+    second(machine, StopSweepRun(request.id))
+    assert first(machine, DescribeMachine()).run == request.id
+    first(machine, StopSweepRun(request.id))
+    assert _failure(first, machine, request.id).cause == "stopped by submitter"
+    assert second(machine, DescribeMachine()).user == ""
+    assert [child.process.is_alive() for child in lab.children] == [False]
+    assert any(isinstance(event, Told) and event.text.startswith("first") for event in lab.owner_events)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("terms", "cause"), [({"max_hours": 1e-5}, "time limit"), ({"max_bytes": 10}, "disk limit")])
+def test_limit_of_the_owner_ends_the_run_and_prevents_the_next(lab, terms, cause):
+    machine = lab.add("a", **terms)
+    ask = lab.member("laptop")
+    request = _request(machine)
+    ask(machine, request)
+    assert _failure(ask, machine, request.id).cause == cause
+    with pytest.raises(Denied, match="owner allows"):
+        ask(machine, _request(machine))
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("protection", ["privacy budget", "policy"])
+def test_copy_of_protected_data_is_refused(lab, tmp_path, protection, monkeypatch, capsys):
+    table = pd.DataFrame({"x": [number * 0.37 for number in range(60)], "z": range(60), "y": ["a", "b"] * 30})
+    original, copy = tmp_path / "rows.csv", tmp_path / "copy.csv"
+    table.to_csv(original, index=False)
+    table.to_csv(copy, index=False)
+    terms = lab.terms("a", data=str(copy), read_settings={"target": "y"})
+    assert "'y'" in describe_own_data(terms)
+    if protection == "policy":
+        run_command(monkeypatch, capsys, "dataset", "add", "rows", original, "--target", "y")
+    else:
+        run_command(monkeypatch, capsys, "privacy", "limit", original, "--epsilon", "4")
+    with pytest.raises(UsageError, match=protection):
+        describe_own_data(terms)

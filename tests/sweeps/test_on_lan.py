@@ -1,0 +1,199 @@
+"""Tests sweeps on standby machines that run in the test's process."""
+
+import json
+from contextlib import asynccontextmanager
+
+import networkx as nx
+import numpy as np
+import pandas as pd
+import pytest
+
+import p2pfl
+from p2pfl.budget.log import open_release_log
+from p2pfl.errors import UsageError
+from p2pfl.grid.node.node import default_scientist_name
+from p2pfl.standby.messages import DescribeMachine, FetchRecord, Offer, ProjectCode, RecordPart, StartSweepRun
+from p2pfl.storage.keys.identities import load_or_create_identity
+from p2pfl.telemetry.version import installed_version
+from tests.support.standby import NETWORK, SMALL
+
+SCORES = ["accuracy_mean", "accuracy_worst", "loss_mean", "rounds", "steps"]
+_MODEL = """\
+from pathlib import Path
+from torch import nn
+
+class Net(nn.Linear):
+    def forward(self, x):
+        if self.training and (flag := Path(__file__).with_name("fail")).exists():
+            flag.unlink() if flag.read_text() == "once" else None
+            raise ZeroDivisionError("a secret row")
+        return super().forward(x.flatten(1))
+
+def net():
+    return Net(64, 10)
+"""
+
+
+def _assert_equals_simulation(lab, live, grid=None, **settings):
+    simulated = p2pfl.sweep(grid=grid, out=lab.folder / "simulated", workers=1, **SMALL | settings)
+    assert live["error"].isna().all(), live["error"].tolist()
+    np.testing.assert_allclose(live[SCORES].astype(float), simulated[SCORES].astype(float), rtol=1e-4)
+    return simulated
+
+
+def _project(folder):
+    folder.mkdir()
+    (folder / "mine.py").write_text(_MODEL)
+    return folder
+
+
+def test_live_run_returns_the_curves_of_its_simulation(lab):
+    lab.add("a", max_peers=2)
+    lab.add("b")
+    settings = {"peers": 3, "alpha": 0.3, "topology": nx.path_graph(3), "seed": 1}
+    live = lab.sweep(**settings)
+    simulated = _assert_equals_simulation(lab, live, **settings)
+    run, truth = (p2pfl.load_run(frame["folder"][0]) for frame in (live, simulated))
+    assert run.summary["machines"] == {"a": "a", "b": "b", "a.2": "a"}
+    curves = run.metrics.pivot(index="round", columns="peer", values="test_accuracy")[["a", "b", "a.2"]]
+    np.testing.assert_allclose(curves, truth.metrics.pivot(index="round", columns="peer", values="test_accuracy"))
+    assert set(run.edges["from"] + ">" + run.edges["to"]) == {"a>b", "b>a", "b>a.2", "a.2>b"}
+    assert not list((lab.folder / "live").rglob("*.safetensors"))
+    assert [len(list((lab.folder / name).rglob("*.safetensors"))) for name in "ab"] == [2, 1]
+    assert [(entry.what, *entry.names.values()) for entry in open_release_log().entries] == 2 * [
+        ("scores", default_scientist_name())
+    ]
+    lab.sweep(**settings)
+    assert len(lab.children) == 2
+    with pytest.raises(UsageError, match="simulated"):
+        lab.sweep(out="simulated", **settings)
+    with pytest.raises(UsageError, match="LAN"):
+        p2pfl.sweep(out=lab.folder / "live", **SMALL)
+
+
+@pytest.mark.slow
+@pytest.mark.sampled(2)
+@pytest.mark.parametrize(
+    "settings",
+    [
+        {"algorithm": "choco", "compressor": "top-k:fraction=.3"},
+        {"algorithm": "gradient-tracking", "compressor": "none", "topology": "star"},
+        {"algorithm": "fedavg", "weighting": "examples"},
+        {"compressor": "quantize:bits=4", "topology": "one-peer-exponential"},
+        {"optimizer": "adam", "lr": 0.1, "common_model": True},
+    ],
+    ids=lambda settings: "-".join(map(str, settings.values())),
+)
+def test_other_methods_equal_their_simulations(lab, settings):
+    lab.add("a", max_peers=2)
+    lab.add("b", max_peers=2)
+    _assert_equals_simulation(lab, lab.sweep(peers=4, alpha=0.5, **settings), peers=4, alpha=0.5, **settings)
+
+
+@pytest.mark.parametrize(
+    ("settings", "word"),
+    [
+        ({"latency": 0.2}, "latency"),
+        ({"split": "shards:each=2"}, "split"),
+        ({"algorithm": "pooled"}, "pooled"),
+        ({"references": ["alone"]}, "baselines"),
+        ({"optimizer": "torch.optim:RMSprop"}, "no code travels"),
+        ({"data": "rows.csv"}, "no data travels"),
+    ],
+)
+def test_what_only_a_simulation_can_do_is_refused_before_connecting(tmp_path, settings, word):
+    with pytest.raises(UsageError, match=word):
+        p2pfl.sweep(grid={"seed": [0, 1]}, out=tmp_path, on="lan", **SMALL | settings)
+    assert not (tmp_path / "plan.json").exists()
+
+
+def test_machines_that_do_not_fit_are_named_before_the_first_run(lab, tmp_path):
+    own, changed = _project(tmp_path / "own"), _project(tmp_path / "changed")
+    (changed / "mine.py").write_text(_MODEL.replace("64", "32"))
+    lab.add("a", project=str(own))
+    lab.add("b", project=str(changed))
+    lab.add("c")
+    with pytest.raises(UsageError, match="needs 3 peers"):
+        lab.sweep(peers=3, model=f"{own}/mine.py:net")
+    assert [line.split()[0] for line in lab.lines] == ["1", "b", "c"]
+    assert "mine.py differs" in lab.lines[1]
+    assert "mine.py:net" in lab.lines[2]
+    assert lab.children == []
+
+
+@pytest.mark.slow
+def test_exception_in_the_project_is_repeated_and_its_message_stays_on_the_machine(lab, tmp_path):
+    laptop, first, second = (_project(tmp_path / name) for name in ("laptop", "first", "second"))
+    lab.add("a", project=str(first))
+    lab.add("b", project=str(second))
+    settings = {"peers": 2, "model": f"{laptop}/mine.py:net"}
+    (second / "fail").write_text("once")
+    _assert_equals_simulation(lab, lab.sweep(**settings), **settings)
+    (second / "fail").write_text("always")
+    [error] = lab.sweep(seed=1, **settings)["error"]
+    assert error.startswith("b: ")
+    assert "ZeroDivisionError in mine.py, line 8" in error
+    assert [len(lab.runs_of(name)) for name in "ab"] == [5, 5]
+    received = [file.read_text() for file in (tmp_path / "live").rglob("*") if file.is_file()]
+    assert not any("secret" in text for text in [*lab.lines, *received])
+    assert any("secret" in getattr(event, "text", "") for event in lab.owner_events)
+
+
+@pytest.mark.slow
+def test_machines_with_their_own_tables_return_no_labels(lab, tmp_path):
+    submitter = load_or_create_identity(NETWORK, default_scientist_name()).peer
+    generator = np.random.default_rng(0)
+    for name, rows in (("a", 400), ("b", 120)):
+        x = generator.normal(size=rows)
+        table = pd.DataFrame({"x": x, "z": generator.normal(size=rows), "y": np.where(x > 0, "sick", "healthy")})
+        table.to_csv(file := tmp_path / f"{name}.csv", index=False)
+        lab.add(name, data=str(file), read_settings={"target": "y"}, submitters=frozenset({submitter}))
+    [row] = lab.sweep(peers=2, data=None, steps=30).to_dict("records")
+    assert row["accuracy_worst"] > 0.85
+    received = "".join(file.read_text() for file in (tmp_path / "live").rglob("*") if file.is_file())
+    assert "healthy" not in received
+    assert "a.csv" not in received
+
+
+_START = {"entry": "start", "seat": 0}
+_PHASE = {"entry": "phase", "seat": 0, "state": "training", "round": 0}
+_BAD_RECORDS = {
+    "not json": RecordPart(b"\x1b[2J\n"),
+    "oversized": RecordPart(b" " * 61_000 + b"\n"),
+    "no result": RecordPart(b"", is_last=True),
+    **{
+        name: RecordPart("".join(f"{json.dumps(entry)}\n" for entry in entries).encode())
+        for name, entries in {
+            "unknown field": [_START | {"file": "../x"}],
+            "other seat": [_START | {"seat": 1}],
+            "late round": [_START, _PHASE | {"round": 4}],
+            "before start": [_PHASE],
+        }.items()
+    },
+}
+
+
+@pytest.mark.sampled(2)
+@pytest.mark.parametrize("name", _BAD_RECORDS)
+def test_bad_record_fails_the_run_and_leaves_no_file(lab, name, monkeypatch):
+    monkeypatch.setattr("p2pfl.sweeps.on_lan.MAX_ATTEMPTS", 1)
+
+    @asynccontextmanager
+    async def service(node):
+        answers = {
+            DescribeMachine: Offer(release=installed_version(), max_peers=1, code=ProjectCode()),
+            StartSweepRun: None,
+            FetchRecord: _BAD_RECORDS[name],
+        }
+
+        async def answer(caller, request):
+            return answers[type(request)]
+
+        for request_type in answers:
+            node.register_handler(request_type, answer)
+        yield
+
+    lab.add("a", service)
+    [row] = lab.sweep(peers=1).to_dict("records")
+    assert row["error"] == "a: it sent an oversized or malformed record"
+    assert [file.name for file in (lab.folder / row["folder"]).glob("[!.]*")] == ["sweep.json"]
