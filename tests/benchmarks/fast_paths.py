@@ -145,13 +145,8 @@ def ignore(*arguments):
     return None
 
 
-def plain_load(self, indices):
-    inputs, targets = self._examples.batch(torch.from_numpy(indices.ravel()))
-    return inputs.to(self._inputs).unflatten(0, indices.shape), targets.to(self._targets).unflatten(0, indices.shape)
-
-
 def copying_step_group(self, stack, group, indices, totals):
-    inputs, targets = self._loader.load(indices[group.members, : group.size])
+    inputs, targets = self._load_batches(indices[group.members, : group.size])
     index = torch.tensor(group.members)
     parameters = {name: values[index] for name, values in stack.items()}
     totals[index] += self._step(parameters, group.members, inputs, targets)
@@ -184,7 +179,6 @@ PIECES = {  # the replacements that turn each piece off
     "planning": {"batch_plan._MAX_PLANNED_ROUNDS": 1},
     "cheap-blocks": {"blocks._MAX_CHEAP_BLOCK_S": 0},
     "step-chunks": {"stacked._STEPS_PER_CHUNK": 1},
-    "batch-buffers": {"batches.BlockBatchLoader.load": plain_load},
     "slices": {"vectorized.VectorizedTrainer._step_group": copying_step_group},
     "state-slices": {"optimizer_state.BlockOptimizerState.step": copying_optimizer_step},
     "grouped-conv": {"channel_groups.conv2d": lambda layout, *args: torch.conv2d(*args)},

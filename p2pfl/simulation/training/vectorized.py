@@ -17,7 +17,6 @@ from p2pfl.simulation.setup.problem import Problem
 from p2pfl.simulation.setup.round_topologies import participants
 from p2pfl.simulation.state.learner_state import LearnerStateTable
 from p2pfl.simulation.training.batch_plan import BatchGroup, BatchLayout, BatchPlan
-from p2pfl.simulation.training.batches import BlockBatchLoader, max_batch_size
 from p2pfl.simulation.training.blocks import cheap_block_size, group_into_blocks, slice_step_correction
 from p2pfl.simulation.training.forward_cost import ForwardCost, forward_cost
 from p2pfl.simulation.training.function_overrides import has_convolutions, image_layout, plain_vmap_mode, vmap_mode
@@ -99,8 +98,6 @@ class VectorizedTrainer:
             self._optimizer_state = BlockOptimizerState(
                 self._optimizer_config.optimizer, learner_states, shapes, self.peers_per_block, dtype, device
             )
-        max_samples = self.peers_per_block * max_batch_size(problem.recipe, problem.parts)
-        self._loader = BlockBatchLoader(problem.data.train, max_samples, dtype, device)
 
     @property
     def peers_per_block(self) -> int:
@@ -224,16 +221,23 @@ class VectorizedTrainer:
         selected = group.members
         first, last = selected[0], selected[-1] + 1
         if last - first == len(selected):  # consecutive peers can be sliced without copying
-            inputs, targets = self._loader.load(indices[first:last, : group.size])
+            inputs, targets = self._load_batches(indices[first:last, : group.size])
             parameters = {name: row_range(values, first, last) for name, values in stack.items()}
             row_range(totals, first, last).add_(self._step(parameters, selected, inputs, targets))
             return
-        inputs, targets = self._loader.load(indices[selected, : group.size])
+        inputs, targets = self._load_batches(indices[selected, : group.size])
         index = torch.tensor(selected, device=self._device)
         parameters = {name: values[index] for name, values in stack.items()}
         totals[index] += self._step(parameters, selected, inputs, targets)
         for name, values in parameters.items():
             stack[name][index] = values
+
+    def _load_batches(self, indices: npt.NDArray[np.int64]) -> tuple[torch.Tensor, torch.Tensor]:
+        """Return the inputs and the targets [peers, batch size, …] of the samples `indices` [peers, batch size]."""
+        inputs, targets = self._problem.data.train.batch(torch.from_numpy(indices.ravel()))
+        inputs = inputs.to(self._device, self._dtype)
+        targets = targets.to(self._device, self._dtype if targets.is_floating_point() else targets.dtype)
+        return torch.unflatten(inputs, 0, indices.shape), torch.unflatten(targets, 0, indices.shape)
 
     def _step(
         self, stack: Mapping[str, torch.Tensor], selected: Sequence[int], inputs: torch.Tensor, targets: torch.Tensor
