@@ -115,8 +115,8 @@ def test_insecure_warning_states_who_can_join() -> None:
     ("data", "target", "part", "hosts", "expected"),
     [
         ("mnist10k", None, None, None, "--data mnist10k"),
-        ("mnist10k", None, (1, 3), None, "--data mnist10k --part 2/3 --min-peers 3"),
-        ("mnist10k", None, (3, 3), None, "--data mnist10k --part 1/3 --min-peers 3"),
+        ("mnist10k", None, (1, 3), None, "--data mnist10k --part 2/3"),
+        ("mnist10k", None, (3, 3), None, "--data mnist10k --part 1/3"),
         ("my rows.csv", "price", (1, 2), None, native_quotes("--data 'my rows.csv' --target price --part 2/2")),
         ("rows.csv", "price", None, None, "--data ITS-OWN-DATA --target price"),
         ("in/a.csv:text=say,writer=who", "kind", None, None, "--data ITS-OWN-DATA:text=say --target kind"),

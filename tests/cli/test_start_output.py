@@ -47,6 +47,15 @@ def test_join_instructions_are_printed_only_with_join_command() -> None:
     assert mentions(start, "p2pfl start --data mine.csv")
 
 
+def test_first_part_states_the_number_of_peers_that_its_command_asks_for() -> None:
+    for command, expected in (("p2pfl start --min-peers 5", "5 peers"), ("", "2 peers")):
+        out = StringIO()
+        console = Console(file=out, width=200)
+        printer = PeerPrinter(console, "a", LearnerBuilder(), "lab", 1, command, encrypted=True, added_min_peers=5)
+        printer.handle_event(Listening("a", "a", ("10.0.0.1:7470",), peer="me"))
+        assert out.getvalue().splitlines()[0].endswith(f"{expected}.")
+
+
 def test_hints_follow_the_first_fruitless_wait() -> None:
     out = StringIO()
     printer = PeerPrinter(Console(file=out, width=200), "a", LearnerBuilder(), "lab", 1, "p2pfl start", encrypted=True)

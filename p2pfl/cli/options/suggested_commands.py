@@ -10,7 +10,7 @@ from p2pfl.command_lines import command_line, setting_arguments
 from p2pfl.recipe.auto import is_auto
 from p2pfl.recipe.read_options import ReadOptions, read_arguments
 from p2pfl.recipe.relative_paths import VOCABULARY_OPTION
-from p2pfl.recipe.settings import PRIVACY, SETTINGS, settings_in_group
+from p2pfl.recipe.settings import PRIVACY, settings_in_group
 from p2pfl.recipe.user_code.loading import PLUGIN_SETTINGS
 from p2pfl.specs import is_function_reference, plugins, split_path
 from p2pfl.types import Setting
@@ -37,8 +37,7 @@ def join_command(
     """Return the command that starts a peer of the same network on the next machine.
 
     The command repeats the privacy settings, because the peer that starts first uses only the settings it knows. A
-    project folder provides most settings, so the other machine needs a copy of that folder. With a numbered part, the
-    command makes the run wait for all parts.
+    project folder provides most settings, so the other machine needs a copy of that folder.
     """
     arguments = []
     if warning:
@@ -59,8 +58,6 @@ def join_command(
     shared = _shared_settings(settings, project)
     if is_partitioned:
         shared |= {key: settings[key] for key in _PARTITION_SETTINGS if key in settings}
-    if part is not None and part[0] and part[1] > int(SETTINGS["min_peers"].default):
-        shared.setdefault("min_peers", part[1])
     return command_line("start", *arguments, *setting_arguments(shared))
 
 

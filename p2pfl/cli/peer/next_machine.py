@@ -1,12 +1,29 @@
-"""Keeps the command for the next machine available to `p2pfl network invite`, while a peer waits for others."""
+"""Decides what the command for the next machine asks for, and keeps it available to `p2pfl network invite`."""
 
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 
 from p2pfl.events import Listening, PeerGone, PeerJoined, RunEvent, Started
+from p2pfl.recipe.settings import SETTINGS
 from p2pfl.storage.keys.waiting_peer import WaitingPeer, WaitingPeerFile
-from p2pfl.types import PeerId
+from p2pfl.types import PeerId, Setting
 
 Part = tuple[int, int]
+
+
+def added_min_peers(part: Part | None, settings: Mapping[str, Setting]) -> int | None:
+    """Return the `min_peers` that the command for the next machine adds, so that the run waits for all parts.
+
+    Only the peer of the first part adds one. A later peer cannot know whether an earlier one has stated another value.
+    """
+    if part is None or "min_peers" in settings:
+        return None
+    number, parts = part
+    return parts if number == 1 and parts > int(SETTINGS["min_peers"].default) else None
+
+
+def is_last_part(part: Part | None) -> bool:
+    """Return whether a part is the last of several, so that no machine follows."""
+    return part is not None and part[0] == part[1] > 1
 
 
 class NextMachineRecorder:

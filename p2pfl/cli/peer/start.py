@@ -33,7 +33,7 @@ from p2pfl.cli.options.table_options import suggest_table_options
 from p2pfl.cli.output import printing
 from p2pfl.cli.output.printing import print_json, print_line
 from p2pfl.cli.output.tables import print_column_summary
-from p2pfl.cli.peer.next_machine import NextMachineRecorder, Part
+from p2pfl.cli.peer.next_machine import NextMachineRecorder, Part, added_min_peers, is_last_part
 from p2pfl.cli.peer.start_extension import CommandExtension
 from p2pfl.cli.peer.start_options import STANDBY_OPTIONS, StartOptions
 from p2pfl.cli.peer.start_output import PeerPrinter
@@ -287,28 +287,30 @@ class _PeerStart:
         arguments += [argument for declaration in options.column or () for argument in ("--column", declaration)]
         arguments += ["--image-shape", options.image_shape] if options.image_shape else []
         arguments += ["--run", options.run_name] if options.run_name else []
+        min_peers = self._added_min_peers()
+        settings = options.settings if min_peers is None else {**options.settings, "min_peers": min_peers}
         return lambda part: join_command(
-            self._network,
-            options.data,
-            part,
-            self._insecure_warning,
-            options.settings,
-            arguments,
-            project=options.study,
+            self._network, options.data, part, self._insecure_warning, settings, arguments, project=options.study
         )
+
+    def _added_min_peers(self) -> int | None:
+        is_held = any(extension.decides_start for extension in self._extensions)
+        return None if is_held else added_min_peers(self._part, self._options.settings)
 
     def _create_printer(self, command_to_join: str) -> PeerPrinter:
         options, settings = self._options, self._options.settings
         min_peers = int(settings.get("min_peers", SETTINGS["min_peers"].default))
+        is_last = is_last_part(self._part) or (options.peer and min_peers <= 2)  # a peer with an address is not first
         return PeerPrinter(
             self._console,
             self._name,
             self._builder,
             self._network,
             int(without_auto(settings).get("rounds", SETTINGS["rounds"].default)),
-            "" if options.peer and min_peers <= 2 else command_to_join,  # a peer with an address is not the first one
+            "" if is_last else command_to_join,
             encrypted=not self._insecure_warning,
             min_peers=1 if any(extension.decides_start for extension in self._extensions) else min_peers,
+            added_min_peers=self._added_min_peers(),
         )
 
     def _create_peer(self, sinks: tuple[Sink, ...]) -> "Peer":

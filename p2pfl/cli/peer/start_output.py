@@ -45,6 +45,7 @@ class PeerPrinter:
         *,
         encrypted: bool,
         min_peers: int = 2,
+        added_min_peers: int | None = None,
     ) -> None:
         """Create the terminal output for a peer.
 
@@ -52,6 +53,7 @@ class PeerPrinter:
             join_command: The command that starts a peer on the next machine, or an empty string if the other peers are
                 already running.
             min_peers: The locally configured number of peers needed to start the first round, including this peer.
+            added_min_peers: The number of peers that `join_command` asks for instead, if any.
         """
         self.live_table = LiveTable(console, [name], rounds)
         self._name = name
@@ -60,6 +62,8 @@ class PeerPrinter:
         self._join_command = join_command
         self._encrypted = encrypted
         self._waiting_suffix = f". The run needs {min_peers} peers." if min_peers > 1 else ""
+        if join_command and added_min_peers is not None:
+            self._waiting_suffix = f". With the command below, the run waits for {added_min_peers} peers."
         self._min_peers = min_peers
         self._discovered_peers: set[str] = set()  # IDs of the discovered peers
         self._member_lines = SenderRateLimiter(_MEMBER_LINES_PER_S, burst=MAX_NAMED_MEMBERS)
