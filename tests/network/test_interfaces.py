@@ -63,6 +63,7 @@ def test_lan_address_is_preferred_to_a_lower_one_in_a_vpn() -> None:
     vpn = Interface("wg0", ("10.8.0.1",), (ip_network("10.8.0.0/24"),), is_tunnel=True)
     lan = Interface("eth0", ("192.168.7.1",), (ip_network("192.168.7.0/24"),))
     assert sort_by_reachability(["10.8.0.2", "192.168.7.2"], (vpn, lan)) == ("192.168.7.2", "10.8.0.2")
+    assert rank_interfaces([vpn, lan], {"10.8.0.1"}) == (lan, vpn)
 
 
 def test_remote_addresses_are_sorted_by_reachability() -> None:

@@ -346,6 +346,8 @@ class ControlLinks:
             self._origins.mark_reached(connection.peer, connection.dialed)
             connection.address = _listening_address(message, link.remote, connection.dialed)
             self.remote_addresses[connection.peer] = connection.address
+            if (paths := paths_of(self._transport)) is not None:
+                paths.compare_addresses(link, message.me.addresses)
         try:
             self._handle(MessageReceived(link_id, message))
         except Exception as error:  # a bug triggered by a remote message closes only this connection

@@ -223,7 +223,7 @@ def advertised_addresses(up: Iterable[Interface]) -> tuple[str, ...]:
 def rank_interfaces(unordered: Iterable[Interface], default_sources: Collection[str]) -> tuple[Interface, ...]:
     """Sort network interfaces by how likely they are to connect to other machines.
 
-    The order is: default route, other physical interfaces, link-local only, virtual, loopback.
+    The order is: default route, other physical interfaces, tunnels and link-local only, virtual, loopback.
 
     Args:
         unordered: Interfaces to sort.
@@ -235,7 +235,7 @@ def rank_interfaces(unordered: Iterable[Interface], default_sources: Collection[
             return 4
         if nic.is_virtual:
             return 3
-        if all(ipaddress.ip_address(address).is_link_local for address in nic.addresses):
+        if nic.is_tunnel or all(ipaddress.ip_address(address).is_link_local for address in nic.addresses):
             return 2
         return 1 if set(nic.addresses).isdisjoint(default_sources) else 0
 

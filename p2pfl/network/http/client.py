@@ -7,9 +7,11 @@ import asyncio
 import re
 import socket
 import ssl
+import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Container
 from contextlib import AsyncExitStack, asynccontextmanager
 from contextvars import ContextVar
+from functools import partial
 from typing import Any, TypeAlias, TypeVar
 from urllib.parse import quote
 from weakref import WeakSet, ref
@@ -51,6 +53,7 @@ _PADDING_BYTES = 4096  # per header
 _BODY_PATH_PREFIX = "/v1/body/"
 _RETRY_STATUSES = (429, 503)  # HTTP status codes after which a download is retried
 _MIN_WAIT_S, _MAX_WAIT_S = 0.2, 8.0  # bounds of the delay between two attempts
+_MAX_TIMED_TRANSFERS, _MAX_TIMING_S = 4, 0.1  # `time_transfer` stops at whichever comes first
 _T = TypeVar("_T")
 _OpenStream: TypeAlias = Callable[[PeerId], Awaitable[socket.socket]]
 
@@ -189,7 +192,9 @@ class PeerHttpClient:
         credentials: TlsCredentials | None,
         link_session: aiohttp.ClientSession,
         session: aiohttp.ClientSession,
+        create_connector: Callable[[], _VerifyingConnector],
     ) -> None:
+        self._create_connector = create_connector
         self._link_session = link_session
         self._limits = limits
         self._credentials = credentials
@@ -231,6 +236,26 @@ class PeerHttpClient:
             if tls is None
             else WebSocketLink(websocket, host, authenticated_peer_id(tls), tls.context)
         )
+
+    async def time_transfer(self, peer: PeerId, address: str) -> float:
+        """Return the seconds that a status of `MAX_STATUS_BYTES` takes to arrive from a peer, or raise `Unreachable`.
+
+        The time is the best of a few transfers. It excludes opening the connection, which is a new one, because an idle
+        one may have been lost.
+        """
+        _expected_peer.set(peer)  # see `fetch`
+        connect_s = self._limits.connect_s
+        try:
+            async with _status_session(address, connect_s, self._credentials, self._create_connector()) as request:
+                await request(0)
+                times: list[float] = []
+                while len(times) < _MAX_TIMED_TRANSFERS and sum(times) < _MAX_TIMING_S:
+                    start_time = time.perf_counter()  # the loop's clock is too coarse on Windows
+                    await request(MAX_STATUS_BYTES)
+                    times.append(time.perf_counter() - start_time)
+                return min(times)
+        finally:
+            _expected_peer.set("")
 
     async def fetch(self, address: str, token: str, peer: str, into: memoryview, owner: PeerId = "") -> None:
         """Download a body from a peer into the buffer `into`, retrying with backoff while the peer is busy.
@@ -307,17 +332,20 @@ async def open_client(
     timeout = ClientTimeout(total=None, sock_connect=limits.connect_s, sock_read=limits.stall_s)
     async with AsyncExitStack() as stack:
 
-        async def open_session() -> aiohttp.ClientSession:
-            connector = _VerifyingConnector(
+        def create_connector() -> _VerifyingConnector:
+            return _VerifyingConnector(
                 credentials, interface, user_addresses, open_stream, limits.handshake_s, keepalive_timeout=keep_s
             )
+
+        async def open_session() -> aiohttp.ClientSession:
+            connector = create_connector()
             stack.callback(connector.abort_all)
             session = aiohttp.ClientSession(
                 auto_decompress=False, connector=connector, cookie_jar=aiohttp.DummyCookieJar(), timeout=timeout
             )
             return await stack.enter_async_context(session)
 
-        yield PeerHttpClient(limits, credentials, await open_session(), await open_session())
+        yield PeerHttpClient(limits, credentials, await open_session(), await open_session(), create_connector)
 
 
 async def fetch_status(
@@ -342,8 +370,22 @@ async def fetch_status(
     Raises:
         Unreachable: No peer answers at the address, or the peer belongs to another network.
     """
+    connector = _VerifyingConnector(credentials, interface, (address,))
+    async with _status_session(address, timeout_s, credentials, connector, send_bytes) as request:
+        return await request(receive_bytes)
 
-    async def request_status(options: _RequestOptions) -> bytes:
+
+@asynccontextmanager
+async def _status_session(
+    address: str,
+    timeout_s: float,
+    credentials: TlsCredentials | None,
+    connector: _VerifyingConnector,
+    send_bytes: int = 0,
+) -> AsyncIterator[Callable[[int], Awaitable[bytes]]]:
+    """Yield a function that takes `receive_bytes` and requests the status, on one connection. See `fetch_status`."""
+
+    async def request_status(receive_bytes: int, options: _RequestOptions) -> bytes:
         path = f"status?size={receive_bytes}" if receive_bytes else "status"
         async with session.get(options.url(address, path), allow_redirects=False, **options.settings) as response:
             if credentials is not None and response.status == BANNED_STATUS:
@@ -358,13 +400,13 @@ async def fetch_status(
             return bytes(status)
 
     padding = {f"Padding-{index}": "x" * _PADDING_BYTES for index in range(send_bytes // _PADDING_BYTES)}
-    connector, timeout = _VerifyingConnector(credentials, interface, (address,)), ClientTimeout(sock_connect=timeout_s)
+    timeout = ClientTimeout(sock_connect=timeout_s)
     async with (
         translate_connection_errors(address, credentials is not None),
         _request_timeout(timeout_s),
         aiohttp.ClientSession(auto_decompress=False, connector=connector, headers=padding, timeout=timeout) as session,
     ):
-        return await _request_with_key_fallback(credentials, request_status)
+        yield lambda receive_bytes: _request_with_key_fallback(credentials, partial(request_status, receive_bytes))
 
 
 # Trying several network keys

@@ -41,7 +41,7 @@ async def accept_guests(
         guest_ticket=ticket,
     )
     async with open_client(limits, credentials, interface, user_addresses=addresses) as client:
-        paths = PathFinder(endpoint, limits, client.open_forwarder_link)
+        paths = PathFinder(endpoint, limits, client.open_forwarder_link, client.time_transfer)
 
         async def register(address: str) -> None:
             try:

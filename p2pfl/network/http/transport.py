@@ -156,7 +156,7 @@ class HttpTransport:
             )
             if self.credentials is not None:
                 endpoint = self._local_endpoint(self.credentials, service)
-                self.paths = PathFinder(endpoint, limits, client.open_forwarder_link)
+                self.paths = PathFinder(endpoint, limits, client.open_forwarder_link, client.time_transfer)
             tickets = self.paths.tickets if self.paths is not None else None
             self._acceptor = ConnectionAcceptor(limits, self.credentials, protocol, service.on_rejected, tickets)
             await stack.enter_async_context(self._acceptor.open(bound.values()))

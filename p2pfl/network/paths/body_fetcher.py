@@ -1,8 +1,8 @@
 """Downloads bodies (large payloads such as models) from a peer, trying each of its addresses in turn.
 
-The address of the last successful download is tried first. If the control connection to the peer has moved since then,
-for example after an address change, its new address is tried first instead. A peer that cannot be dialed is reached by
-call back or through a forwarding member.
+The address of the last successful download is tried first. If the link to the peer has a new address since then,
+because the peer has moved or a faster one was found (see `fastest_address`), that address is tried first instead. A
+peer that cannot be dialed is reached by call back or through a forwarding member.
 """
 
 from collections.abc import Callable, Iterator, Sequence
@@ -18,6 +18,7 @@ from p2pfl.types import PeerId
 _MAX_ADDRESSES_TRIED = 4  # maximum number of addresses tried per download
 _NOT_DIALABLE_REASONS = ("unreachable", "wrong peer")
 _TRY_NEXT_REASONS = (*_NOT_DIALABLE_REASONS, "broken off")  # failures after which the next address is tried
+_DECLINED_REASONS = ("gone", "busy")  # failures at an address that works
 
 
 class BodyFetcher:
@@ -61,6 +62,7 @@ class BodyFetcher:
         return await self._transport.fetch(indirect_address(owner), token, self._local_peer, into, owner)
 
     async def _fetch_directly(self, owner: PeerId, announced: Sequence[str], token: str, into: memoryview) -> None:
+        paths = paths_of(self._transport)
         control_address = self._control_address(owner)
         try:
             addresses = self.ordered_addresses(owner, announced)
@@ -68,14 +70,20 @@ class BodyFetcher:
             address = await fetch_from_any(
                 self._transport, addresses, token, self._local_peer, into, owner, last_working
             )
-        except BaseException:  # includes cancellation after a timeout
+        except BaseException as error:  # includes cancellation after a timeout
             self._last_working.pop(owner, None)
+            is_declined = isinstance(error, FetchError) and error.reason in _DECLINED_REASONS
+            if paths is not None and not is_declined:
+                paths.fall_back(owner)
             raise
+        if paths is not None and address != control_address and paths.download_address(owner) == control_address:
+            paths.fall_back(owner, address)
+            control_address = address
         self._last_working[owner] = address, control_address
 
     def _control_address(self, peer: PeerId) -> str | None:
         paths = paths_of(self._transport)
-        return (paths.dialable_address(peer) if paths is not None else "") or self._link_address(peer)
+        return (paths.download_address(peer) if paths is not None else "") or self._link_address(peer)
 
     def ordered_addresses(self, peer: PeerId, announced: Sequence[str]) -> list[str]:
         """Return the addresses of a peer in the order in which they should be tried.

@@ -12,7 +12,7 @@ forwarder link to a member's port instead, which carries only signals.
 import asyncio
 import logging
 import socket
-from collections.abc import Awaitable, Callable, Coroutine, Iterable
+from collections.abc import Awaitable, Callable, Coroutine, Iterable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
@@ -24,6 +24,7 @@ from p2pfl.network.addresses.proxy import ProxyError
 from p2pfl.network.addresses.sockets import proxy_in_use
 from p2pfl.network.addresses.source_binding import is_lan_host
 from p2pfl.network.limits import SenderRateLimiter, TransportLimits
+from p2pfl.network.paths.fastest_address import TimeTransfer, follow_fastest_address
 from p2pfl.network.paths.forwarder import Forwarder
 from p2pfl.network.paths.path_table import PathTable, remember
 from p2pfl.network.paths.reachability import probe_dialer
@@ -41,7 +42,7 @@ from p2pfl.network.paths.signals import (
     decode_signal,
 )
 from p2pfl.network.paths.tickets import Tickets, new_ticket, open_with_ticket
-from p2pfl.network.transport import Rejected, Transport, ignore_rejection
+from p2pfl.network.transport import Link, Rejected, Transport, ignore_rejection
 from p2pfl.seeds import derive_seed
 from p2pfl.trust.network_key import KeyRing
 from p2pfl.types import PeerId
@@ -95,6 +96,7 @@ class PathFinder(PathTable):
     Args:
         open_link: Function that opens a forwarder link to an address, for a network name. See `use_forwarders`
             for its last argument.
+        time_transfer: Function that measures the speed of a peer's address. See `compare_addresses`.
     """
 
     def __init__(
@@ -102,12 +104,14 @@ class PathFinder(PathTable):
         endpoint: LocalEndpoint,
         limits: TransportLimits,
         open_link: Callable[[str, str, KeyRing | None], Awaitable[SignalSocket]],
+        time_transfer: TimeTransfer,
     ) -> None:
         super().__init__()
         self._endpoint = endpoint
         self._forwarding_ring: KeyRing | None = None
         self._limits = limits
         self._open_link = open_link
+        self._time_transfer = time_transfer
         self.tickets = Tickets()
         self.forwarder = Forwarder(limits, endpoint.forwards, endpoint.is_banned, endpoint.on_rejected)
         self._forwarder_used: dict[PeerId, PeerId] = {}  # for the latest connection to each peer
@@ -149,6 +153,18 @@ class PathFinder(PathTable):
                 link.forwarded_sockets.add(sock)
                 return sock
         raise OSError(f"no member could forward the connection{''.join(dict.fromkeys(reasons))}")
+
+    def compare_addresses(self, websocket: Link, announced: Sequence[str]) -> None:
+        """Download from the fastest address of the peer at the other end of a control link, while that link is open."""
+        for link in self._links.get(websocket.authenticated_peer, ()):
+            if link.websocket is websocket and not link.is_forwarded:
+                self._start(self._compare_until_closed(link, announced))
+
+    async def _compare_until_closed(self, link: SignalLink, announced: Sequence[str]) -> None:
+        async with asyncio.TaskGroup() as group:
+            comparison = group.create_task(follow_fastest_address(link, announced, self._time_transfer))
+            await link.websocket.closed.wait()
+            comparison.cancel()
 
     def switch_to_call_back(self, peer: PeerId) -> bool:
         """Record that a peer can no longer be dialed, and return whether it can call back instead."""

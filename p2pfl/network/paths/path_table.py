@@ -50,10 +50,17 @@ class PathTable:
         link = self._control_link(peer)
         return link is not None and not link.is_forwarded
 
-    def dialable_address(self, peer: PeerId) -> str:
-        """Return an address at which a connected peer has answered, or ""."""
+    def download_address(self, peer: PeerId) -> str:
+        """Return the address for downloads from a connected peer, at which it has answered, or ""."""
         link = self._control_link(peer)
-        return link.dialable_address if link is not None else ""
+        return link.download_address if link is not None else ""
+
+    def fall_back(self, peer: PeerId, address: str = "") -> None:
+        """Replace the download address of a peer after it has failed, by default with that of the control link."""
+        link = self._control_link(peer)
+        if link is not None and link.chosen_address != address:
+            link.chosen_address = address
+            link.download_failed.set()
 
     def forwarded_peers(self) -> dict[PeerId, tuple[str, ...]]:
         """Return the peers that are connected only through a forwarder, with the addresses that they have reported."""

@@ -59,6 +59,9 @@ class SignalLink:
         greeting: The remote end's greeting, once it has arrived.
         probed_address: The address at which the accepting end could dial the dialer. "" if it could not, and None if
             it has not tried.
+        chosen_address: The address for downloads if it is not `dialable_address`, because it is faster or that one
+            has failed.
+        download_failed: Set when a failed download has changed `download_address`.
         registered: Set when a forwarding member has confirmed this forwarder link.
         forwarded_sockets: This end's connections that the remote end forwards.
     """
@@ -74,6 +77,8 @@ class SignalLink:
     has_signals: bool = False
     greeting: Greeting | None = None
     probed_address: str | None = None
+    chosen_address: str = ""
+    download_failed: asyncio.Event = field(default_factory=asyncio.Event)
     registered: asyncio.Event = field(default_factory=asyncio.Event)
     forwarded_sockets: WeakSet[socket.socket] = field(default_factory=WeakSet)
     _pending_tickets: set[str] = field(default_factory=set)
@@ -110,6 +115,11 @@ class SignalLink:
     def dialable_address(self) -> str:
         """An address at which this end has reached the remote end, or ""."""
         return "" if self.is_forwarded else self.address or self.probed_address or ""
+
+    @property
+    def download_address(self) -> str:
+        """The address from which this end downloads, or "" if it cannot dial the remote end."""
+        return (self.chosen_address or self.dialable_address) if self.dialable_address else ""
 
     @property
     def path(self) -> LinkPath:
