@@ -296,11 +296,14 @@ class LinkChanged(_Event, frozen=True):
         other: The ID of the other peer.
         kind: "direct", "called back" (only one of the two peers can dial) or "forwarded" (neither can).
         forwarder: The name of the member that forwards the connection, or empty.
+        address: The address from which this peer downloads the other's models. Empty if it cannot dial that peer, and
+            without encryption.
     """
 
     other: PeerId
     kind: str
     forwarder: str = ""
+    address: str = ""
 
 
 class ScoreShared(_Event, frozen=True):

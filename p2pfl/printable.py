@@ -140,9 +140,10 @@ def format_names(
     return ", ".join(names)
 
 
-def format_path(kind: str, forwarder: str) -> str:
-    """Describe the path of a link, as in "direct" or "forwarded by hub"."""
-    return f"{kind} by {forwarder}" if forwarder else kind
+def format_path(kind: str, forwarder: str, address: str = "") -> str:
+    """Describe the path of a link, as in "direct", "direct, 10.0.0.2:7470" or "forwarded by hub"."""
+    path = f"{kind} by {forwarder}" if forwarder else kind
+    return f"{path}, {address}" if address else path
 
 
 def format_columns(rows: Iterable[Sequence[str]]) -> str:

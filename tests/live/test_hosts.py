@@ -85,6 +85,30 @@ def test_hosts_with_only_link_local_ipv6_lose_no_share(live: Live) -> None:
         assert_trained_together(live, [start_peer(live, host, seat, min_peers=2) for seat, host in enumerate(hosts)])
 
 
+@pytest.mark.parametrize("has_outage", [False, pytest.param(True, marks=pytest.mark.exhaustive)])
+def test_models_take_the_faster_of_two_networks(live: Live, has_outage: bool) -> None:
+    """The slow network has the lower addresses, and no flag marks it as a tunnel."""
+    with lan(2, nics=2) as hosts:
+        hosts[0].limit_bandwidth(2)
+        a, b = (start_peer(live, host, seat, min_peers=2, rounds=0) for seat, host in enumerate(hosts))
+
+        def wait_for_network(nic: int) -> None:
+            def is_in_use(process: LiveProcess, other: Host) -> bool:
+                latest = process.find_events("LinkChanged")[-1:]
+                return [event["address"] for event in latest] == [f"{other.addresses()[nic]}:7470"]
+
+            live.wait_until(f"both use eth{nic}", lambda: is_in_use(a, hosts[1]) and is_in_use(b, hosts[0]))
+            received = len(a.find_events("ShareReceived"))
+            live.wait_until("models arrive", lambda: len(a.find_events("ShareReceived")) > received + 1)
+
+        wait_for_network(1)
+        if has_outage:
+            hosts[0].set_cable("down", 1)
+            wait_for_network(0)
+            hosts[0].set_cable("up", 1)
+            wait_for_network(1)
+
+
 @pytest.mark.fault(6)
 def test_one_address_suffices_when_multicast_is_blocked(live: Live) -> None:
     with lan(3) as hosts:

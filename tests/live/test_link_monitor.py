@@ -20,6 +20,7 @@ from tests.support.messages import mentions
 from tests.support.transports import credentials
 
 DIRECT, CALLED_BACK, FORWARDED = LinkPath("direct"), LinkPath("called back"), LinkPath("forwarded", "hub-id")
+LAN, VPN = "192.168.7.2", "10.8.0.2"
 
 
 def make_monitor(
@@ -28,6 +29,7 @@ def make_monitor(
     """Create a monitor for the current contents of `paths`, whose keys are peer names."""
     finder = SimpleNamespace(path_to=lambda peer: paths[peer[:-3]], reachability=Reachability(is_dialable=False))
     finder.has_forwarders = has_forwarders
+    finder.download_address = lambda peer: getattr(paths[peer[:-3]], "address", "")
     monkeypatch.setattr(link_monitor, "paths_of", lambda _: finder)
     monkeypatch.setattr(link_monitor, "_POLL_INTERVAL_S", 0)
 
@@ -64,6 +66,19 @@ def test_every_change_is_an_event_and_each_indirect_path_is_told_once(monkeypatc
     assert changes == [("hub-id", "direct", ""), forwarded, ("ann-id", "direct", ""), forwarded]
     [told] = [event for event in events if isinstance(event, Told | Warned)]
     assert mentions(told.text, "ann", "forwarded by hub")
+
+
+def test_each_new_address_is_reported_up_to_a_limit(monkeypatch: pytest.MonkeyPatch) -> None:
+    lan, vpn = (SimpleNamespace(forwarder="", kind="direct", address=f"{host}:7470") for host in (LAN, VPN))
+    events = report(monkeypatch, "192.168.1.5:7470", *[{"ann": lan}, {"ann": vpn}] * 5)
+    assert [event.address for event in events if isinstance(event, LinkChanged)] == [lan.address, vpn.address] * 5
+    told = [event.text for event in events if isinstance(event, Told)]
+    assert len(told) == 4
+    assert mentions(told[0], "ann", f"uses {VPN}")
+    assert mentions(told[1], "ann", f"uses {LAN}")
+    status = make_monitor(monkeypatch, {"ann": lan}, []).status()
+    parsed = parse_status(json.dumps({"name": "me", "id": "me", **status}).encode())
+    assert describe_links(parsed.links) == f"ann (direct, {LAN}:7470)"
 
 
 def test_peer_without_links_warns_only_about_another_site(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -201,6 +201,8 @@ def test_path_of_link_is_shown_for_known_peer() -> None:
     for other in IDS[1:3]:
         feed(LinkChanged(peer=IDS[0], other=other, kind="forwarded", forwarder="hub"))
     assert [peer.get("link") for peer in view.peer_metadata()] == [None, "forwarded by hub"]
+    feed(LinkChanged(peer=IDS[0], other=IDS[1], kind="direct", address="10.0.0.2:7470"))
+    assert view.peer_metadata()[1]["link"] == "direct, 10.0.0.2:7470"
 
 
 def test_slow_or_isolated_peer_is_flagged_until_it_recovers() -> None:

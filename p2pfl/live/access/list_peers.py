@@ -55,10 +55,10 @@ class ListedPeer:
 
 
 def describe_links(links: Iterable[ReportedLink]) -> str:
-    """Group the names of linked peers by path, as in "ann, ben (direct); cat (forwarded by hub)"."""
+    """Group the names of linked peers by path, as in "ann (direct, 10.0.0.2:7470); ben, cat (forwarded by hub)"."""
     names_by_path: dict[str, list[str]] = {}
     for link in links:
-        names_by_path.setdefault(format_path(link.kind, link.forwarder), []).append(link.name)
+        names_by_path.setdefault(format_path(link.kind, link.forwarder, link.address), []).append(link.name)
     return "; ".join(f"{', '.join(names)} ({path})" for path, names in names_by_path.items())
 
 

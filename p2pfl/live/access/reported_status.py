@@ -8,17 +8,19 @@ from msgspec import Meta
 
 from p2pfl.printable import printable
 
-_ShortString = Annotated[str, Meta(max_length=128)]
+MAX_TEXT_LENGTH = 128
+_ShortString = Annotated[str, Meta(max_length=MAX_TEXT_LENGTH)]
 
 
 @dataclass(frozen=True)
 class ReportedLink:
-    """A link that a peer reports to another peer. See `events.LinkChanged` for `kind` and `forwarder`."""
+    """A link that a peer reports to another peer. See `events.LinkChanged` for the last three fields."""
 
     name: _ShortString
     id: _ShortString
     kind: _ShortString
     forwarder: _ShortString = ""
+    address: _ShortString = ""
 
 
 class ReportedStatus(msgspec.Struct, frozen=True, kw_only=True):

@@ -1,4 +1,4 @@
-"""Reports the path of each link (direct, called back or forwarded), and warns if no member is reachable."""
+"""Reports the kind and the address of each link, and warns if no member is reachable."""
 
 import asyncio
 import json
@@ -9,10 +9,13 @@ from itertools import accumulate, count
 
 from p2pfl.events import LinkChanged, Sink, Told, Warned
 from p2pfl.limits import MAX_MEMBERS
-from p2pfl.live.access.reported_status import ReportedLink
+from p2pfl.live.access.reported_status import MAX_TEXT_LENGTH, ReportedLink
+from p2pfl.network.addresses.host_port import parse_host
 from p2pfl.network.addresses.sockets import resolve_host
 from p2pfl.network.addresses.source_binding import is_lan_host
+from p2pfl.network.limits import SenderRateLimiter
 from p2pfl.network.paths.finder import paths_of
+from p2pfl.network.paths.path_table import remember
 from p2pfl.network.transport import Transport
 from p2pfl.printable import format_names, format_path
 from p2pfl.protocol.membership.table import display_names
@@ -30,6 +33,7 @@ OPEN_PORT_ADVICE = (
 _CAUSES = {"called back": "only one end can be dialed", "forwarded": "neither end can be dialed"}
 _POLL_INTERVAL_S = 0.5
 _UNREACHABLE_POLLS = 20  # polls without any link before the warning, which leaves time for peers started together
+_MOVES_PER_S, _MOVES_BURST = 1 / 60, 4  # messages about a new address of one peer
 _MAX_LINKS_BYTES = 48 << 10  # clients reject a status above 64 KiB
 
 
@@ -45,6 +49,8 @@ class LinkMonitor:
         self._connected = connected
         self._emit = emit
         self._known_names: dict[PeerId, str] = {}  # includes departed members, whose streams may outlast their link
+        self._reported_hosts: dict[PeerId, str] = {}
+        self._move_limiter = SenderRateLimiter(_MOVES_PER_S, _MOVES_BURST)
 
     def status(self) -> dict[str, object]:
         """Return the keys "links" and "reachability" of the JSON status. If links must be omitted, direct ones are."""
@@ -65,9 +71,10 @@ class LinkMonitor:
             links = self._links()
             for link in (link for link in links if link not in previous):
                 seeds = ()
-                self._emit(LinkChanged(peer=self._me, other=link.id, kind=link.kind, forwarder=link.forwarder))
+                self._emit(LinkChanged(link.id, link.kind, link.forwarder, link.address, peer=self._me))
                 if cause := _CAUSES.get(link.kind):
                     tell_once(f"the link to {link.name} is {format_path(link.kind, link.forwarder)} ({cause})")
+            self._report_moves(links)
             paths, linked = paths_of(self._transport), {link.id for link in links}
             for forwarder in {link.forwarder for link in previous if link.forwarder and link.id not in linked}:
                 if paths and not paths.has_forwarders:
@@ -83,6 +90,18 @@ class LinkMonitor:
                 text = f"no member is reachable at {format_names(distant)}. Across sites, {OPEN_PORT_ADVICE}"
                 self._emit(Warned(peer=self._me, text=text))
 
+    def _report_moves(self, links: Iterable[ReportedLink]) -> None:
+        """Name each peer whose models come from another host address than before."""
+        now = asyncio.get_running_loop().time()
+        for link in (link for link in links if link.address):
+            host = parse_host(link.address)
+            previous = self._reported_hosts.get(link.id, host)
+            if host != previous:
+                if not self._move_limiter.try_acquire(link.id, now):
+                    continue  # a later poll reports it
+                self._emit(Told(peer=self._me, text=f"the link to {link.name} now uses {host} instead of {previous}"))
+            remember(self._reported_hosts, link.id, host)
+
     def _links(self) -> list[ReportedLink]:
         paths, names = paths_of(self._transport), display_names(self._connected())
         known = self._known_names = {**self._known_names, **names} if len(self._known_names) < MAX_MEMBERS else names
@@ -91,5 +110,6 @@ class LinkMonitor:
             path = paths and paths.path_to(peer)
             is_direct = not path or path.forwarder in (peer, self._me)  # a member's own port is no third party
             kind, forwarder = (path.kind, path.forwarder) if path and not is_direct else ("direct", "")
-            links.append(ReportedLink(name, peer, kind, known.get(forwarder, forwarder[:8])))
+            address = paths.download_address(peer)[:MAX_TEXT_LENGTH] if paths else ""
+            links.append(ReportedLink(name, peer, kind, known.get(forwarder, forwarder[:8]), address))
         return links

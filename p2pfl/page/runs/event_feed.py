@@ -116,7 +116,8 @@ class EventFeed:
             case PeerGone(other=other):
                 self._on_peer_left(local_index, self._peer_index(other), event)
             case LinkChanged(other=other) if other in self._index and not self._is_multi_peer:
-                self._view.update_peer(self._index[other], link=printable(format_path(event.kind, event.forwarder)))
+                path = format_path(event.kind, event.forwarder, event.address)
+                self._view.update_peer(self._index[other], link=printable(path))
             case StateChanged(state=state, round=round):
                 self._local_states[local_index] = state
                 if local_index not in self._ended and local_index not in self._paused and state != "left":
