@@ -3,7 +3,7 @@
 import hashlib
 import re
 import threading
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from functools import lru_cache
 from pathlib import Path
 from typing import Any
@@ -155,10 +155,10 @@ class MachineSite:
             return client
 
     def _find_runs(self, folders: Sequence[Path]) -> list[tuple[float, str, Path]]:
-        """Return (modification time, kind, path) for each run or sweep in `folders` or their direct subfolders."""
+        """Return (modification time, kind, path) for each run or sweep in `folders` or in their `_candidates`."""
         entries: dict[Path, tuple[float, str, Path]] = {}
         for folder in folders:
-            for path in [folder] if RunFolder(folder).has_events or is_sweep(folder) else subfolders(folder):
+            for path in [folder] if RunFolder(folder).has_events or is_sweep(folder) else _candidates(folder):
                 kind = "run" if RunFolder(path).has_events else "sweep" if is_sweep(path) else ""
                 if kind:
                     entries[path] = (_modified_time(path), kind, path)
@@ -201,6 +201,16 @@ class MachineSite:
             "when": round(modified_time),
             "folder": str(folder),
         }
+
+
+def _candidates(folder: Path) -> Iterator[Path]:
+    """Yield a folder's direct subfolders, and those of standby machines, whose runs may have one folder per seat."""
+    for path in subfolders(folder):
+        yield path
+        if path.name.endswith("-standby"):
+            yield from _candidates(path)
+        elif not RunFolder(path).has_events:
+            yield from (seat for seat in subfolders(path) if seat.name.startswith("seat-"))
 
 
 def _list_local_peers() -> list[dict[str, Any]]:

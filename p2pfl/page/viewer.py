@@ -21,7 +21,7 @@ _SWEEP_RUN_FIELDS = frozenset(
 _RUN_FIELDS = frozenset(
     {"id", "kind", "title", "headline", "state", "round", "rounds", "topology", "measure", "settings", "me", "words"}
     | {"elapsed_s", "left_s", "written", "results", "members", "privacy", "resumed", "best_round", "common_model"}
-    | {"auto_choices", "pause"}
+    | {"auto_choices", "pause", "shared_machines"}
 )
 _PEER_FIELDS = frozenset({"name", "state", "round", "x", "y", "trouble", "classes", "me"})
 _METRIC_COLUMNS = frozenset(

@@ -4,6 +4,7 @@ import math
 import threading
 import time
 from collections.abc import Mapping
+from itertools import islice
 from pathlib import Path
 from typing import Any
 
@@ -29,6 +30,7 @@ from p2pfl.printable import printable
 from p2pfl.runtime.poller import Poller
 from p2pfl.storage.run_layout import BASELINES_DIR, EDGES_FILE, EVENTS_FILE, METRICS_FILE, PARTITION_FILE
 from p2pfl.telemetry.run_folder.folder import SIMULATION, RunFolder
+from p2pfl.telemetry.run_folder.machines import describe_shared_machines, read_machines
 from p2pfl.telemetry.run_folder.outcome_from_summary import read_outcome
 from p2pfl.telemetry.run_folder.tables import parse_csv_lines, read_last_rows
 
@@ -77,13 +79,29 @@ class FolderFeed:
         """Read the new content of the run's files into the view."""
         with self._read_lock:
             status = self._status_reader.status()
+            if status.kind == "lan" and not status.names:
+                self._show_discarded_attempt(status)
+                return
             try:
                 self._reader = self._reader or _RunReader(self.folder, self.view, status)
                 self._reader.read(status)
-            except FileReplacedError:  # a run that resumed from a checkpoint has truncated its files
+            except FileReplacedError:  # the run has resumed from a checkpoint, or its sweep is repeating it
                 self.view.clear()
                 self._reader = _RunReader(self.folder, self.view, status)
                 self._reader.read(status)
+
+    def _show_discarded_attempt(self, status: RunStatus) -> None:
+        """Remove the curves of an attempt whose files the sweep has deleted."""
+        if self._reader is not None:
+            self._reader = None
+            self.view.clear()
+        for index in range(len(self.view.peer_metadata())):
+            self.view.update_peer(index, state="waiting", round=0, trouble="")
+        headline = "This attempt ended early, and its records were discarded."
+        if status.state == "running":
+            headline += " Waiting for the next attempt."
+        state = "waiting" if status.state == "running" else status.state
+        self.view.update_run(state=state, headline=headline, round=0, left_s=None, next=[])
 
     def refresh(self) -> None:
         """Update the view from the run's files, reporting any exception on the page instead of raising it."""
@@ -149,7 +167,9 @@ class _RunReader:
         self._update_class_counts()
         self._update_results(status)
         self._report_omissions(status)
-        self._view.update_run(state=status.state)  # the events of a killed run would leave the state at "running"
+        is_starting = status.kind == "lan" and status.state == "running" and not status.settings
+        # The events of a killed run would leave the state at "running".
+        self._view.update_run(state="starting" if is_starting else status.state)
         if self._simulated:
             self._update_positions(status)  # done last, because its imports take a second
 
@@ -175,6 +195,9 @@ class _RunReader:
             metadata["measure"] = "loss" if status.accuracy is None else "accuracy"
         if status.kind == "peer" and status.settings:  # until then, this could be a demo whose other peers are starting
             metadata["me"] = 0
+        if status.kind == "lan":
+            machines = dict(islice(read_machines(self._folder, status.summary).items(), len(status.names)))
+            metadata["shared_machines"] = describe_shared_machines([machines])
         self._view.update_run(**metadata)
 
     def _handle_line(self, line: bytes) -> None:

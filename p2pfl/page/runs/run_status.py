@@ -13,15 +13,16 @@ from p2pfl.page.runs.file_tailer import to_finite_float
 from p2pfl.page.runs.member_metrics import parse_display_terms
 from p2pfl.page.runs.path_settings import strip_directories
 from p2pfl.page.runs.run_view import State, planned_rounds
-from p2pfl.printable import printable
+from p2pfl.printable import pluralize, printable
 from p2pfl.storage.run_layout import EVENTS_FILE, METRICS_FILE, RECIPE_FILE, ROUNDS_FILE, SUMMARY_FILE
 from p2pfl.storage.run_lock import is_run_folder_locked
 from p2pfl.telemetry.run_folder.folder import SIMULATION, RunFolder
+from p2pfl.telemetry.run_folder.machines import read_machines
 from p2pfl.telemetry.run_folder.outcome import Outcome
 from p2pfl.telemetry.run_folder.outcome_from_folder import load_outcome
 from p2pfl.telemetry.run_folder.tables import read_last_rows, read_tail
 
-RunKind: TypeAlias = Literal["demo", "peer", "simulation"]
+RunKind: TypeAlias = Literal["demo", "lan", "peer", "simulation"]  # "lan" is a run of a sweep on the LAN
 
 _FILES = (RECIPE_FILE, SUMMARY_FILE, EVENTS_FILE, METRICS_FILE, ROUNDS_FILE)
 _EVENT_WINDOW_BYTES = 1 << 16  # bytes read from the start or end of the event log
@@ -47,7 +48,8 @@ class RunStatus(msgspec.Struct, frozen=True, kw_only=True):
 
     Attributes:
         title: The display name of the run.
-        names: The names of a demo's peers, for seats 0, 1, and so on. Empty until all peers have started.
+        names: The names of the peers of a demo or a sweep on the LAN, for seats 0, 1, and so on. Empty until all are
+            known.
         round: The number of finished rounds.
         rounds: The total number of rounds, or 0 for a run that is unlimited or may stop early.
         accuracy: The mean test accuracy of the saved models if there is an `outcome`, and otherwise of the latest
@@ -216,8 +218,11 @@ class StatusReader:
         # Peers are keyed by seat, because a peer's ID can change during a run.
         by_seat = {event.seat: printable(event.name) for event in first_events if event.event == "Listening"}
         peers = _to_count(summary.get("peers")) or len(by_seat)
+        names = tuple(by_seat.get(str(seat), "") for seat in range(peers))
+        if read_machines(self.folder, summary):
+            title = f"{pluralize(peers, 'live peer')}{topology}" if peers else printable(self.folder.name)
+            return "lan", title, names if all(names) else ()
         if len(by_seat) > 1 or "alone_by_peer" in summary:
-            names = tuple(by_seat.get(str(seat), "") for seat in range(peers))
             title = parse_display_terms(summary).get("title") or f"demo of {peers} peers{topology}"
             return "demo", title, names if all(names) and settings else ()
         name = summary.get("peer") or next(iter(by_seat.values()), "") or self.folder.name

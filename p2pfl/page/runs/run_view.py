@@ -125,8 +125,8 @@ class RunView:
 
         The page uses these keys:
 
-        - kind ("demo", "peer" or "simulation"), title, headline (a sentence), state (a `State`), topology, settings,
-          folder.
+        - kind (a `RunKind`), title, headline (a sentence), state (a `State`), topology, settings, folder.
+        - shared_machines: The caveat on the times of peers that share a machine, or an empty string.
         - round (finished by all peers), rounds (see `planned_rounds`), measure ("accuracy" or "loss"), elapsed_s,
           left_s.
         - resumed, best_round: The rounds after which the run was resumed, and its best round, counted from 1.

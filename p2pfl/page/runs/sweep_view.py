@@ -4,17 +4,21 @@ import csv
 import math
 import re
 import time
-from collections.abc import Callable, Mapping, Sequence
+from collections import defaultdict
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
+from statistics import fmean
 from typing import Any
+
+from msgspec.structs import replace
 
 from p2pfl.page.runs.file_tailer import FileReplacedError, FileTailer, to_finite_float
 from p2pfl.page.runs.path_settings import strip_directories
 from p2pfl.page.runs.run_status import RunStatus, StatusReader, subfolders
 from p2pfl.printable import printable
 from p2pfl.specs.dataset_names import QUADRATIC
-from p2pfl.storage.run_layout import BASELINES_DIR, ROUNDS_FILE, SWEEP_PLAN_FILE, SWEEP_RESULTS_FILE
+from p2pfl.storage.run_layout import BASELINES_DIR, METRICS_FILE, ROUNDS_FILE, SWEEP_PLAN_FILE, SWEEP_RESULTS_FILE
 from p2pfl.telemetry.csv_text import read_records
 from p2pfl.telemetry.run_folder.final_scores import final_scores
 from p2pfl.telemetry.run_folder.folder import RunFolder
@@ -27,7 +31,7 @@ _RUN_FOLDER_NAME = re.compile(r".+-[0-9a-f]{10}")  # run folder names created by
 _PROGRESS_CACHE_S = 5.0
 _MAX_POINTS = 100  # per curve
 _MAX_LABEL_LENGTH = 60
-_COLUMNS = {  # the column of rounds.csv for each metric that the page can show
+_COLUMNS = {  # the column of rounds.csv and metrics.csv for each metric that the page can show
     "accuracy": "test_accuracy",
     "test_loss": "test_loss",
     "suboptimality": "suboptimality",
@@ -68,10 +72,12 @@ class SweepView:
             folder_id: A function that maps a run folder to its ID in URLs.
         """
         for folder in self.run_folders():
-            if folder.name not in self._runs and RunFolder(folder).has_events:
+            if not RunFolder(folder).has_events:  # a sweep on the LAN deletes the files of a disturbed attempt
+                self._runs.pop(folder.name, None)
+            elif folder.name not in self._runs:
                 self._runs[folder.name] = _SweepRunReader(folder)
-        snapshots = {name: (run, run.refresh()) for name, run in self._runs.items()}
         plan = self._read_plan()
+        snapshots = {name: (run, _with_planned_settings(run.refresh(), name, plan)) for name, run in self._runs.items()}
         differing = plan.grid or _differing_settings([status.settings for _, status in snapshots.values()])
         errors = self._read_failures()
         metric = _choose_metric(list(snapshots.values()))
@@ -156,6 +162,52 @@ class SweepView:
         return dict(self._errors)
 
 
+class _TableTailer:
+    """An incremental reader for a CSV file whose first column is the round."""
+
+    def __init__(self, path: Path) -> None:
+        self._file = FileTailer(path)
+        self._header: list[str] = []
+
+    def read_new_rows(self) -> Iterator[tuple[int, dict[str, str]]]:
+        """Yield the round and the cells of each new row, or raise `FileReplacedError`."""
+        for lines in self._file.read_new_lines():
+            for row in parse_csv_lines(lines):
+                if not self._header:
+                    self._header = row
+                elif len(row) == len(self._header) and row[0].isdecimal():
+                    yield int(row[0]), dict(zip(self._header, row, strict=True))
+
+
+class _PeerMeans:
+    """The curves of a live run, as means over the peers' rows in metrics.csv."""
+
+    def __init__(self, path: Path) -> None:
+        self._table = _TableTailer(path)
+        self._last_rounds: dict[str, int] = {}  # by peer
+        self._open_rounds: defaultdict[int, defaultdict[str, list[float]]] = defaultdict(lambda: defaultdict(list))
+        self._points: dict[str, list[tuple[int, float]]] = {metric: [] for metric in _COLUMNS}
+
+    def read(self, status: RunStatus) -> dict[str, list[tuple[int, float]]]:
+        """Return the (round, mean) pairs by metric, up to the round of the slowest peer until the run has finished."""
+        for round, cells in self._table.read_new_rows():
+            self._last_rounds[cells.get("peer", "")] = round
+            for metric, value in _metric_values(cells):
+                self._open_rounds[round][metric].append(value)
+        slowest = min((self._last_rounds.get(name, -1) for name in status.names), default=-1)
+        for round in sorted(self._open_rounds):
+            if round <= slowest or status.state == "finished":
+                for metric, values in self._open_rounds.pop(round).items():
+                    self._points[metric].append((round, fmean(values)))
+        return self._points
+
+
+def _metric_values(cells: Mapping[str, str]) -> Iterator[tuple[str, float]]:
+    for metric, column in _COLUMNS.items():
+        if (value := to_finite_float(cells.get(column))) is not None:
+            yield metric, value
+
+
 class _SweepRunReader:
     def __init__(self, folder: Path) -> None:
         self.folder = folder
@@ -164,37 +216,42 @@ class _SweepRunReader:
         self._reset()
 
     def _reset(self) -> None:
-        self._rounds = FileTailer(self.folder / ROUNDS_FILE)
-        self._header: list[str] = []
+        self._rounds = _TableTailer(self.folder / ROUNDS_FILE)
+        self._peer_means = _PeerMeans(self.folder / METRICS_FILE)
         self.points: dict[str, list[tuple[int, float]]] = {metric: [] for metric in _COLUMNS}
 
     def refresh(self) -> RunStatus:
         previous, status = self._status, self._status_reader.cached_status()
         if status is not previous or status.state == "running":
             try:
-                self._read()
+                self._read(status)
             except FileReplacedError:
                 self._reset()
-                self._read()
+                self._read(status)
             self._status = status
         return status
 
-    def _read(self) -> None:
-        for lines in self._rounds.read_new_lines():
-            for row in parse_csv_lines(lines):
-                if not self._header:
-                    self._header = row
-                elif len(row) == len(self._header) and row[0].isdecimal():
-                    cells = dict(zip(self._header, row, strict=True))
-                    for metric, column in _COLUMNS.items():
-                        if (value := to_finite_float(cells.get(column))) is not None:
-                            self.points[metric].append((int(row[0]), value))
+    def _read(self, status: RunStatus) -> None:
+        if status.kind == "lan":
+            self.points = self._peer_means.read(status)
+            return
+        for round, cells in self._rounds.read_new_rows():
+            for metric, value in _metric_values(cells):
+                self.points[metric].append((round, value))
 
     def curve(self, metric: str) -> list[tuple[int, float]]:
         """Return evenly spaced (round, value) pairs of a metric, including the latest."""
         points = self.points[metric]
         stride = -(-len(points) // _MAX_POINTS) or 1
         return [(round, float(f"{value:.4g}")) for round, value in points[(len(points) - 1) % stride :: stride]]
+
+
+def _with_planned_settings(status: RunStatus, name: str, plan: SweepPlan) -> RunStatus:
+    """Add the requested settings to a live run, which has no recipe until it starts, and lists a graph's edges."""
+    if status.kind != "lan":
+        return status
+    requests = (call.settings_of(run) for call in plan.calls for run in call.runs if run.folder == name)
+    return replace(status, settings={**status.settings, **next(requests, {})})
 
 
 def _choose_metric(runs: Sequence[tuple[_SweepRunReader, RunStatus]]) -> str:

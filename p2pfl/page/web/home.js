@@ -5,7 +5,7 @@ import { Section } from "./section.js";
 import { capitalize, count, formatTime, percent, stateLabel } from "./format.js";
 
 const INITIAL_ROWS = 12; // number of runs listed until the user expands the list
-const KINDS = { demo: "demo", peer: "live peer", simulation: "simulation" };
+const KINDS = { demo: "demo", lan: "LAN run", peer: "live peer", simulation: "simulation" };
 
 /** The overview of this machine. `home` is the result of `MachineSite.home` in p2pfl/page/machine.py. */
 export function Home({ home }) {

@@ -33,6 +33,7 @@ export function RoundTimes({ run, round }) {
   `;
   return html`
     <p class="meaning">${summarizeTimes(peers)}</p>
+    ${run.facts.shared_machines && html`<p class="meaning soft">${run.facts.shared_machines}</p>`}
     ${run.facts.kind === "peer" ? html`<details><summary>Show the timing charts</summary>${charts}</details>` : charts}
   `;
 }

@@ -25,7 +25,8 @@ export function RunViews({ run, served = true }) {
     choosePeer(index);
     document.querySelector("#network [role=listbox]")?.focus(); // scrolls to the graph and announces the peer
   };
-  const canTry = served && !run.facts.viewer; // only the owner may query the models
+  const hasModels = run.facts.kind !== "lan"; // the models of a sweep on the LAN stay on its machines
+  const canTry = served && hasModels && !run.facts.viewer; // only the owner may query the models
   const trySection =
     canTry && html`<${Section} key="try" id="try" name="Try the model" whole><${TryModel} ...${shared} /><//>`;
   const tryFirst = (run.facts.kind === "peer" || run.facts.words?.member) && hasEnded(run.facts);

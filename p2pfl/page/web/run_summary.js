@@ -89,6 +89,7 @@ function describeStartup(run) {
   const verb = peerCount === 1 ? "is" : "are";
   if (kind === "simulation") return `${capitalize(count(peerCount, "peer"))} ${verb} simulated on this machine.`;
   if (kind === "demo") return `${capitalize(count(peerCount, memberNoun(run)))} ${verb} starting on this machine.`;
+  if (kind === "lan") return `${capitalize(count(peerCount, "peer"))} ${verb} starting on the LAN.`;
   if (peerCount === 1) return `${peerName(run, me)} is waiting for other peers to train with.`;
   return `${peerName(run, me)} found ${otherPeerNames(run, me)}.`;
 }
