@@ -4,7 +4,7 @@ from dataclasses import asdict
 from typing import TYPE_CHECKING, Any, TypeAlias
 
 from p2pfl.analysis import measures, rates
-from p2pfl.analysis.loading.interface import Measured, is_simulated, peers_of, topology_label
+from p2pfl.analysis.loading.interface import Measured, is_simulated, peers_of, shared_machines_note, topology_label
 from p2pfl.analysis.missing_records import missing_records_to_json
 from p2pfl.analysis.predictions import predict_run
 from p2pfl.printable import pluralize
@@ -32,6 +32,7 @@ def summarize_run(run: Measured, curve: "pd.DataFrame", target: float | None = N
         "peers": peers_of(run),
         "measured_peers": _count_measured_peers(run),
         "missing_records": missing_records_to_json([run]),
+        "shared_machines": shared_machines_note([run]) or None,
         "rounds": int(curve["rounds"].iloc[-1]),
         "topology": topology_label(run),
         "algorithm": run.recipe.algorithm,

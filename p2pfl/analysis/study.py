@@ -29,6 +29,7 @@ from p2pfl.analysis.settings.methods import METHOD, find_bundle, method_label
 from p2pfl.analysis.settings.numeric_settings import parse_numeric_setting
 from p2pfl.analysis.settings.swept_baselines import blocks_of, shared_panels
 from p2pfl.analysis.settings.varying import (
+    MODE,
     assign_roles,
     comparable_settings,
     display_names,
@@ -46,7 +47,7 @@ from p2pfl.simulation.network.limits import LIMIT_SETTINGS
 from p2pfl.telemetry.run_folder.roster import Roster
 
 _NETWORK_MODEL_SETTINGS = ("step_s", "latency", "bandwidth", *LIMIT_SETTINGS, "loss_rate", "churn", "participation")
-_IRRELEVANT_TO_BASELINES = {"topology", "mixing", *_NETWORK_MODEL_SETTINGS, *AVERAGING_SETTINGS, *ATTACK_SETTINGS}
+_IRRELEVANT_TO_BASELINES = {"topology", "mixing", MODE, *_NETWORK_MODEL_SETTINGS, *AVERAGING_SETTINGS, *ATTACK_SETTINGS}
 _MIN_RANKED_TOPOLOGIES = 3  # topologies needed for a meaningful rank correlation
 
 

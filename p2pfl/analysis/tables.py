@@ -12,7 +12,7 @@ from p2pfl.analysis.formats.latex import escape as escape
 from p2pfl.analysis.formats.latex import to_latex as to_latex
 from p2pfl.analysis.formats.numbers import format_cell, format_p_value, format_signed
 from p2pfl.analysis.formats.numbers import is_number as is_number
-from p2pfl.analysis.loading.interface import Measured
+from p2pfl.analysis.loading.interface import Measured, is_on_lan, is_simulated
 from p2pfl.analysis.ranking import RANKING_METRICS
 from p2pfl.analysis.statistics import mean_std
 from p2pfl.errors import DataError
@@ -174,8 +174,11 @@ def comparison_table(study: "Study", target: float | None = None) -> "pd.DataFra
     rows = []
     any_failed = bool(study.lost) or any(group.failed for group in study.groups)
     any_missing = bool(study.missing) or any(group.missing for group in study.groups)
+    any_on_lan = any(map(is_on_lan, study.runs))
     for group in study.groups:
         run_metrics = [final_metrics(run, group.curves[seeds], target) for seeds, run in group.runs.items()]
+        if any_on_lan and target is not None and is_simulated(group.first):  # it would be the simulator's speed
+            run_metrics = [metrics | {"to_wall_s": math.nan} for metrics in run_metrics]
         row: dict[str, Any] = {study.compared: group.label, **dict(zip(study.within, group.within, strict=True))}
         if study.best is not None:
             row[study.best.setting] = group.at

@@ -42,7 +42,7 @@ def test_curves_and_target_use_the_models_that_exist_at_each_moment(clock, cost)
     reached = moments[accuracies(moments).mean(axis=1) >= 0.4 - 1e-9][0]
     costs = measures.cost_to_target(curve, 0.4)
     assert (costs[cost], costs["rounds"]) == (pytest.approx(reached, rel=0.05), pytest.approx(4))
-    assert cost in choose_x_axes([curve], use_wall_time=True)[0]
+    assert cost in choose_x_axes([curve], runs=[])[0]
 
 
 @pytest.mark.slow

@@ -4,7 +4,7 @@ import os
 from collections.abc import Mapping
 from pathlib import Path
 
-from p2pfl.analysis.loading.interface import Measured
+from p2pfl.analysis.loading.interface import Measured, is_on_lan
 from p2pfl.command_lines import command_line, setting_arguments
 from p2pfl.recipe.recipe import Recipe
 from p2pfl.recipe.relative_paths import PATH_SETTINGS
@@ -29,7 +29,16 @@ def rerun_command(run: Measured, changes: Mapping[str, Setting]) -> str | None:
         return None
     if (folder / ROUNDS_FILE).exists():
         return _simulate_command(run, folder, changes) if _is_repeatable(run) else None
+    if is_on_lan(run):
+        return _sweep_command(folder, changes) if changes and _is_repeatable(run) else None
     return _start_command(run.recipe, folder, changes)
+
+
+def _sweep_command(folder: Path, changes: Mapping[str, Setting]) -> str:
+    """Return the command that repeats a run on the LAN, in a new folder beside that of its sweep."""
+    sweep = folder.parent if folder.parent.name not in ("", "..") else folder.resolve().parent
+    out = f"{sweep}-{folder.resolve().name}"
+    return command_line("sweep", folder / RECIPE_FILE, "--on", "lan", *setting_arguments(changes), "--out", out)
 
 
 def _simulate_command(run: Measured, folder: Path, changes: Mapping[str, Setting]) -> str:
@@ -39,11 +48,11 @@ def _simulate_command(run: Measured, folder: Path, changes: Mapping[str, Setting
 
 
 def _is_repeatable(run: Measured) -> bool:
-    """Return whether the recipe of a simulation names all of its inputs, and its files exist."""
+    """Return whether the recipe of a simulation or a run on the LAN names all of its inputs, and its files exist."""
     recipe = run.recipe
     values = {name: str(getattr(recipe, name)) for name in PATH_SETTINGS}
-    if recipe.clients and recipe.data == "own":
-        del values["data"]  # the clients' files are the data
+    if recipe.data == "own" and (recipe.clients or is_on_lan(run)):
+        del values["data"]  # the clients' files are the data, or the machines have it
     if any(value == "own" or is_in_memory_name(value) or value.startswith("__main__:") for value in values.values()):
         return False
     for name, digest in run.summary.get("identity", {}).items():

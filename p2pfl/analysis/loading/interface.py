@@ -1,11 +1,12 @@
 """Defines the interface through which the analysis reads a run's tables, peers and topology."""
 
-from collections.abc import Hashable, Mapping
+from collections.abc import Hashable, Iterable, Mapping
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Protocol
 
 from p2pfl.errors import DataError, TopologyError
 from p2pfl.storage.run_layout import ROUNDS_FILE, TOPOLOGY_FILE
+from p2pfl.telemetry.run_folder.machines import describe_shared_machines, read_machines
 from p2pfl.types import seat_order
 
 if TYPE_CHECKING:
@@ -127,6 +128,17 @@ def schedule_of(run: Measured) -> "Schedule | None":
 def is_simulated(run: Measured) -> bool:
     """Return whether a run was simulated, in which case its summary names a simulation engine."""
     return run.summary.get("engine") is not None
+
+
+def is_on_lan(run: Measured) -> bool:
+    """Return whether a run belongs to a sweep on the LAN."""
+    return bool(read_machines(getattr(run, "folder", None), run.summary))
+
+
+def shared_machines_note(runs: Iterable[Measured]) -> str:
+    """Return the caveat on the wall-clock times of runs in which peers shared a machine, or an empty string."""
+    live_runs = [run for run in runs if not is_simulated(run)]
+    return describe_shared_machines(read_machines(None, run.summary) for run in live_runs)
 
 
 def peers_of(run: Measured) -> int:

@@ -8,7 +8,7 @@ import numpy as np
 
 from p2pfl.analysis import tables
 from p2pfl.analysis.group import describe_sample_sizes, nan_mean
-from p2pfl.analysis.loading.interface import is_simulated
+from p2pfl.analysis.loading.interface import Measured, is_on_lan
 from p2pfl.analysis.plots import curves, custom_metrics, final_results, style, suboptimality, x_axes
 from p2pfl.analysis.plots.style import CaptionedFigure
 from p2pfl.analysis.study import RunGroup, Study
@@ -51,7 +51,8 @@ def plot_block(study: Study, groups: Sequence[RunGroup], description: str) -> li
     groups_by_label = {legend_label(study, group): group for group in groups}
     means = {label: group.mean for label, group in groups_by_label.items()}
     stds = {label: group.std for label, group in groups_by_label.items()}
-    costs, cost_note = x_axes.choose_x_axes(list(means.values()), use_wall_time=not is_simulated(groups[0].first))
+    block_runs = [run for group in groups for run in group.runs.values()]
+    costs, cost_note = x_axes.choose_x_axes(list(means.values()), block_runs)
     line_styles = group_line_styles(study)
     lines = {label: line_styles[group.label] for label, group in groups_by_label.items()}
     sizes = describe_sample_sizes(groups)
@@ -95,7 +96,7 @@ def plot_block(study: Study, groups: Sequence[RunGroup], description: str) -> li
     figures += suboptimality.plot_suboptimality(
         means, costs=costs, suffix=suffix, caption_suffix=caption_suffix, bands=bands, stds=stds, lines=lines
     )
-    figures += _plot_distances(means, stds, lines, is_simulated(groups[0].first), (suffix, caption_suffix, bands))
+    figures += _plot_distances(means, stds, lines, block_runs, (suffix, caption_suffix, bands))
     runs = {label: group.runs.values() for label, group in groups_by_label.items()}
     figures += custom_metrics.plot_custom_metrics(
         runs, means, costs=costs, bands=bands, suffix=suffix, caption_suffix=caption_suffix, lines=lines
@@ -113,10 +114,12 @@ def plot_block(study: Study, groups: Sequence[RunGroup], description: str) -> li
             figure = final_results.plot_against_noise_floor(points, lines)
         except DataError:  # no topology in this block has a noise floor
             return figures
-        caption = (
-            f"Measured results versus the noise floor predicted before training{caption_suffix}. The topologies would "
-            "lie on the gray line if local training caused the same model drift per round on all of them."
-        )
+        caption = f"Measured results versus the noise floor predicted before training{caption_suffix}."
+        if any(floor > 0 and distance > 0 for floor, distance, _ in points.values()):
+            caption += (
+                " The topologies would lie on the gray line if local training caused the same model drift per round on "
+                "all of them."
+            )
         figures.append(CaptionedFigure(f"prediction{suffix}", caption, figure))
     return figures
 
@@ -125,30 +128,31 @@ def _plot_distances(
     means: Mapping[str, "pd.DataFrame"],
     stds: Mapping[str, "pd.DataFrame"],
     lines: Mapping[str, Mapping[str, Any]],
-    simulated: bool,
+    runs: Sequence[Measured],
     texts: tuple[str, str, str],
 ) -> list[CaptionedFigure]:
     """Plot the consensus distance of several groups, or return no figure if all models are identical.
 
-    Live runs measure the consensus distance only at the end, so their neighbor distance is plotted instead.
+    Live runs measure the consensus distance at most at the end, so their neighbor distance is plotted instead.
 
     Args:
         texts: The file name suffix, the caption text for the block, and the caption text for the bands.
     """
     suffix, caption_suffix, bands = texts
     differing = curves.apart(means)
-    if not any((mean["consensus_distance"] > 0).any() for mean in differing.values()):
+    is_unknown = all(map(is_on_lan, runs)) and any((mean["neighbor_distance"] > 0).any() for mean in means.values())
+    if not is_unknown and not any((mean["consensus_distance"] > 0).any() for mean in differing.values()):
         return []
     column = "consensus_distance"
     caption = "Consensus distance after averaging"
     omitted_note = ""
-    if max(mean[column].count() for mean in means.values()) < 2 <= max(map(len, means.values())):
+    if is_unknown or max(mean[column].count() for mean in means.values()) < 2 <= max(map(len, means.values())):
         column = "neighbor_distance"
         caption = "Mean squared distance between neighbors' models before averaging"
         differing = dict(means)
     elif identical := [label for label, mean in means.items() if label not in differing and mean[column].notna().any()]:
         omitted_note = f" Not shown because all models are identical: {', '.join(identical)}."
-    costs, cost_note = x_axes.choose_x_axes(list(differing.values()), use_wall_time=not simulated)
+    costs, cost_note = x_axes.choose_x_axes(list(differing.values()), runs)
     figure = curves.plot_curves(means, column, costs, stds, lines=lines)
     return [
         CaptionedFigure(f"consensus{suffix}", f"{caption}{caption_suffix}.{omitted_note}{cost_note}{bands}", figure)

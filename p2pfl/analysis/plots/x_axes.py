@@ -5,6 +5,7 @@ from typing import TYPE_CHECKING
 
 import numpy as np
 
+from p2pfl.analysis.loading.interface import Measured, is_simulated, shared_machines_note
 from p2pfl.analysis.loading.time_axis import axis_columns
 from p2pfl.printable import format_names
 
@@ -22,12 +23,12 @@ _LINEARITY_TOLERANCE = 0.05  # a cost within this fraction of its total from a s
 _KILOBYTE_THRESHOLD_MB = 0.1  # smaller amounts are reported in kB
 
 
-def choose_x_axes(curves: "list[pd.DataFrame]", use_wall_time: bool) -> tuple[list[str], str]:
-    """Return the costs to use as x-axes, and a caption sentence for the costs that are constant per round.
+def choose_x_axes(curves: "list[pd.DataFrame]", runs: Sequence[Measured]) -> tuple[list[str], str]:
+    """Return the costs to use as x-axes, and the caption's sentences on constant costs and on shared machines.
 
     A cost that is constant per round gets no panel, because the panel would duplicate the plot against rounds.
     """
-    costs = available_costs(curves, use_wall_time)
+    costs = available_costs(curves, use_wall_time=not any(map(is_simulated, runs)))
     if all(curve["steps"].max() > 0 for curve in curves):
         costs.insert(1, "steps")
     constant_costs = constant_round_costs(curves, costs)
@@ -42,6 +43,8 @@ def choose_x_axes(curves: "list[pd.DataFrame]", use_wall_time: bool) -> tuple[li
         templates["bytes"] = "{:.3g} kB of traffic per peer"
     amounts = [templates[cost].format(value) for cost, value in constant_costs.items()]
     note = f" Each round required {format_names(amounts, conjunction='and')}." if amounts else ""
+    if "wall_s" in costs and (caveat := shared_machines_note(runs)):
+        note += f" {caveat}"
     return [cost for cost in costs if cost not in constant_costs], note
 
 

@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING, Any
 from p2pfl.analysis import measures, overview, tables
 from p2pfl.analysis.diagnosis.headline import shareable_lines
 from p2pfl.analysis.group import describe_sample_sizes
-from p2pfl.analysis.loading.interface import is_simulated, peers_of
+from p2pfl.analysis.loading.interface import is_on_lan, is_simulated, peers_of, shared_machines_note
 from p2pfl.analysis.missing_records import describe_missing_records
 from p2pfl.analysis.plots.style import CaptionedFigure
 from p2pfl.analysis.repetitions import REPETITIONS_NOTE
@@ -73,6 +73,8 @@ def of_run(
         interactive: The interactive views to embed, from `page.standalone`.
     """
     notes = [] if overview.has_saved_scores(run) else ["The scores below are the last that the run measured."]
+    if caveat := shared_machines_note([run]):
+        notes.append(caveat)
     missing = [note] if (note := describe_missing_records([run])) else []
     scores = _score_tables(run.outcome)
     curves = [captioned for captioned in drawn if captioned.name not in _NETWORK_FIGURES]
@@ -198,7 +200,8 @@ def of_study(
     lead = f"{len(folders)} runs: {_describe_task(study.groups[0].first)}, {rounds} rounds. Means over {sizes}."
     has_accuracy = study.ranking_metric == "accuracy"
     target_note = f"{tables.describe_target(target)}." if target is not None and has_accuracy else ""
-    text = [line for line in (target_note, *absent, *reference_lines(study), *study_notes(study)) if line]
+    time_note = shared_machines_note(study.runs)
+    text = [line for line in (target_note, *absent, *reference_lines(study), *study_notes(study), time_note) if line]
     summary_tables = [
         for_display(
             tables.format_comparison(table, labels, tables.main_columns(study)),
@@ -252,8 +255,9 @@ def of_study(
 
 
 def _describe_task(run: "Measured") -> str:
-    """Return the name of a run's model and, for a simulation, its dataset. Live peers do not disclose theirs."""
-    return f"{run.recipe.model} on {run.recipe.data}" if is_simulated(run) else run.recipe.model
+    """Return the names of a run's model and dataset. Live peers do not disclose their own data."""
+    has_named_data = is_simulated(run) or (is_on_lan(run) and run.recipe.data != "own")
+    return f"{run.recipe.model} on {run.recipe.data}" if has_named_data else run.recipe.model
 
 
 def _settings_with_help(run: "Measured") -> dict[str, str]:

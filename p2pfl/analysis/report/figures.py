@@ -8,7 +8,16 @@ import numpy as np
 import numpy.typing as npt
 
 from p2pfl.analysis import consensus, measures
-from p2pfl.analysis.loading.interface import Measured, is_simulated, members, peers_of, schedule_of, topology_label
+from p2pfl.analysis.loading.interface import (
+    Measured,
+    is_on_lan,
+    is_simulated,
+    members,
+    peers_of,
+    schedule_of,
+    shared_machines_note,
+    topology_label,
+)
 from p2pfl.analysis.loading.mixing import (
     averages_exactly,
     has_constant_members,
@@ -55,7 +64,7 @@ _DISTANCE_CAPTIONS = {
 
 def plot_run(run: Measured, curve: "pd.DataFrame") -> list[CaptionedFigure]:
     """Plot all figures that mean something for a single run, given its per-round metrics from `measures.curves`."""
-    costs, cost_note = x_axes.choose_x_axes([curve], use_wall_time=not is_simulated(run))
+    costs, cost_note = x_axes.choose_x_axes([curve], [run])
     label, saved = short_name(topology_label(run)), run.outcome.model
     notes = _describe_attendance(run) + cost_note
     if run.outcome.end == "diverged":
@@ -71,8 +80,13 @@ def plot_run(run: Measured, curve: "pd.DataFrame") -> list[CaptionedFigure]:
             {label: [run]}, {label: curves.with_missed_rounds(curve)}, costs=costs, saved=saved
         ),
     ]
-    missing = describe_missing_records([run])
-    return [*(add_note(captioned, missing) for captioned in figures), *of_network(run)]
+    return [*_add_caveats(figures, describe_missing_records([run]), [run]), *of_network(run)]
+
+
+def _add_caveats(figures: list[CaptionedFigure], missing: str, runs: Iterable[Measured]) -> list[CaptionedFigure]:
+    """Print the missing records on every figure, and the shared machines on those whose captions mention them."""
+    shared = shared_machines_note(runs)
+    return [add_note(each, missing or (shared if shared in each.caption else "")) for each in figures]
 
 
 def _plot_test_scores(run: Measured, curve: "pd.DataFrame", costs: list[str], notes: str) -> list[CaptionedFigure]:
@@ -119,7 +133,8 @@ def _plot_distances(run: Measured, curve: "pd.DataFrame") -> list[CaptionedFigur
     is_exact = averages_exactly(run) and is_plain_averaging(run)
     if is_exact and peers_of(run) == 2:  # their models are identical after every round
         return []
-    predicted = None if is_exact else consensus.predicted_distance_for_run(run, curve)
+    is_comparable = not is_exact and not is_on_lan(run)  # a sweep on the LAN cannot measure the consensus distance
+    predicted = consensus.predicted_distance_for_run(run, curve) if is_comparable else None
     lines = curves.distance_lines(curve, predicted)
     if not lines:
         return []
@@ -233,7 +248,7 @@ def plot_study(study: Study) -> dict[str, list[CaptionedFigure]]:
         figures[description] = plot_block(study, groups, description)
     if setting_figures := setting_sweeps.plot_numeric_settings(study, group_line_styles(study)):
         figures = {NUMBERS: setting_figures} | figures
-    return {key: [add_note(each, study.missing_records_note) for each in plots] for key, plots in figures.items()}
+    return {key: _add_caveats(plots, study.missing_records_note, study.runs) for key, plots in figures.items()}
 
 
 def of_groups(study: Study) -> dict[str, list[CaptionedFigure]]:

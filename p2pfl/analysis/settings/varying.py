@@ -6,7 +6,7 @@ from typing import Any
 
 import msgspec
 
-from p2pfl.analysis.loading.interface import Measured, peers_of, repetition_of, topology_label
+from p2pfl.analysis.loading.interface import Measured, is_on_lan, is_simulated, peers_of, repetition_of, topology_label
 from p2pfl.analysis.settings.display_labels import short_names
 from p2pfl.analysis.settings.input_labels import label_inputs
 from p2pfl.analysis.settings.swept_baselines import label_baselines
@@ -17,6 +17,7 @@ from p2pfl.specs import did_you_mean_suffix, plugins
 from p2pfl.telemetry.run_folder.roster import Roster, is_repetition_setting
 from p2pfl.telemetry.run_folder.sweep_record import read_record
 
+MODE = "mode"  # the "setting" that tells a sweep on the LAN from its simulation
 SEEDS = ("seed", "data_seed", "init_seed", "topology_seed")
 # Settings that affect how a run is executed but not its results. Timeouts are not listed, because they determine which
 # models arrive in time.
@@ -69,6 +70,9 @@ def label_settings(
             baselines.append(entry)
         else:
             others.append(entry)
+    if any(map(is_on_lan, runs)) and any(map(is_simulated, runs)):
+        for run, entry in zip(runs, settings, strict=True):
+            entry[MODE] = "lan" if is_on_lan(run) or "peer" in run.summary else "simulation"
     _ignore_algorithm_topologies(others)
     label_inputs(runs, seeds, settings)
     label_baselines(baselines, others, roles)

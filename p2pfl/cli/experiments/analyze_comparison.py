@@ -56,6 +56,7 @@ def compare_runs(
 ) -> dict[str, Any]:
     """Print and write the comparison of several runs, and return it for the JSON output."""
     from p2pfl.analysis import missing_records, tables
+    from p2pfl.analysis.loading.interface import shared_machines_note
     from p2pfl.analysis.repetitions import REPETITIONS_NOTE
     from p2pfl.analysis.report import compose
     from p2pfl.analysis.report.lead import leads_to_json
@@ -107,6 +108,7 @@ def compare_runs(
         "leads": leads_to_json(overviews[0].study, overviews[0].leads),
         "absent": found.roster.to_json(),
         "missing_records": missing_records.missing_records_to_json(runs),
+        "shared_machines": shared_machines_note(runs) or None,
         "is_complete": study.is_complete,
         "runs": len(runs),
         **exported,
@@ -183,6 +185,7 @@ def _block_settings(study: "Study", values: tuple[Any, ...]) -> dict[str, Any]:
 
 def print_comparison(console: Console, comparison: ComparisonTables, with_tests: bool = True) -> None:
     from p2pfl.analysis import tables
+    from p2pfl.analysis.loading.interface import shared_machines_note
     from p2pfl.analysis.report import compose
 
     study, labels = comparison.study, comparison.labels
@@ -203,6 +206,8 @@ def print_comparison(console: Console, comparison: ComparisonTables, with_tests:
             for_display(tables.format_comparison(comparison.groups, labels, tables.TO_TARGET), study.names),
             len(labels),
         )
+        if caveat := shared_machines_note(study.runs):
+            console.print(Text(caveat))
     if with_tests and len(comparison.tests):
         metric = study.ranking_metric.replace("_", " ")
         heading = f"Difference in mean {metric} from the {study.best_adjective} group, paired by seed"

@@ -88,3 +88,5 @@ def print_run_summary(console: Console, run: "Run", summary: dict[str, Any]) -> 
     printing.print_line(console, printable(overview.title(run)), style="bold")
     if rows := select_key_rows(run.outcome, summary):
         printing.print_line(console, format_columns(("", printable(name), printable(text)) for name, text in rows))
+    if summary["shared_machines"] and (summary["to_target"] or {}).get("wall_s"):
+        printing.print_prose(console, summary["shared_machines"])
