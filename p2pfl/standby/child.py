@@ -1,4 +1,4 @@
-"""Contains the entry points of a standby machine's child processes, which alone import PyTorch and the owner's code."""
+"""Contains the entry point of a run's child process, which imports PyTorch and the owner's code."""
 
 import os
 import sys
@@ -16,7 +16,6 @@ from p2pfl.runtime.opened_files import skip_import_records
 from p2pfl.runtime.processes import describe_exception, read_messages
 from p2pfl.standby.child_messages import PULSE_INTERVAL_S, ChildEnded, FromChild, Pulse, RunJob
 from p2pfl.standby.recording import failure_of
-from p2pfl.standby.terms import Terms
 from p2pfl.telemetry.streams import escape_streams
 
 
@@ -34,7 +33,7 @@ def run_peers(pipe: Connection) -> None:
             send(Pulse())
             time.sleep(PULSE_INTERVAL_S)
 
-    job = msgspec.msgpack.decode(_start(pipe), type=RunJob)
+    job = msgspec.msgpack.decode(read_first_message(pipe), type=RunJob)
     threading.Thread(target=send_pulses, name="p2pfl-pulse", daemon=True).start()
     try:
         import_with_torch("p2pfl.standby.hosted_peers")
@@ -42,26 +41,13 @@ def run_peers(pipe: Connection) -> None:
 
         send(HostedPeers(job, send).run(pipe))
     except (Exception, SystemExit) as error:  # the owner's code can raise anything
-        send(_ended_by(error, job.terms))
+        project = None if job.terms.project is None else Path(job.terms.project)
+        send(ChildEnded(failure_of(error, project), describe_error(error)))
     sys.stdout.flush()
     os._exit(0)  # PyTorch's normal shutdown takes a second or more
 
 
-@skip_import_records()
-def check_data(pipe: Connection) -> None:
-    """Read `Terms` from the pipe, and answer with a description of the owner's data, or with why it is refused."""
-    terms = msgspec.msgpack.decode(_start(pipe), type=Terms)
-    try:
-        from p2pfl.standby.own_data import check_own_data
-
-        ended = ChildEnded(text=check_own_data(terms))
-    except (Exception, SystemExit) as error:  # as in `run_peers`
-        ended = _ended_by(error, terms)
-    pipe.send_bytes(msgspec.msgpack.encode(ended))
-    os._exit(0)
-
-
-def _start(pipe: Connection) -> bytes:
+def read_first_message(pipe: Connection) -> bytes:
     """Prepare the output streams, and return the parent's first message."""
     escape_streams()
     os.dup2(sys.stderr.fileno(), sys.stdout.fileno())  # keep the prints of the owner's code out of --json
@@ -71,6 +57,7 @@ def _start(pipe: Connection) -> bytes:
     return message
 
 
-def _ended_by(error: BaseException, terms: Terms) -> ChildEnded:
+def describe_error(error: BaseException) -> str:
+    """Return the message of an exception, for the owner."""
     text = str(error) if isinstance(error, P2pflError) else describe_exception(error)
-    return ChildEnded(failure_of(error, None if terms.project is None else Path(terms.project)), text[:2000])
+    return text[:2000]

@@ -40,6 +40,13 @@ from p2pfl.types import Setting
 _START_TIMEOUT_S = 600.0  # another machine may have to download the dataset first
 
 
+class _BuiltinDataBuilder(LearnerBuilder):
+    """A builder that uses a built-in dataset as a simulation does. All peers have it, so they agree on no schema."""
+
+    def apply_schema(self, *arguments: object, **options: object) -> None:
+        self.disable_schema()
+
+
 class HostedPeers:
     """The peers that one machine runs in one run. They share an event loop, and the first failure stops them all."""
 
@@ -167,7 +174,8 @@ class HostedPeers:
     def _create_builder(self, seat: int, model: str) -> LearnerBuilder:
         terms = self._job.terms
         metrics = [self._in_project(function) for function in self._spec.metrics]
-        return LearnerBuilder(
+        builder_type = LearnerBuilder if terms.has_own_data else _BuiltinDataBuilder
+        return builder_type(
             data=self._data,
             part=None if terms.has_own_data else (seat + 1, self._spec.peers),
             options=read_options(terms.read_settings),

@@ -7,16 +7,13 @@ from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from pathlib import Path
 
-import msgspec
-
-from p2pfl.errors import Denied, UsageError
+from p2pfl.errors import Denied
 from p2pfl.grid.node.node import GridNode
 from p2pfl.printable import pluralize
-from p2pfl.runtime.processes import start_interpreter, stop_children
+from p2pfl.runtime.malloc_trim import MemoryTrimmer
 from p2pfl.specs import parse_name
 from p2pfl.specs.dataset_names import CHATS, HEART, SPOKEN_DIGITS
-from p2pfl.standby.child import check_data
-from p2pfl.standby.child_messages import ChildEnded, RunJob
+from p2pfl.standby.child_messages import RunJob
 from p2pfl.standby.messages import (
     OWN_DATA,
     DescribeMachine,
@@ -42,22 +39,6 @@ _SHOWN_SETTINGS = ("model", "topology", "algorithm", "rounds", "seed")
 _RESERVATION_S = 15.0  # after a run, so that another submitter does not get between the runs of a sweep
 
 
-def describe_own_data(terms: Terms) -> str:
-    """Check the owner's data in a child process, and return a line that describes it, or raise `UsageError`."""
-    child = start_interpreter(check_data, environment={})
-    try:
-        child.send(msgspec.msgpack.encode(terms))
-        answer = child.receive()
-    finally:
-        stop_children([child], 0.0)
-    if answer is None:
-        raise UsageError(f"the process that was reading {terms.data} was killed. Check that it fits in memory.")
-    ended = msgspec.msgpack.decode(answer, type=ChildEnded)
-    if ended.failure is not None:
-        raise UsageError(ended.text)
-    return ended.text
-
-
 @asynccontextmanager
 async def standby_service(terms: Terms, node: GridNode) -> AsyncIterator[None]:
     """Accept runs on a node while the context is open, and stop the run in progress when it exits."""
@@ -80,6 +61,7 @@ class StandbyMachine:
         self._reserved_until = 0.0
         self._durations: deque[tuple[float, float]] = deque()  # the end time and the seconds of recent runs
         self._is_closed = False
+        self._trimmer = MemoryTrimmer()
         node.register_handler(DescribeMachine, self._describe)
         node.register_handler(StartSweepRun, self._start)
         node.register_handler(FindSweepRun, self._find)
@@ -105,9 +87,6 @@ class StandbyMachine:
         code = ProjectCode()
         if terms.project is not None:
             code = await asyncio.to_thread(read_project_code, Path(terms.project))
-        run = self._run
-        is_running = run is not None and run.end is None
-        is_reserved = is_running or time.monotonic() < self._reserved_until
         offer = Offer(
             release=installed_version(),
             max_peers=terms.max_peers,
@@ -115,10 +94,23 @@ class StandbyMachine:
             columns=hash_columns(terms.read_settings),
             code=code,
             obstacle=self._find_obstacle(left_bytes),
-            user=run.job.submitter_name if run and is_reserved and run.job.submitter != caller else "",
-            run=run.job.request.id if run and is_running and run.job.submitter == caller else None,
+            user=self._other_user(caller),
+            run=self._active_run_of(caller),
         )
         return offer, left_bytes
+
+    def _other_user(self, caller: PeerId) -> str:
+        run = self._run
+        if run is None or run.job.submitter == caller:
+            return ""
+        is_reserved = run.end is None or time.monotonic() < self._reserved_until
+        return run.job.submitter_name if is_reserved else ""
+
+    def _active_run_of(self, caller: PeerId) -> str | None:
+        run = self._run
+        if run is None or run.end is not None or run.job.submitter != caller:
+            return None
+        return run.job.request.id
 
     def _check_submitter(self, caller: PeerId) -> None:
         if self._terms.submitters and caller not in self._terms.submitters:
@@ -142,7 +134,7 @@ class StandbyMachine:
         offer, left_bytes = await self._make_offer(caller)
         if StoredRun.find(self._folder, request.id) is not None:
             return
-        if problem := find_misfit(offer, request.spec) or self._find_local_problem(request):
+        if problem := find_misfit(offer, request.spec) or self._find_local_misfit(request):
             raise Denied("not allowed", problem)
         if offer.user or offer.run:
             raise Denied("not ready", f"it is in use by {offer.user or 'an earlier run'}")
@@ -169,7 +161,7 @@ class StandbyMachine:
         self._reserved_until = float("inf")
         self._supervision = asyncio.create_task(self._supervise(self._run))
 
-    def _find_local_problem(self, request: StartSweepRun) -> str:
+    def _find_local_misfit(self, request: StartSweepRun) -> str:
         if len(request.seats) > self._terms.max_peers:
             return f"its owner allows {pluralize(self._terms.max_peers, 'peer')}"
         if len(set(request.seats)) < len(request.seats) or max(request.seats) >= request.spec.peers:
@@ -186,6 +178,7 @@ class StandbyMachine:
         now = time.monotonic()
         self._durations.append((now, now - start_time))
         self._reserved_until = min(self._reserved_until, now + _RESERVATION_S)
+        self._trimmer.trim()
         if end.failure is None:
             self._node.info(f"finished in {now - start_time:.1f} s: {job.folder}")
         else:
@@ -197,13 +190,12 @@ class StandbyMachine:
 
     async def _fetch(self, caller: PeerId, request: FetchRecord) -> RecordPart:
         self._check_submitter(caller)
-        run = self._latest_run(request.id)
-        stored = StoredRun.find(self._folder, request.id) if run is None else run.stored
-        if stored is None or caller != (stored.read_submitter() if run is None else run.job.submitter):
+        if (run := self._latest_run(request.id)) is not None and run.job.submitter == caller:
+            return run.stored.read_part(request.offset, run.end)
+        stored = StoredRun.find(self._folder, request.id)
+        if stored is None or stored.read_submitter() != caller:
             raise Denied("not allowed", "it has no such run of this member")
-        end = stored.read_end() if run is None else run.end
-        lines = stored.read_lines(request.offset)
-        return RecordPart(lines) if lines or end is None else RecordPart(b"", True, end.failure)
+        return stored.read_part(request.offset, stored.read_end())
 
     async def _stop(self, caller: PeerId, request: StopSweepRun) -> None:
         run = self._latest_run(request.id)

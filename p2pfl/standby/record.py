@@ -1,6 +1,6 @@
 """Defines the record of a run: the fixed list of fields that a standby machine returns to the submitter.
 
-A record has one entry per line, as JSON. It names peers by their seats, and has no free text. The limits of the field
+A record has one entry per line, as JSON. It names peers by their seats, and has no messages. The limits of the field
 types are checked when a line is decoded.
 """
 
@@ -11,14 +11,14 @@ from msgspec import Meta
 
 from p2pfl.limits import MAX_MEMBERS
 from p2pfl.protocol.messages.fields import Count, Seconds, Settings, ShortText, Size
-from p2pfl.telemetry.run_folder.endings import End, EndReason
+from p2pfl.telemetry.run_folder.endings import EndReason
 from p2pfl.telemetry.run_folder.outcome import ModelKind
 
 MAX_RECORD_BYTES = 1 << 28  # of one machine in one run
 MAX_PART_BYTES = 60_000  # of the lines in one response, which then fits in a control message
 MAX_METRICS = 64  # distinct names in one run
 MAX_LABELS = 1000
-METRIC_NAME = r"^\w[\w ./%-]{0,63}\Z"
+METRIC_NAME = r"^\w[\w -~]{0,63}\Z"
 TYPE_NAME = r"^\w{0,64}\Z"
 
 SeatIndex: TypeAlias = Annotated[int, Meta(ge=0, lt=MAX_MEMBERS)]
@@ -111,7 +111,7 @@ class LabelEntry(_Entry, frozen=True, tag="label"):
 class ResultEntry(_Entry, frozen=True, tag="result"):
     """A peer has finished, and has saved a model with these test scores. See `Outcome` and `RunTotals`."""
 
-    end: End
+    end: Literal["completed", "converged"]
     rounds: Count
     model_kind: ModelKind
     model_round: Count
@@ -176,7 +176,7 @@ def describe_failure(failure: Failure) -> str:
         return f"an exception in the project's code: {failure.error_type} in {failure.file}, line {failure.line}"
     if failure.reason_code == "diverged":
         return "training diverged"
-    return f"{failure.error_type} ({failure.reason_code}), whose message that machine has printed"
+    return f"{failure.error_type} ({failure.reason_code}). Read the message on that machine, or simulate the run"
 
 
 def encode_entry(entry: Entry) -> bytes:

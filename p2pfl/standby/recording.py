@@ -82,7 +82,7 @@ class PeerRecorder:
         assert outcome.model is not None  # a peer that has finished has a model
         return ResultEntry(
             seat=self._seat,
-            end=outcome.end,
+            end="converged" if outcome.end == "converged" else "completed",
             rounds=outcome.rounds,
             model_kind=outcome.model.kind,
             model_round=outcome.model.round,

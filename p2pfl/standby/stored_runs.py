@@ -9,7 +9,7 @@ from pathlib import Path
 
 import msgspec
 
-from p2pfl.standby.messages import RunSpec, StartSweepRun
+from p2pfl.standby.messages import RecordPart, RunSpec, StartSweepRun
 from p2pfl.standby.record import MAX_PART_BYTES, Failure
 from p2pfl.storage.files import atomic_files
 from p2pfl.types import PeerId
@@ -62,15 +62,20 @@ class StoredRun:
         except (OSError, msgspec.DecodeError):
             return ""
 
-    def read_lines(self, offset: int) -> bytes:
-        """Return as many complete lines of the record, from a byte offset, as fit in one response."""
-        try:
-            with (self.folder / RECORD_FILE).open("rb") as file:
-                file.seek(offset)
-                lines = file.read(MAX_PART_BYTES)
-        except OSError:  # the run has recorded nothing yet
-            return b""
-        return lines[: lines.rfind(b"\n") + 1]
+    def read_part(self, offset: int, end: RunEnd | None) -> RecordPart:
+        """Return as many complete lines of the record, from a byte offset, as fit in one response.
+
+        Args:
+            end: How the run has ended, or None while it is in progress.
+        """
+        lines = b""
+        with suppress(OSError), (self.folder / RECORD_FILE).open("rb") as file:  # it may have recorded nothing yet
+            file.seek(offset)
+            lines = file.read(MAX_PART_BYTES)
+        lines = lines[: lines.rfind(b"\n") + 1]
+        if lines or end is None:
+            return RecordPart(lines)
+        return RecordPart(b"", is_last=True, failure=end.failure)
 
     def read_end(self) -> RunEnd:
         """Return the end of a run that is no longer in progress. If none is stored, the machine was killed."""

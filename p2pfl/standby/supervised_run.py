@@ -2,7 +2,7 @@
 
 import asyncio
 import time
-from contextlib import suppress
+from contextlib import closing, suppress
 from pathlib import Path
 
 import msgspec
@@ -51,21 +51,28 @@ class SupervisedRun:
 
     async def run(self) -> RunEnd:
         """Run the child process until it ends or is stopped, and store and return the end."""
-        child = start_interpreter(run_peers, environment=_CHILD_ENVIRONMENT)
-        pipe = await AsyncPipe.from_connection(child.pipe)
-        pipe.send(msgspec.msgpack.encode(self.job))
-        self._last_check_time = time.time()
-        tasks = [asyncio.create_task(work) for work in (self._receive(pipe), self._watch(), self._find_run(pipe))]
         try:
-            end = await self._decision
-        finally:
-            for task in tasks:
-                task.cancel()
-            pipe.close()  # which stops the peers
-            await asyncio.to_thread(stop_children, [child])
+            await self._run_child()
+        except OSError as error:  # such as too little memory for another process
+            self.message = f"cannot start a process: {error.strerror}"
+            self._decide(Failure("error", error_type="OSError"))
+        end = self._decision.result()
         await asyncio.to_thread(self.stored.write_end, end)
         self.end = end
         return end
+
+    async def _run_child(self) -> None:
+        child = start_interpreter(run_peers, environment=_CHILD_ENVIRONMENT)
+        self._last_check_time = time.time()
+        try:
+            with closing(await AsyncPipe.from_connection(child.pipe)) as pipe:  # closing it stops the peers
+                pipe.send(msgspec.msgpack.encode(self.job))
+                tasks = [asyncio.create_task(each) for each in (self._receive(pipe), self._watch(), self._find(pipe))]
+                await self._decision
+                for task in tasks:
+                    task.cancel()
+        finally:
+            await asyncio.to_thread(stop_children, [child])
 
     def _decide(self, failure: Failure | None) -> None:
         if failure is not None and self._has_slept():  # sleep also makes a peer lose the others
@@ -85,7 +92,7 @@ class SupervisedRun:
                     self._last_message_time = time.monotonic()
                     match msgspec.msgpack.decode(encoded, type=FromChild):
                         case RecordLines(lines) if record.tell() + len(lines) > MAX_RECORD_BYTES:
-                            self.stop("disk limit")
+                            self._decide(Failure("invalid record", "invalid input"))
                         case RecordLines(lines):
                             record.write(lines)
                             record.flush()
@@ -110,7 +117,7 @@ class SupervisedRun:
             if folder_bytes(self.stored.folder) > self._allowed_bytes:
                 self.stop("disk limit")
 
-    async def _find_run(self, pipe: AsyncPipe) -> None:
+    async def _find(self, pipe: AsyncPipe) -> None:
         """Ask the machine with seat 0 for that peer's addresses, and pass them to the child."""
         request = self.job.request
         addresses: tuple[str, ...] = ()

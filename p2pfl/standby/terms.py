@@ -14,7 +14,7 @@ from p2pfl.graphs import named
 from p2pfl.recipe.read_options import read_options
 from p2pfl.recipe.settings import NetworkSettings
 from p2pfl.recipe.user_code.loading import PLUGIN_SETTINGS
-from p2pfl.specs import is_function_reference, plugins
+from p2pfl.specs import is_function_reference, parse_name, plugins
 from p2pfl.specs.dataset_names import CHATS, HEART, QUADRATIC, SPOKEN_DIGITS, TORCHVISION_NAMES
 from p2pfl.standby.messages import OWN_DATA, Offer, RunSpec
 from p2pfl.types import PeerId, Setting
@@ -23,6 +23,7 @@ CODE_SETTINGS = ("model", *PLUGIN_SETTINGS)
 _NAMES_WITH_OPTIONS = "|".join((QUADRATIC, HEART, SPOKEN_DIGITS, CHATS, *TORCHVISION_NAMES))
 _OPTION = r"(?!file=)\w+=[\w+-]*(\.[\de+-]+)?"  # a word or a number, but no path
 _BUILTIN_DATA = re.compile(rf"mnist10k|digits|({_NAMES_WITH_OPTIONS})(:{_OPTION}(,{_OPTION})*)?")
+_LARGE_DATASETS = {*TORCHVISION_NAMES} - {"mnist", "fashion-mnist", "kmnist", "usps", "cifar10", "cifar100", "svhn"}
 
 
 class Terms(msgspec.Struct, frozen=True, kw_only=True):
@@ -83,6 +84,8 @@ def find_misfit(offer: Offer, spec: RunSpec) -> str:
         return f"it has p2pfl {offer.release}, but the submitter has {spec.release}. Install the same release"
     if unknown := sorted(spec.settings.keys() - {*NetworkSettings.__struct_fields__}):
         return f"it accepts no setting {unknown[0]}"
+    if spec.settings.get("classes"):
+        return "it trains on all classes of the data. Remove --classes"
     for function in named_functions(spec):
         if function not in offer.code.functions:
             return f"its owner has not offered {function}. Start it with a project that defines this function"
@@ -98,6 +101,8 @@ def _find_data_misfit(offer: Offer, spec: RunSpec) -> str:
             return "it has no data of its own"
         if not names_builtin_data(spec.data) or offer.data not in ("", spec.data):
             return f"it offers only {offer.data or 'built-in data'}"
+        if not offer.data and parse_name(spec.data) in _LARGE_DATASETS:
+            return f"{spec.data} is a large download, which its owner must allow with --data {spec.data}"
         return ""
     if spec.data != OWN_DATA:
         return f"it offers only its own data (--data {OWN_DATA})"

@@ -1,8 +1,9 @@
 """Starts one attempt at a run on its machines, and collects their records until it ends."""
 
 import asyncio
+import math
 import time
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from typing import TypeVar
@@ -22,6 +23,7 @@ _Answer = TypeVar("_Answer")
 _POLL_INTERVAL_S = 0.1
 _SILENCE_S = 15.0  # after which a machine that does not answer is given up
 _CLOSED_AT_ONCE_S = 2.0  # the operating system closes a killed process's connections; a sleeping machine closes none
+_STOP_TIMEOUT_S = 1.0
 _CONSEQUENCES = ("lost peer", "stopped by submitter")  # causes that usually follow from another machine's failure
 
 
@@ -42,6 +44,14 @@ class MachineFailure:
         return printable(f"{placement.machine_name(self.machine)}: {text}")
 
 
+@dataclass(frozen=True)
+class AttemptEnd:
+    """The original failure of an attempt, if any. With `is_cut_off`, no machine answers, and the run goes on."""
+
+    failure: MachineFailure | None
+    is_cut_off: bool
+
+
 class LanAttempt:
     """One attempt at a run. Following it again with the same ID collects it from the start, without repeating it."""
 
@@ -53,35 +63,49 @@ class LanAttempt:
         self._spec = spec
         self._seats = seats
         self._folder = folder
+        self._last_answer_time = time.monotonic()
+        self._has_finisher = False  # whether a machine has delivered all its results
 
-    async def follow(self, is_stopped: Callable[[], bool]) -> list[MachineFailure]:
-        """Return the failures of the machines once all have ended, with the original cause first.
-
-        The first failure, or `is_stopped`, ends the run on all machines.
-        """
+    async def follow(self, is_stopped: Callable[[], bool]) -> AttemptEnd:
+        """Collect the records until all machines have ended. A failure, or `is_stopped`, ends the run everywhere."""
         tasks = [asyncio.create_task(self._follow_machine(machine)) for machine in self._seats]
-        is_stopping = False
+        failures: list[MachineFailure] = []
+        deadline = math.inf
         try:
-            while not all(task.done() for task in tasks):
+            while not all(task.done() for task in tasks) and time.monotonic() < deadline:
                 await asyncio.wait(tasks, timeout=_POLL_INTERVAL_S)
+                failures = [failure for task in tasks if task.done() and (failure := task.result())]
                 if is_stopped():
-                    await stop_run(self._node, self._id, self._seats)
+                    await self._stop()
                     break
-                if not is_stopping and any(task.done() and task.result() for task in tasks):
-                    is_stopping = True
-                    await stop_run(self._node, self._id, self._seats)
-            failures = [failure for task in tasks if task.done() and (failure := task.result())]
+                if failures and not self._is_cut_off(failures):
+                    deadline = min(deadline, time.monotonic() + _SILENCE_S + ASK_TIMEOUT_S)
+                    await self._stop(failures)  # repeatedly, since a stop can overtake the start
         finally:
             for task in tasks:
                 task.cancel()
-        return sorted(failures, key=_rank)
+        return AttemptEnd(min(failures, key=_rank, default=None), self._is_cut_off(failures))
+
+    def _is_cut_off(self, failures: Sequence[MachineFailure]) -> bool:
+        """Return whether no machine has failed other than by silence, and none has answered for a while."""
+        has_recent_answer = time.monotonic() - self._last_answer_time < _SILENCE_S / 2
+        return all(each.is_silent for each in failures) and not has_recent_answer
+
+    async def _stop(self, failures: Sequence[MachineFailure] = ()) -> None:
+        await stop_run(self._node, self._id, self._seats.keys() - {each.machine for each in failures if each.is_silent})
 
     async def _follow_machine(self, machine: PeerId) -> MachineFailure | None:
         seats = self._seats[machine]
         offset = 0
         try:
             await self._ask(machine, StartSweepRun(self._id, self._spec, seats, next(iter(self._seats))))
-            while not (part := await self._ask(machine, FetchRecord(self._id, offset))).is_last:
+            while True:
+                must_have_started = self._has_finisher
+                part = await self._ask(machine, FetchRecord(self._id, offset))
+                if part.is_last:
+                    break
+                if must_have_started and not offset and not part.lines:
+                    raise Denied("not ready", "its folder of this run was deleted")
                 offset += len(part.lines)
                 if offset > MAX_RECORD_BYTES:
                     raise ValueError("the record is too large")
@@ -95,7 +119,10 @@ class LanAttempt:
             return MachineFailure(machine, Failure("refused"), refusal.detail)
         except ValueError:
             return MachineFailure(machine, Failure("invalid record"))
-        return None if part.failure is None else MachineFailure(machine, part.failure)
+        if part.failure is not None:
+            return MachineFailure(machine, part.failure)
+        self._has_finisher = True
+        return None
 
     async def _ask(self, machine: PeerId, request: Request[_Answer]) -> _Answer:
         """Repeat a request until the machine answers, or raise `_NoAnswer`. Raise `ValueError` if it is malformed."""
@@ -105,7 +132,7 @@ class LanAttempt:
             if cause is None and not self._node.is_connected(machine):  # it has closed since the previous answer
                 cause = "killed"
             try:
-                return await self._node.ask(machine, request, timeout_s=ASK_TIMEOUT_S)
+                answer = await self._node.ask(machine, request, timeout_s=ASK_TIMEOUT_S)
             except NetworkError as error:
                 if isinstance(error.__cause__, ProtocolError):
                     raise ValueError("the response is malformed") from error
@@ -115,6 +142,9 @@ class LanAttempt:
                 cause = cause or ("killed" if waited_s < _CLOSED_AT_ONCE_S else "asleep")
                 if waited_s > _SILENCE_S:
                     raise _NoAnswer(cause) from error
+            else:
+                self._last_answer_time = time.monotonic()
+                return answer
             await asyncio.sleep(_POLL_INTERVAL_S)
 
 
@@ -130,7 +160,7 @@ async def stop_run(node: GridNode, id: str, machines: Iterable[PeerId]) -> None:
 
     async def stop(machine: PeerId) -> None:
         with suppress(P2pflError):
-            await node.ask(machine, StopSweepRun(id), timeout_s=_CLOSED_AT_ONCE_S)
+            await node.ask(machine, StopSweepRun(id), timeout_s=_STOP_TIMEOUT_S)
 
     await asyncio.gather(*map(stop, machines))
 

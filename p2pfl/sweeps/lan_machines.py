@@ -4,15 +4,14 @@ import asyncio
 import time
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
-from pathlib import Path
 
 from p2pfl.errors import Denied, NetworkError
 from p2pfl.grid.node.node import STANDBY_SEAT, GridNode
 from p2pfl.printable import pluralize, printable
 from p2pfl.standby.messages import OWN_DATA, DescribeMachine, Offer, RunSpec
-from p2pfl.standby.project_code import read_project_code
 from p2pfl.standby.record import Failure, describe_failure
 from p2pfl.standby.terms import find_misfit
+from p2pfl.sweeps.lan_settings import CodeFile
 from p2pfl.types import PeerId
 
 ASK_TIMEOUT_S = 5.0
@@ -30,24 +29,25 @@ class FoundMachine:
     offer: Offer | None
     refusal: str = ""
 
-    def find_problem(self, specs: Iterable[RunSpec], folders: Iterable[Path]) -> str:
-        """Return why the machine cannot take part in these runs now, as a clause, or an empty string.
-
-        Args:
-            folders: The submitter's folders with the code of the runs.
-        """
+    def describe_misfit(self, specs: Iterable[RunSpec], code: Iterable[CodeFile]) -> str:
+        """Return why the machine's offer does not cover these runs, as a clause, or an empty string."""
         offer = self.offer
         if offer is None:
-            return self.refusal
+            return ""
         if misfit := next(filter(None, (find_misfit(offer, spec) for spec in specs)), ""):
             return printable(misfit)
-        for folder in folders:
-            for file, digest in read_project_code(folder).digests.items():
-                if offer.code.digests.get(file, digest) != digest:
-                    return f"its {printable(file)} differs from {folder / file}. Copy the file to its project"
-        if offer.user:
-            return f"it is in use by {printable(offer.user)}"
-        return "" if offer.obstacle is None else describe_failure(Failure(offer.obstacle))
+        for file in code:
+            if not file.is_same_in(offer.code):
+                return printable(f"its {file.name} differs from {file.path} or is missing. Copy it to its project")
+        return ""
+
+    def describe_unavailability(self) -> str:
+        """Return why the machine can start no run at the moment, as a clause, or an empty string."""
+        if self.offer is None:
+            return self.refusal
+        if self.offer.user:
+            return f"it is in use by {printable(self.offer.user)}"
+        return "" if self.offer.obstacle is None else describe_failure(Failure(self.offer.obstacle))
 
 
 async def describe_machine(node: GridNode, machine: PeerId) -> FoundMachine:

@@ -1,5 +1,6 @@
 """Writes the folder of a live sweep's run from the records of its machines, which are untrusted."""
 
+import re
 from collections import Counter
 from collections.abc import Callable, Container, Sequence
 from pathlib import Path
@@ -45,6 +46,7 @@ from p2pfl.telemetry.run_folder.tables import METRICS_COLUMNS
 from p2pfl.telemetry.run_folder.writer import RunFolderSink
 from p2pfl.telemetry.version import installed_version
 
+_CHOICE = re.compile(r"[\w.:=,+-]{1,200}")
 _OTHER_FILES = (RECIPE_FILE, PARTITION_FILE, SUMMARY_FILE)
 
 
@@ -63,6 +65,8 @@ class LanRunFolder:
         self._files = RunFolderSink(Path(job.folder), warn)
         self._started: set[int] = set()
         self._settings = spec.settings
+        self._recipe = convert_types(job.settings, Recipe)
+        self._last_rounds: dict[int, RoundEntry] = {}
         self._rounds: Counter[int] = Counter()  # by seat
         self._steps: Counter[int] = Counter()
         self._metric_names: set[str] = set()
@@ -120,11 +124,15 @@ class LanRunFolder:
             open_keys = {"model", *AUTOMATIC_SETTINGS, "algorithm"} - (requested.keys() - {"model"})
             choices = {key: value for key, value in entry.choices.items() if key in open_keys}
         self._settings = requested | choices
-        if any(named_function(str(value)) for value in choices.values()) or peer_settings_error(self._settings):
+        are_builtin = all(
+            _CHOICE.fullmatch(str(value)) and not named_function(str(value)) for value in choices.values()
+        )
+        if not are_builtin or peer_settings_error(self._settings):
             raise ValueError("the choices of auto are invalid")
-        graph = {key: value for key, value in requested.items() if key == "topology"}  # needs no file or function
+        resolved = {key: value for key, value in requested.items() if key == "topology"}  # needs no file or function
+        resolved["data"] = self._spec.data
         try:
-            self._recipe = convert_types(self._job.settings | graph | choices, Recipe)
+            self._recipe = convert_types(self._job.settings | resolved | choices, Recipe)
         except UsageError as error:
             raise ValueError("the choices of auto are invalid") from error
         self._files.recipe = self._recipe
@@ -144,6 +152,17 @@ class LanRunFolder:
             self._metric_names |= entry.metrics.keys()
             if len(self._metric_names) > MAX_METRICS or not self._metric_names.isdisjoint(METRICS_COLUMNS):
                 raise ValueError("the run has too many metrics, or one with the name of a column")
+            if entry.seat in self._last_rounds and entry.round <= self._last_rounds[entry.seat].round:
+                raise ValueError("a peer's rounds are not in order")
+        if isinstance(entry, ResultEntry):
+            self._check_result(entry)
+
+    def _check_result(self, result: ResultEntry) -> None:
+        is_short = result.end == "completed" and result.rounds < self._recipe.rounds
+        if result.seat not in self._last_rounds or is_short:
+            raise ValueError("a peer has a result without its rounds")
+        if not 0 <= result.scores.get("accuracy", 0) <= 1:
+            raise ValueError("an accuracy is not a fraction")
 
     def _add(self, entry: Entry) -> None:
         peer = self._names[entry.seat]
@@ -160,6 +179,7 @@ class LanRunFolder:
                 self._files(ShareRejected(peer=peer, **fields))
             case RoundEntry():
                 self._files(RoundFinished(peer=peer, **fields))
+                self._last_rounds[entry.seat] = entry
                 self._rounds[entry.seat] += 1
                 self._steps[entry.seat] += entry.steps
                 self.round = max(self.round or 0, entry.round + 1)
@@ -188,8 +208,7 @@ class LanRunFolder:
         if epsilons := [result.epsilon for result in results if result.epsilon is not None]:
             metrics["epsilon"] = max(epsilons)
         named_as = str(self._job.settings.get("topology", self._recipe.topology))
-        has_one_model = all(result.model_kind == "common" for result in results)
-        return {
+        summary: LanSummary = {
             "version": installed_version(),
             "peers": len(results),
             "members": self._names,
@@ -208,7 +227,7 @@ class LanRunFolder:
             "metrics": metrics,
             "alone": None,
             "pooled": None,
-            "consensus_distance": 0.0 if has_one_model else None,  # the models stay on the machines
+            "consensus_distance": None,  # the models stay on the machines
             "bytes_sent": sum(result.bytes_sent for result in results),
             "bytes_received": sum(result.bytes_received for result in results),
             "control_bytes_sent": sum(result.control_bytes_sent for result in results),
@@ -218,6 +237,14 @@ class LanRunFolder:
             "folder": self._job.folder,
             "outcome": msgspec.to_builtins(outcome),
         }
+        if self._recipe.tune:  # as in a simulation, the main keys have the scores before fine-tuning
+            last = self._last_rounds.values()
+            summary["tuned"] = summary["accuracy"] or summary["loss"]
+            summary["accuracy"] = mean_and_worst(
+                [each.test_accuracy for each in last if each.test_accuracy is not None]
+            )
+            summary["loss"] = mean_and_worst([each.test_loss for each in last if each.test_loss is not None], worst=max)
+        return summary
 
     def _outcome_of(self, result: ResultEntry) -> Outcome:
         name = self._names[result.seat]

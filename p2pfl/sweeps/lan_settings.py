@@ -1,6 +1,7 @@
 """Converts a sweep's job into the run that standby machines receive, or refuses what only a simulation can do."""
 
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
+from dataclasses import dataclass
 from pathlib import Path
 
 from p2pfl.errors import UsageError
@@ -11,9 +12,13 @@ from p2pfl.recipe.read_options import READ_SETTINGS
 from p2pfl.recipe.recipe import Recipe
 from p2pfl.recipe.settings import SETTINGS, NetworkSettings
 from p2pfl.recipe.topology_writing import portable_topology
+from p2pfl.recipe.user_code.loading import import_user_function, loaded_user_modules
+from p2pfl.simulation.setup.data_split import is_quadratic
+from p2pfl.simulation.setup.dataset import with_quadratic_options
 from p2pfl.simulation.sweeps.jobs import SweepJob
 from p2pfl.specs import is_file_function_reference, plugins, split_names
-from p2pfl.standby.messages import OWN_DATA, RunSpec
+from p2pfl.standby.messages import OWN_DATA, ProjectCode, RunSpec
+from p2pfl.standby.project_code import read_project_code
 from p2pfl.standby.terms import CODE_SETTINGS, hash_columns, named_function, names_builtin_data
 from p2pfl.telemetry.version import installed_version
 from p2pfl.types import Setting
@@ -33,6 +38,9 @@ def build_run_spec(job: SweepJob) -> RunSpec:
     settings = {key: value for key, value in job.settings.items() if key in NetworkSettings.__struct_fields__}
     settings.pop("epochs" if recipe.steps else "steps", None)
     settings = {key: value for key, value in settings.items() if value or key not in ("epsilon", "noise")}
+    if is_quadratic(recipe):
+        recipe = with_quadratic_options(recipe)
+        settings["model"] = "point" if recipe.model == SETTINGS["model"].default else recipe.model
     if "topology" in settings:
         settings["topology"] = _topology_as_data(recipe)
     settings |= {key: plugins.strip_directory(str(settings[key])) for key in CODE_SETTINGS if key in settings}
@@ -47,9 +55,34 @@ def build_run_spec(job: SweepJob) -> RunSpec:
     )
 
 
-def code_folders(settings: Mapping[str, Setting]) -> set[Path]:
-    """Return the submitter's folders that contain the code which the machines will run."""
-    return {Path(function.rpartition(":")[0]).expanduser().parent for function in _functions(settings)}
+@dataclass(frozen=True)
+class CodeFile:
+    """A file of the submitter's project. A machine may lack the file unless the sweep's code has imported it."""
+
+    path: Path
+    name: str
+    digest: str
+    is_imported: bool
+
+    def is_same_in(self, code: ProjectCode) -> bool:
+        if self.name not in code.digests:
+            return not self.is_imported
+        return code.digests[self.name] == self.digest
+
+
+def read_code_files(jobs: Iterable[SweepJob]) -> list[CodeFile]:
+    """Return the files in the submitter's folders that contain the code which the machines will run."""
+    functions = sorted({function for job in jobs for function in _functions(job.settings)})
+    imported: set[Path] = set()
+    for function in functions:
+        import_user_function(function)
+        imported |= {Path(module.__file__).resolve() for module in loaded_user_modules() if module.__file__}
+    folders = dict.fromkeys(Path(function.rpartition(":")[0]).expanduser().parent for function in functions)
+    return [
+        CodeFile(folder / name, name, digest, (folder / name).resolve() in imported)
+        for folder in folders
+        for name, digest in read_project_code(folder).digests.items()
+    ]
 
 
 def _functions(settings: Mapping[str, Setting]) -> list[str]:
@@ -84,6 +117,7 @@ def _check_is_live(job: SweepJob, recipe: Recipe) -> None:
 
 def _topology_as_data(recipe: Recipe) -> str:
     """Return the recipe's topology as a built-in name, or as the edges of a file or of a function's graphs."""
+    named.check_needs_no_clients(recipe.topology)
     if named.is_custom(recipe.topology):
         topology = named.to_inline_spec(recipe.unweighted_schedule(recipe.peers))
     else:

@@ -24,15 +24,16 @@ from p2pfl.standby.terms import hash_columns
 from p2pfl.storage.files import atomic_files
 from p2pfl.storage.run_layout import SWEEP_ATTEMPT_FILE
 from p2pfl.storage.run_lock import lock_run_folder
-from p2pfl.sweeps.lan_attempt import LanAttempt, MachineFailure, stop_run
+from p2pfl.sweeps.lan_attempt import AttemptEnd, LanAttempt, stop_run
 from p2pfl.sweeps.lan_machines import FoundMachine, describe_machine, find_machines, list_machines
 from p2pfl.sweeps.lan_run_folder import LanRunFolder
-from p2pfl.sweeps.lan_settings import build_run_spec, code_folders
+from p2pfl.sweeps.lan_settings import CodeFile, build_run_spec, read_code_files
 from p2pfl.sweeps.placement import extend_placement, read_placement, write_placement
 from p2pfl.telemetry.run_folder.endings import reason_code_of
 from p2pfl.types import PeerId
 
 MAX_ATTEMPTS = 3  # at one run
+_MAX_OUTAGES = 10  # during one run, in which no machine answers
 MAX_WAIT_S = 600.0  # for a machine that is not ready
 _WAIT_INTERVAL_S = 0.5
 _PROGRESS_INTERVAL_S = 30.0
@@ -50,6 +51,7 @@ class LanSweep:
         self._placement = read_placement(folder)
         self._resources = ExitStack()
         self._has_listed = False
+        self._code: list[CodeFile] = []
         self._last_id: str | None = None  # of the attempt that has reserved the machines
         self._abandoned_ids: set[str] = set()
 
@@ -84,6 +86,7 @@ class LanSweep:
             is_data_open = False
         jobs = self._jobs_of(plans)
         peers = max(build_run_spec(job).peers for job in jobs)
+        self._code = read_code_files(jobs)
         if peers <= len(self._placement.seats):
             return plans
         machines = self._session.run_coroutine(partial(find_machines, self._session.node, peers))
@@ -102,8 +105,9 @@ class LanSweep:
         """List the machines, and assign the seats to those that fit."""
         node = self._session.node
         specs = [build_run_spec(job) for job in jobs]
-        folders = {folder for job in jobs for folder in code_folders(job.settings)}
-        problems = {machine.id: machine.find_problem(specs, folders) for machine in machines}
+        problems = {
+            each.id: each.describe_misfit(specs, self._code) or each.describe_unavailability() for each in machines
+        }
         list_machines(node.network, machines, problems, self._say)
         self._has_listed = True
         capacities = {each.id: each.offer.max_peers for each in machines if each.offer and not problems[each.id]}
@@ -136,6 +140,8 @@ class LanSweep:
 
     def run(self, jobs: Sequence[SweepJob], is_stopped: Callable[[], bool]) -> Generator[Row, None, None]:
         """Yield the row of each job that has ended. A run that an earlier call has left behind comes first."""
+        if jobs and not self._has_listed:
+            self._session.run_coroutine(partial(self._check_placed_machines, jobs))
         for job in sorted(jobs, key=lambda job: _read_attempt(job) is None):
             if is_stopped():
                 return
@@ -154,37 +160,52 @@ class LanSweep:
             if row is not None:
                 yield row
 
+    async def _check_placed_machines(self, jobs: Sequence[SweepJob]) -> None:
+        """List the machines of a sweep that continues, and raise `UsageError` if one no longer fits its runs."""
+        node = self._session.node
+        specs = [build_run_spec(job) for job in jobs]
+        placed = self._placement.machines(max(spec.peers for spec in specs))
+        machines = await asyncio.gather(*(describe_machine(node, each) for each in placed))
+        for machine in machines:
+            if misfit := machine.describe_misfit(specs, self._code):
+                raise UsageError(f"{machine.name} has seats in {self._folder}, but {misfit}.")
+        list_machines(node.network, machines, dict.fromkeys(placed, ""), self._say)
+
     async def _run_job(self, job: SweepJob, spec: RunSpec, is_stopped: Callable[[], bool]) -> Row | None:
         """Attempt a run until it has a result, and return its row, or None if the sweep was stopped."""
+        name = Path(job.folder).name
         attempts = 0
+        outages = 0
         while await self._wait_for_machines(job, spec, is_stopped):
-            attempts += 1
-            id = self._last_id = _read_attempt(job) or random_id()
+            earlier_id = _read_attempt(job)
+            id = self._last_id = earlier_id or random_id()
             _write_attempt(job, id)
             folder = LanRunFolder(job, spec, self._placement.seats[: spec.peers], self._say)
-            failures = await self._attempt(id, job, spec, folder, is_stopped)
-            if not failures and folder.has_results(range(spec.peers)):
-                if job.observed is not None:
-                    write_inputs(Path(job.folder), job.observed)
-                summary = folder.finish()
-                _write_attempt(job, None)
-                return {"folder": job.folder, "error": None, "summary": summary}
+            end = await self._attempt(id, job, spec, folder, is_stopped)
+            if folder.has_results(range(spec.peers)) and end.failure is None:
+                return _finish(job, folder)
             folder.discard()
-            if sum(each.is_silent for each in failures) < len(self._placement.machines(spec.peers)):
-                _write_attempt(job, None)  # otherwise, the submitter may be the one that was cut off
-                self._abandoned_ids.add(id)
-            if is_stopped():
-                break
-            cause = failures[0].describe(self._placement)
-            if attempts == MAX_ATTEMPTS or not failures[0].failure.is_disturbance:
-                return failed_row(job, cause, failures[0].failure.reason_code)
-            name = Path(job.folder).name
+            if is_stopped() or end.failure is None:
+                break  # the next call finds out whether the machines had finished
+            failure = end.failure.failure
+            cause = end.failure.describe(self._placement)
+            if end.is_cut_off and outages < _MAX_OUTAGES:
+                outages += 1
+                self._say(f"no machine of {name} answers. Either this machine is offline, or {cause}.")
+                continue
+            _write_attempt(job, None)
+            self._abandoned_ids.add(id)
+            if earlier_id is not None and failure.cause == "stopped by submitter":
+                continue
+            attempts += 1
+            if attempts == MAX_ATTEMPTS or not failure.is_disturbance:
+                return failed_row(job, cause, failure.reason_code)
             self._say(f"{name} was disturbed by {cause}. Repeating it (attempt {attempts + 1} of {MAX_ATTEMPTS}).")
         return None
 
     async def _attempt(
         self, id: str, job: SweepJob, spec: RunSpec, folder: LanRunFolder, is_stopped: Callable[[], bool]
-    ) -> list[MachineFailure]:
+    ) -> AttemptEnd:
         async def report_progress() -> None:
             while True:
                 await asyncio.sleep(_PROGRESS_INTERVAL_S)
@@ -211,12 +232,9 @@ class LanSweep:
         reported: set[str] = set()
         while not is_stopped():
             machines = await asyncio.gather(*(describe_machine(node, each) for each in seats))
-            problems = {each.id: await self._find_problem(each, job, spec, len(seats[each.id])) for each in machines}
+            problems = {each.id: await self._describe_wait(each, job, spec, len(seats[each.id])) for each in machines}
             waits = [f"{self._placement.machine_name(each)}: {text}" for each, text in problems.items() if text]
             if not waits:
-                if not self._has_listed:
-                    list_machines(node.network, machines, problems, self._say)
-                    self._has_listed = True
                 return True
             if time.monotonic() > deadline:
                 raise NetworkError(
@@ -230,7 +248,7 @@ class LanSweep:
             await asyncio.sleep(_WAIT_INTERVAL_S)
         return False
 
-    async def _find_problem(self, machine: FoundMachine, job: SweepJob, spec: RunSpec, peers: int) -> str:
+    async def _describe_wait(self, machine: FoundMachine, job: SweepJob, spec: RunSpec, peers: int) -> str:
         offer = machine.offer
         if offer is not None and offer.run is not None:
             if offer.run == _read_attempt(job):
@@ -240,7 +258,15 @@ class LanSweep:
             return "it is still in an earlier run"
         if offer is not None and offer.max_peers < peers:
             return f"it has {peers} seats in this sweep, but its owner now allows {offer.max_peers}"
-        return machine.find_problem([spec], code_folders(job.settings))
+        return machine.describe_misfit([spec], self._code) or machine.describe_unavailability()
+
+
+def _finish(job: SweepJob, folder: LanRunFolder) -> Row:
+    if job.observed is not None:
+        write_inputs(Path(job.folder), job.observed)
+    summary = folder.finish()
+    _write_attempt(job, None)
+    return {"folder": job.folder, "error": None, "summary": summary}
 
 
 def _sets_columns(plan: Plan) -> bool:

@@ -3,12 +3,15 @@
 python -m tests.benchmarks.lan_sweep gap      # the time per run, beside the same peers started by hand
 python -m tests.benchmarks.lan_sweep peers    # 32 peers on four machines, beside their simulation
 python -m tests.benchmarks.lan_sweep series   # 100 short runs on two machines
+python -m tests.benchmarks.lan_sweep faults   # the time until a killed or sleeping machine is named
 """
 
 import argparse
+import signal
 import tempfile
 import time
 from collections.abc import Sequence
+from contextlib import suppress
 from itertools import pairwise
 from pathlib import Path
 from statistics import median
@@ -16,7 +19,7 @@ from statistics import median
 import pandas as pd
 import psutil
 
-from tests.support.standby_hosts import Command, standby_lan
+from tests.support.standby_hosts import Command, HeldSweep, standby_lan
 
 _SHORT = ("--data", "digits", "--model", "logistic", "--alpha", "0.3", "--steps", "2", "--wait-for-all")
 _HOURS = 3600.0
@@ -77,6 +80,20 @@ def measure_series(folder: Path, runs: int = 100) -> None:
         _print_waiting(waiting)
 
 
+def measure_faults(folder: Path) -> None:
+    for cause, number in (("killed", signal.SIGKILL), ("asleep", signal.SIGSTOP)):
+        (folder / cause).mkdir()
+        with standby_lan(folder / cause, ["laptop", "a", "b"]) as machines:
+            held = HeldSweep(machines)
+            held.second.signal_machine(number)
+            start = time.monotonic()
+            held.sweep.wait_for(f"was {cause}")
+            print(f"{cause}: named after {time.monotonic() - start:.0f} s")
+            for command in (held.first, held.second):
+                with suppress(psutil.NoSuchProcess):
+                    command.signal_machine(signal.SIGKILL)
+
+
 def _print_waiting(waiting: Sequence[Command]) -> None:
     for command in waiting:
         process = psutil.Process(command.process.pid)
@@ -86,6 +103,7 @@ def _print_waiting(waiting: Sequence[Command]) -> None:
 
 def main() -> None:
     benchmarks = {"gap": measure_gap, "peers": measure_many_peers, "series": measure_series}
+    benchmarks["faults"] = measure_faults
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("benchmark", choices=benchmarks)
     with tempfile.TemporaryDirectory() as folder:

@@ -8,8 +8,8 @@ import pytest
 from p2pfl.budget.source import random_id
 from p2pfl.errors import Denied, UsageError
 from p2pfl.events import Told
-from p2pfl.standby.machine import describe_own_data
 from p2pfl.standby.messages import DescribeMachine, FetchRecord, StartSweepRun, StopSweepRun
+from p2pfl.standby.own_data import check_own_data
 from tests.support.commands import run_command
 from tests.support.standby import run_spec
 
@@ -89,10 +89,10 @@ def test_copy_of_protected_data_is_refused(lab, tmp_path, protection, monkeypatc
     table.to_csv(original, index=False)
     table.to_csv(copy, index=False)
     terms = lab.terms("a", data=str(copy), read_settings={"target": "y"})
-    assert "'y'" in describe_own_data(terms)
+    assert "'y'" in check_own_data(terms)
     if protection == "policy":
         run_command(monkeypatch, capsys, "dataset", "add", "rows", original, "--target", "y")
     else:
         run_command(monkeypatch, capsys, "privacy", "limit", original, "--epsilon", "4")
     with pytest.raises(UsageError, match=protection):
-        describe_own_data(terms)
+        check_own_data(terms)

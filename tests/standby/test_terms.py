@@ -20,7 +20,7 @@ def offer(tmp_path):
 
 def test_builtin_components_and_the_functions_of_the_project_are_accepted(offer):
     settings = {"model": "mine.py:net", "robust": "nnm+mine.py:Rule:k=2", "compressor": "quantize:bits=8"}
-    for data in ("mnist10k", "emnist:split=letters", "quadratic:noise=0.5,dimension=3"):
+    for data in ("mnist10k", "cifar10", "quadratic:noise=0.5,dimension=3"):
         assert find_misfit(offer, run_spec(settings, data=data, metrics=("mine.py:net",))) == ""
     assert find_misfit(offer, run_spec({"topology": "graph:nodes=2,edges=0-1"})) == ""
 
@@ -37,6 +37,8 @@ def test_code_that_the_project_does_not_define_is_refused(offer):
 def test_paths_and_local_settings_are_refused(offer):
     for data in ("rows.csv", "/etc", "own", "digits:load", "quadratic:file=x", "quadratic:a=b.csv", "mnist/../x"):
         assert find_misfit(offer, run_spec(data=data))
+    assert "--data food101" in find_misfit(offer, run_spec(data="food101"))
+    assert find_misfit(replace(offer, data="food101"), run_spec(data="food101")) == ""
     for topology in ("ring.toml", "cycle:files=a.toml+b.toml", "mine.py:net"):
         assert "topology" in find_misfit(offer, run_spec({"topology": topology}))
     for key in ("data", "target", "init", "out", "track", "preparation"):

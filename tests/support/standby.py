@@ -46,7 +46,6 @@ class StandbyLab(ExitStack):
         monkeypatch.setattr("p2pfl.sweeps.lan_machines._SEARCH_INTERVAL_S", 0.02)
         monkeypatch.setattr("p2pfl.sweeps.lan_machines._SETTLE_S", 0.1)
         monkeypatch.setattr("p2pfl.standby.supervised_run.start_interpreter", self._fork)
-        monkeypatch.setattr("p2pfl.standby.machine.start_interpreter", self._fork)
 
     @property
     def addresses(self) -> tuple[str, ...]:

@@ -92,3 +92,48 @@ def standby_lan(folder: Path, names: Sequence[str]) -> Iterator[list[Machine]]:
         for machine in machines[1:]:
             shutil.copytree(machines[0].folder, machine.folder)
         yield machines
+
+
+HELD_SETTINGS = {"data": "digits", "peers": 2, "alpha": 0.3, "rounds": 10, "steps": 2}
+HELD_SWEEP = (
+    *("sweep", "--on", "lan", "--out", "live", "--wait-for-all", "--model", "mine.py:net", "--grid", "seed=0,1"),
+    *(f"--{name}={value}" for name, value in HELD_SETTINGS.items()),
+)
+# While the file `hold` exists, the peer of the second run waits after its first round.
+_MODEL = """\
+import time
+from pathlib import Path
+from torch import nn, optim
+
+def sgd(parameters, lr):
+    return optim.SGD(parameters, lr=lr)
+
+class Net(nn.Linear):
+    def forward(self, x):
+        records = sorted(Path("runs").glob("*/record.jsonl"))
+        if len(records) == 2 and b'"entry":"round"' in records[1].read_bytes():
+            while Path("hold").exists():
+                Path("holding").touch()
+                time.sleep(0.05)
+        return super().forward(x.flatten(1))
+
+def net():
+    return Net(64, 10)
+"""
+
+
+class HeldSweep:
+    """A sweep of two runs on the machines a and b, which has finished one run and is in the middle of the other."""
+
+    def __init__(self, machines) -> None:
+        self.laptop, self.a, self.b = machines
+        for machine in machines:
+            (machine.folder / "mine.py").write_text(_MODEL)
+            (machine.folder / "recipe.toml").write_text('model = "mine.py:net"\noptimizer = "mine.py:sgd"\n')
+        (self.b.folder / "hold").touch()
+        self.first, self.second = self.a.stand_by(".", "--no-page"), self.b.stand_by(".", "--no-page")
+        self.sweep = self.laptop.start(*HELD_SWEEP)
+        self.sweep.wait_until((self.b.folder / "holding").exists)
+
+    def release(self) -> None:
+        (self.b.folder / "hold").unlink()

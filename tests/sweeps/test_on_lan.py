@@ -1,6 +1,9 @@
 """Tests sweeps on standby machines that run in the test's process."""
 
+import asyncio
+import errno
 import json
+import shutil
 from contextlib import asynccontextmanager
 
 import networkx as nx
@@ -10,8 +13,9 @@ import pytest
 
 import p2pfl
 from p2pfl.budget.log import open_release_log
-from p2pfl.errors import UsageError
+from p2pfl.errors import Denied, UsageError
 from p2pfl.grid.node.node import default_scientist_name
+from p2pfl.standby.machine import StandbyMachine
 from p2pfl.standby.messages import DescribeMachine, FetchRecord, Offer, ProjectCode, RecordPart, StartSweepRun
 from p2pfl.storage.keys.identities import load_or_create_identity
 from p2pfl.telemetry.version import installed_version
@@ -78,6 +82,8 @@ def test_live_run_returns_the_curves_of_its_simulation(lab):
     [
         {"algorithm": "choco", "compressor": "top-k:fraction=.3"},
         {"algorithm": "gradient-tracking", "compressor": "none", "topology": "star"},
+        {"data": "heart", "tune": 2},
+        {"data": "quadratic", "model": "mlp", "alpha": 0.0},
         {"algorithm": "fedavg", "weighting": "examples"},
         {"compressor": "quantize:bits=4", "topology": "one-peer-exponential"},
         {"optimizer": "adam", "lr": 0.1, "common_model": True},
@@ -87,7 +93,8 @@ def test_live_run_returns_the_curves_of_its_simulation(lab):
 def test_other_methods_equal_their_simulations(lab, settings):
     lab.add("a", max_peers=2)
     lab.add("b", max_peers=2)
-    _assert_equals_simulation(lab, lab.sweep(peers=4, alpha=0.5, **settings), peers=4, alpha=0.5, **settings)
+    settings = {"peers": 4, "alpha": 0.5, **settings}
+    _assert_equals_simulation(lab, lab.sweep(**settings), **settings)
 
 
 @pytest.mark.parametrize(
@@ -98,6 +105,7 @@ def test_other_methods_equal_their_simulations(lab, settings):
         ({"algorithm": "pooled"}, "pooled"),
         ({"references": ["alone"]}, "baselines"),
         ({"optimizer": "torch.optim:RMSprop"}, "no code travels"),
+        ({"topology": "stl-fw"}, "stl-fw"),
         ({"data": "rows.csv"}, "no data travels"),
     ],
 )
@@ -109,14 +117,17 @@ def test_what_only_a_simulation_can_do_is_refused_before_connecting(tmp_path, se
 
 def test_machines_that_do_not_fit_are_named_before_the_first_run(lab, tmp_path):
     own, changed = _project(tmp_path / "own"), _project(tmp_path / "changed")
-    (changed / "mine.py").write_text(_MODEL.replace("64", "32"))
-    lab.add("a", project=str(own))
+    for project, width in ((own, 64), (changed, 32)):
+        (project / "parts" / "deep").mkdir(parents=True)
+        (project / "parts/deep/sizes.py").write_text(f"WIDTH = {width}")
+    (own / "unused.py").touch()
+    lab.add("a", project=str(shutil.copytree(own, tmp_path / "copy", ignore=shutil.ignore_patterns("unused.py"))))
     lab.add("b", project=str(changed))
     lab.add("c")
     with pytest.raises(UsageError, match="needs 3 peers"):
         lab.sweep(peers=3, model=f"{own}/mine.py:net")
     assert [line.split()[0] for line in lab.lines] == ["1", "b", "c"]
-    assert "mine.py differs" in lab.lines[1]
+    assert "parts/deep/sizes.py differs" in lab.lines[1]
     assert "mine.py:net" in lab.lines[2]
     assert lab.children == []
 
@@ -155,8 +166,39 @@ def test_machines_with_their_own_tables_return_no_labels(lab, tmp_path):
     assert "a.csv" not in received
 
 
+@pytest.mark.slow
+def test_run_that_one_machine_refuses_is_stopped_on_a_machine_that_starts_it_late(lab, monkeypatch):
+    start = StandbyMachine._start
+
+    async def start_late_or_refuse(machine, caller, request):
+        if 0 in request.seats:
+            raise Denied("not ready", "it is busy")
+        await asyncio.sleep(0.3)
+        await start(machine, caller, request)
+
+    monkeypatch.setattr(StandbyMachine, "_start", start_late_or_refuse)
+    monkeypatch.setattr("p2pfl.sweeps.on_lan.MAX_ATTEMPTS", 1)
+    lab.add("a")
+    lab.add("b")
+    assert lab.sweep(peers=2)["error"].tolist() == ["a: it is busy"]
+    assert [child.process.is_alive() for child in lab.children] == [False]
+
+
+def test_machine_that_cannot_start_a_process_fails_the_run_and_stays_available(lab, monkeypatch):
+    def fail(function, *, environment):
+        raise OSError(errno.ENOMEM, "Cannot allocate memory")
+
+    monkeypatch.setattr("p2pfl.standby.supervised_run.start_interpreter", fail)
+    monkeypatch.setattr("p2pfl.sweeps.on_lan.MAX_ATTEMPTS", 2)
+    lab.add("a")
+    assert lab.sweep(peers=1)["error"][0].startswith("a: OSError")
+    assert len(lab.runs_of("a")) == 2
+
+
 _START = {"entry": "start", "seat": 0}
 _PHASE = {"entry": "phase", "seat": 0, "state": "training", "round": 0}
+_RESULT = {"entry": "result", "seat": 0, "end": "completed", "model_kind": "own", "scores": {}, "epsilon": None}
+_RESULT |= dict.fromkeys(("rounds", "model_round", "wall_s", "bytes_sent", "bytes_received", "control_bytes_sent"), 3)
 _BAD_RECORDS = {
     "not json": RecordPart(b"\x1b[2J\n"),
     "oversized": RecordPart(b" " * 61_000 + b"\n"),
@@ -168,6 +210,7 @@ _BAD_RECORDS = {
             "other seat": [_START | {"seat": 1}],
             "late round": [_START, _PHASE | {"round": 4}],
             "before start": [_PHASE],
+            "no rounds": [_START, _RESULT],
         }.items()
     },
 }

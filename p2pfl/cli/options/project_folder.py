@@ -71,6 +71,16 @@ def read_project(
     Raises:
         RecipeError: The recipe is missing or invalid.
     """
+    overrides: dict[str, Any] = dict(read_settings)
+    for name in ("data", "peers"):
+        source = context.get_parameter_source(name)
+        if source is not None and source.name == "COMMANDLINE":
+            overrides[name] = context.params[name]
+    return read_project_with(folder, settings, overrides)
+
+
+def read_project_with(folder: Path, settings: Mapping[str, Setting], overrides: dict[str, Any]) -> ProjectSettings:
+    """Read a project like `read_project`. `overrides` has the typed data, peers and settings for reading the data."""
     from p2pfl.recipe.size_limits import peek_settings
 
     peek_settings(folder, settings)  # rejects excessive sizes before the imports below load PyTorch
@@ -78,11 +88,6 @@ def read_project(
     from p2pfl.recipe.toml import read_explicit_settings
 
     project_settings = read_explicit_settings(folder)
-    overrides: dict[str, Any] = dict(read_settings)
-    for name in ("data", "peers"):
-        source = context.get_parameter_source(name)
-        if source is not None and source.name == "COMMANDLINE":
-            overrides[name] = context.params[name]
     overrides |= table_setting_overrides(folder, overrides)
     if "data" in overrides:
         overrides["data"] = _with_vocabulary(overrides["data"], str(project_settings.get("data", "")))

@@ -10,12 +10,12 @@ import typer
 
 from p2pfl.cli.grid.serve import EventPrinter
 from p2pfl.cli.options.join_code import load_or_join_network
-from p2pfl.cli.options.project_folder import read_project
 from p2pfl.cli.options.run_folders import safe_file_name
 from p2pfl.cli.options.service import install_and_report, is_service
 from p2pfl.cli.options.suggested_commands import passed_arguments
 from p2pfl.cli.output import printing
 from p2pfl.cli.output.shutdown import on_shutdown_signal
+from p2pfl.cli.peer.standby_check import check_terms
 from p2pfl.cli.peer.start_options import STANDBY_OPTIONS, StartOptions
 from p2pfl.command_lines import command_line
 from p2pfl.errors import UsageError
@@ -25,9 +25,9 @@ from p2pfl.grid.node.serving import serve
 from p2pfl.printable import format_names, pluralize, printable
 from p2pfl.recipe.read_options import READ_SETTINGS, read_options
 from p2pfl.service.units import EXIT_TERMINATED
-from p2pfl.standby.machine import describe_own_data, standby_service
+from p2pfl.standby.machine import standby_service
 from p2pfl.standby.messages import StartSweepRun
-from p2pfl.standby.terms import Terms, names_builtin_data
+from p2pfl.standby.terms import Terms
 from p2pfl.storage.keys.identities import lock_identity
 from p2pfl.storage.keys.known_peers import known_peer_names, resolve_peer_id
 from p2pfl.storage.run_lock import lock_run_folder
@@ -52,10 +52,12 @@ def stand_by(options: StartOptions) -> None:
         console, options.network, options.join, name=name, interface=options.interface, peers=tuple(options.peer or ())
     )
     folder = options.out or Path("runs", f"{safe_file_name(ring.name)}-{safe_file_name(name)}-standby")
-    terms = _read_terms(options, ring.name, folder)
-    if terms.has_own_data:
-        with console.status(f"reading {terms.data} …"):
-            printing.print_line(console, printable(describe_own_data(terms)))
+    with console.status("checking the project and the data …"):
+        checked = check_terms(_typed_terms(options, ring.name, folder), options.study)
+    terms = checked.terms
+    _check_own_data_options(terms)
+    if checked.description:
+        printing.print_line(console, printable(checked.description))
     try:
         folder.mkdir(parents=True, exist_ok=True)
     except OSError as error:
@@ -91,39 +93,37 @@ async def _serve(node: GridNode, terms: Terms, on_ready: Callable[[], None]) -> 
         await serve(node, [partial(standby_service, terms)], stopped, on_ready)
 
 
-def _read_terms(options: StartOptions, network: str, folder: Path) -> Terms:
+def _typed_terms(options: StartOptions, network: str, folder: Path) -> Terms:
     source = options.context.get_parameter_source("data")
     data = options.data if source is not None and source.name == "COMMANDLINE" else ""
-    read_settings = options.read_settings
     project = None
     if options.study is not None:
-        settings = read_project(options.study, options.context, {}, read_settings)
         project = options.study.resolve() if options.study.is_dir() else options.study.resolve().parent
-        read_settings = settings.read_settings
-        if not names_builtin_data(settings.data):
-            data = settings.data
-    terms = Terms(
+    return Terms(
         folder=str(folder),
         project=None if project is None else str(project),
         data=data,
-        read_settings=read_settings,
+        read_settings=options.read_settings,
         submitters=frozenset(resolve_peer_id(text, network, _SUBMITTER_HINT) for text in options.submitter or ()),
         max_peers=options.max_peers,
         max_hours=options.max_hours,
         max_bytes=round(options.max_gb * 1e9),
         device=options.device,
     )
+
+
+def _check_own_data_options(terms: Terms) -> None:
     if not terms.has_own_data:
-        if read_options(read_settings):
+        if read_options(terms.read_settings):
             raise UsageError("options such as --target describe this machine's own data. Name it with --data.")
     elif not terms.submitters:
         raise UsageError(
-            f"a submitter would receive scores of {data}, and the run's peers would receive models trained on it. "
-            f"Name the members who may submit with --submitter. {_SUBMITTER_HINT}"
+            f"a submitter would receive scores of {terms.data}, and other machines would receive models. "
+            f"Name the members who may submit with --submitter. {_SUBMITTER_HINT} To offer built-in data instead, "
+            "name it with --data."
         )
     elif terms.max_peers > 1:
         raise UsageError("a machine with its own data runs one peer. Remove --max-peers.")
-    return terms
 
 
 def _service_arguments(options: StartOptions, terms: Terms, network: str, name: str) -> list[str]:

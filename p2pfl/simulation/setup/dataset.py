@@ -50,18 +50,7 @@ def resolve_data(
             "the data setting is empty. Specify a dataset name or a file, or remove the setting to use the default."
         )
     if is_quadratic(recipe):
-        # Write the implied options into the dataset name, so that the name identifies the same data in any recipe.
-        spec = parse(recipe.data)
-        implied = {"groups": recipe.peers, "seed": recipe.seed_for("data")}
-        if recipe.samples:
-            implied["samples"] = recipe.samples
-        options = {**{key: str(value) for key, value in implied.items()}, **spec.options}
-        if options["groups"] != str(recipe.peers):
-            raise DataError(
-                f"the groups option of {recipe.data} does not match the number of peers ({recipe.peers}). Remove the "
-                "groups option."
-            )
-        recipe = msgspec.structs.replace(recipe, data=str(ParsedSpec(spec.name, options)))
+        recipe = with_quadratic_options(recipe)
     elif (
         recipe.target
         and not (is_table(recipe.data, recipe.target) or input_path(recipe.data).is_dir())
@@ -72,6 +61,21 @@ def resolve_data(
             "target setting."
         )
     return recipe, data_in(recipe, legacy=legacy, legacy_column=legacy_column, legacy_codes=legacy_codes)
+
+
+def with_quadratic_options(recipe: Recipe) -> Recipe:
+    """Write the implied options into the name of quadratic data, so that it identifies the same data in any recipe."""
+    spec = parse(recipe.data)
+    implied = {"groups": recipe.peers, "seed": recipe.seed_for("data")}
+    if recipe.samples:
+        implied["samples"] = recipe.samples
+    options = {**{key: str(value) for key, value in implied.items()}, **spec.options}
+    if options["groups"] != str(recipe.peers):
+        raise DataError(
+            f"the groups option of {recipe.data} does not match the number of peers ({recipe.peers}). Remove the "
+            "groups option."
+        )
+    return msgspec.structs.replace(recipe, data=str(ParsedSpec(spec.name, options)))
 
 
 def data_in(

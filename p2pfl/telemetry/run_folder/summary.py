@@ -106,6 +106,7 @@ class LanSummary(RunSummary):
     loss: MeanAndWorst | None
     metrics: Mapping[str, float]
     control_bytes_sent: int
+    tuned: NotRequired[MeanAndWorst | None]  # result after each peer has fine-tuned its model
 
 
 class SimulationSummary(RunSummary):
