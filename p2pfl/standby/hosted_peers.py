@@ -5,12 +5,14 @@ import secrets
 import shutil
 from collections.abc import Callable
 from contextlib import closing, suppress
+from dataclasses import replace
 from multiprocessing.connection import Connection
 from pathlib import Path
 
 from p2pfl.budget.gate import ReleaseGate
 from p2pfl.budget.ledger import name_of
 from p2pfl.budget.source import ReleaseSource
+from p2pfl.data.examples import Data
 from p2pfl.errors import RecipeError
 from p2pfl.events import Listening, PeerGone, RunEvent, Started
 from p2pfl.learning.devices import try_device
@@ -22,6 +24,7 @@ from p2pfl.live.summary import write_summary
 from p2pfl.network.http.in_process_shortcut import InProcessRegistry
 from p2pfl.recipe.from_settings import received_settings_error
 from p2pfl.recipe.read_options import read_options
+from p2pfl.recipe.recipe import NetworkRecipe
 from p2pfl.recipe.user_code.loading import register_custom_functions
 from p2pfl.runtime.processes import listen_to_parent, raise_open_file_limit
 from p2pfl.runtime.worker_thread import serialize_computation
@@ -45,6 +48,9 @@ class _BuiltinDataBuilder(LearnerBuilder):
 
     def apply_schema(self, *arguments: object, **options: object) -> None:
         self.disable_schema()
+
+    def load(self, recipe: NetworkRecipe) -> Data:
+        return replace(super().load(recipe), test=self.read().test)  # also where each writer has its own test samples
 
 
 class HostedPeers:

@@ -84,6 +84,7 @@ def test_live_run_returns_the_curves_of_its_simulation(lab):
         {"algorithm": "gradient-tracking", "compressor": "none", "topology": "star"},
         {"data": "heart", "tune": 2},
         {"data": "quadratic", "model": "mlp", "alpha": 0.0},
+        {"data": "chats", "model": "log-bilinear", "alpha": 0.0},
         {"algorithm": "fedavg", "weighting": "examples"},
         {"compressor": "quantize:bits=4", "topology": "one-peer-exponential"},
         {"optimizer": "adam", "lr": 0.1, "common_model": True},
