@@ -69,18 +69,18 @@ class LanAttempt:
     async def follow(self, is_stopped: Callable[[], bool]) -> AttemptEnd:
         """Collect the records until all machines have ended. A failure, or `is_stopped`, ends the run everywhere."""
         tasks = [asyncio.create_task(self._follow_machine(machine)) for machine in self._seats]
-        failures: list[MachineFailure] = []
         deadline = math.inf
         try:
             while not all(task.done() for task in tasks) and time.monotonic() < deadline:
                 await asyncio.wait(tasks, timeout=_POLL_INTERVAL_S)
-                failures = [failure for task in tasks if task.done() and (failure := task.result())]
+                failures = _failures_of(tasks)
                 if is_stopped():
                     await self._stop()
                     break
                 if failures and not self._is_cut_off(failures):
                     deadline = min(deadline, time.monotonic() + _SILENCE_S + ASK_TIMEOUT_S)
                     await self._stop(failures)  # repeatedly, since a stop can overtake the start
+            failures = _failures_of(tasks)
         finally:
             for task in tasks:
                 task.cancel()
@@ -163,6 +163,10 @@ async def stop_run(node: GridNode, id: str, machines: Iterable[PeerId]) -> None:
             await node.ask(machine, StopSweepRun(id), timeout_s=_STOP_TIMEOUT_S)
 
     await asyncio.gather(*map(stop, machines))
+
+
+def _failures_of(tasks: Iterable[asyncio.Task[MachineFailure | None]]) -> list[MachineFailure]:
+    return [failure for task in tasks if task.done() and (failure := task.result())]
 
 
 def _rank(each: MachineFailure) -> int:
