@@ -10,7 +10,6 @@ from collections.abc import Mapping
 
 import msgspec
 
-from p2pfl.graphs import named
 from p2pfl.recipe.read_options import read_options
 from p2pfl.recipe.settings import NetworkSettings
 from p2pfl.recipe.user_code.loading import PLUGIN_SETTINGS
@@ -23,6 +22,8 @@ CODE_SETTINGS = ("model", *PLUGIN_SETTINGS)
 _NAMES_WITH_OPTIONS = "|".join((QUADRATIC, HEART, SPOKEN_DIGITS, CHATS, *TORCHVISION_NAMES))
 _OPTION = r"(?!file=)\w+=[\w+-]*(\.[\de+-]+)?"  # a word or a number, but no path
 _BUILTIN_DATA = re.compile(rf"mnist10k|digits|({_NAMES_WITH_OPTIONS})(:{_OPTION}(,{_OPTION})*)?")
+# The child refuses a name that is not built in. Importing the list of names would enlarge the waiting process.
+_TOPOLOGY_NAME = re.compile(r"[a-z][a-z0-9-]*")
 _LARGE_DATASETS = {*TORCHVISION_NAMES} - {"mnist", "fashion-mnist", "kmnist", "usps", "cifar10", "cifar100", "svhn"}
 
 
@@ -90,7 +91,7 @@ def find_misfit(offer: Offer, spec: RunSpec) -> str:
         if function not in offer.code.functions:
             return f"its owner has not offered {function}. Start it with a project that defines this function"
     topology = str(spec.settings.get("topology", NetworkSettings().topology))
-    if not named.is_buildable(topology) or named.is_custom(topology) or "files=" in topology:
+    if not _TOPOLOGY_NAME.fullmatch(parse_name(topology)) or named_function(topology) or "files=" in topology:
         return "it reads no topology from a file or a function"
     return _find_data_misfit(offer, spec)
 

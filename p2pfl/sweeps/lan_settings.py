@@ -110,7 +110,8 @@ def _check_is_live(job: SweepJob, recipe: Recipe) -> None:
     allowed = {*_LIVE_SETTINGS, _SET_BY_SWEEP, *(READ_SETTINGS if recipe.data == OWN_DATA else ())}
     for key in sorted(job.settings.keys() - allowed):
         if job.settings[key] != SETTINGS[key].default:
-            raise UsageError(f"--{key.replace('_', '-')} is not available on the LAN. Remove it, or simulate.")
+            flag = "folds" if key == "fold" else key.replace("_", "-")
+            raise UsageError(f"--{flag} is not available on the LAN. Remove it, or simulate.")
     if not recipe.rounds:
         raise UsageError("a run of a sweep needs a number of rounds, or auto")
 

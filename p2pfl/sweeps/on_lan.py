@@ -1,6 +1,7 @@
 """Runs the jobs of a sweep on standby machines, one after another."""
 
 import asyncio
+import dataclasses
 import time
 from collections.abc import Callable, Generator, Mapping, Sequence
 from contextlib import ExitStack
@@ -126,17 +127,16 @@ class LanSweep:
         if spec.data == OWN_DATA:
             command += f" --data ITS-OWN-DATA --submitter {node.id}"
         if not machines:
-            return (
-                node.lockout_message
-                or f"{needs}, but no machine is standing by in network {node.network!r}. On each machine, run:\n"
-                f"  {command}\n"
-                f"An owner who offers data with --data allows this member with --submitter {node.id}"
-            )
+            missing = f"{needs}, but no machine is standing by in network {node.network!r}. On each machine, run:"
+            return node.lockout_message or f"{missing}\n{command}"
         text = f"{needs}, but the machines that fit can host {seats}."
         if unfit := [f"{each.name}: {problems[each.id]}" for each in machines if problems[each.id]]:
-            return f"{text} {unfit[0]}."
-        larger = "" if spec.data == OWN_DATA else ", or let a machine host several with --max-peers"
-        return f"{text} Set peers to {seats}{larger}. To add a machine, run there:  {command}"
+            text += f" {unfit[0]}."
+        elif spec.data == OWN_DATA:
+            text += f" Set peers to {seats}."
+        else:
+            text += f" Set peers to {seats}, or let a machine host several with --max-peers."
+        return f"{text} To add a machine, run there:\n{command}"
 
     def run(self, jobs: Sequence[SweepJob], is_stopped: Callable[[], bool]) -> Generator[Row, None, None]:
         """Yield the row of each job that has ended. A run that an earlier call has left behind comes first."""
@@ -165,7 +165,8 @@ class LanSweep:
         node = self._session.node
         specs = [build_run_spec(job) for job in jobs]
         placed = self._placement.machines(max(spec.peers for spec in specs))
-        machines = await asyncio.gather(*(describe_machine(node, each) for each in placed))
+        answers = await asyncio.gather(*(describe_machine(node, each) for each in placed))
+        machines = [dataclasses.replace(each, name=self._placement.machine_name(each.id)) for each in answers]
         for machine in machines:
             if misfit := machine.describe_misfit(specs, self._code):
                 raise UsageError(f"{machine.name} has seats in {self._folder}, but {misfit}.")

@@ -98,7 +98,7 @@ def _print_waiting(waiting: Sequence[Command]) -> None:
     for command in waiting:
         process = psutil.Process(command.process.pid)
         megabytes = process.memory_info().rss / 1e6
-        print(f"waiting process: {megabytes:.0f} MB, {process.num_fds()} files, {len(command.children)} children")
+        print(f"waiting process: {megabytes:.1f} MB, {process.num_fds()} files, {len(command.children)} children")
 
 
 def main() -> None:

@@ -69,6 +69,7 @@ def test_every_change_is_an_event_and_each_indirect_path_is_told_once(monkeypatc
 
 
 def test_each_new_address_is_reported_up_to_a_limit(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("p2pfl.live.monitors.link_monitor._SETTLING_S", 0.0)
     lan, vpn = (SimpleNamespace(forwarder="", kind="direct", address=f"{host}:7470") for host in (LAN, VPN))
     events = report(monkeypatch, "192.168.1.5:7470", *[{"ann": lan}, {"ann": vpn}] * 5)
     assert [event.address for event in events if isinstance(event, LinkChanged)] == [lan.address, vpn.address] * 5
@@ -118,3 +119,11 @@ def test_linked_peer_is_listed_once_even_if_its_announced_address_does_not_answe
     ]
     listed = merge_duplicates(add_linked_peers(rows, [KnownNetwork("home", KeyRing(key), credentials(1))]))
     assert [(row.name, row.linked_to) for row in listed] == [("ben", ""), ("hub", ""), ("ann", "hub")]
+
+
+def test_addresses_of_the_first_dials_are_not_reported(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("p2pfl.live.monitors.link_monitor._SETTLING_S", 1e6)
+    lan, vpn = (SimpleNamespace(forwarder="", kind="direct", address=f"{host}:7470") for host in (LAN, VPN))
+    assert not any(
+        isinstance(event, Told) for event in report(monkeypatch, "192.168.1.5:7470", {"ann": lan}, {"ann": vpn})
+    )

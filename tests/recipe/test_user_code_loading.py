@@ -186,3 +186,12 @@ def test_spawned_child_can_use_a_class_from_the_users_file(tmp_path: Path) -> No
     child.start()
     child.join()
     assert child.exitcode == 7
+
+
+def test_projects_with_nested_namespace_packages_of_one_name_get_their_own(tmp_path: Path) -> None:
+    for number in (1, 2, 3):
+        project = tmp_path / str(number)
+        (project / "nets/a/b/c").mkdir(parents=True)
+        (project / "nets/a/b/c/sizes.py").write_text(f"WIDTH = {number}")
+        (project / "model.py").write_text("from nets.a.b.c.sizes import WIDTH\n\ndef width():\n    return WIDTH\n")
+        assert import_user_function(f"{project}/model.py:width")() == number

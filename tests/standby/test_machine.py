@@ -41,6 +41,17 @@ def test_refused_run_imports_reads_and_writes_nothing(lab, tmp_path):
     assert (lab.children, lab.runs_of("a")) == ([], [])
 
 
+@pytest.mark.slow
+def test_file_with_the_name_of_a_topology_is_not_read(lab, tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    (tmp_path / "edges").write_text("0 1\n")
+    machine = lab.add("a", max_peers=2)
+    ask = lab.member("laptop")
+    request = _request(machine, run_spec({"topology": "edges"}), seats=(0, 1))
+    ask(machine, request)
+    assert _failure(ask, machine, request.id).error_type == "RecipeError"
+
+
 def test_only_named_submitters_learn_anything(lab):
     machine = lab.add("a", submitters=frozenset({"x" * 52}))
     ask = lab.member("laptop")

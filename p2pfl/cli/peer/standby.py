@@ -32,7 +32,7 @@ from p2pfl.storage.keys.identities import lock_identity
 from p2pfl.storage.keys.known_peers import known_peer_names, resolve_peer_id
 from p2pfl.storage.run_lock import lock_run_folder
 
-_SUBMITTER_HINT = "A submitter's ID is printed by  p2pfl sweep --on lan  on its machine."
+_SUBMITTER_HINT = "To get a member's ID, run on its machine:  p2pfl sweep --on lan --data own --grid seed=0"
 _ACCEPTED_OPTIONS = {
     *STANDBY_OPTIONS,
     *READ_SETTINGS,
@@ -96,6 +96,8 @@ async def _serve(node: GridNode, terms: Terms, on_ready: Callable[[], None]) -> 
 def _typed_terms(options: StartOptions, network: str, folder: Path) -> Terms:
     source = options.context.get_parameter_source("data")
     data = options.data if source is not None and source.name == "COMMANDLINE" else ""
+    known_names = sorted(set(known_peer_names(network).values()))
+    hint = f"It knows {format_names(known_names)}.\n{_SUBMITTER_HINT}" if known_names else _SUBMITTER_HINT
     project = None
     if options.study is not None:
         project = options.study.resolve() if options.study.is_dir() else options.study.resolve().parent
@@ -104,7 +106,7 @@ def _typed_terms(options: StartOptions, network: str, folder: Path) -> Terms:
         project=None if project is None else str(project),
         data=data,
         read_settings=options.read_settings,
-        submitters=frozenset(resolve_peer_id(text, network, _SUBMITTER_HINT) for text in options.submitter or ()),
+        submitters=frozenset(resolve_peer_id(text, network, hint) for text in options.submitter or ()),
         max_peers=options.max_peers,
         max_hours=options.max_hours,
         max_bytes=round(options.max_gb * 1e9),
@@ -119,8 +121,7 @@ def _check_own_data_options(terms: Terms) -> None:
     elif not terms.submitters:
         raise UsageError(
             f"a submitter would receive scores of {terms.data}, and other machines would receive models. "
-            f"Name the members who may submit with --submitter. {_SUBMITTER_HINT} To offer built-in data instead, "
-            "name it with --data."
+            f"Name the members who may submit with --submitter, or offer built-in data with --data.\n{_SUBMITTER_HINT}"
         )
     elif terms.max_peers > 1:
         raise UsageError("a machine with its own data runs one peer. Remove --max-peers.")

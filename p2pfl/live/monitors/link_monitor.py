@@ -34,6 +34,7 @@ _CAUSES = {"called back": "only one end can be dialed", "forwarded": "neither en
 _POLL_INTERVAL_S = 0.5
 _UNREACHABLE_POLLS = 20  # polls without any link before the warning, which leaves time for peers started together
 _MOVES_PER_S, _MOVES_BURST = 1 / 60, 4  # messages about a new address of one peer
+_SETTLING_S = 2.0  # both ends dial at first, and keep one of the links
 _MAX_LINKS_BYTES = 48 << 10  # clients reject a status above 64 KiB
 
 
@@ -50,6 +51,7 @@ class LinkMonitor:
         self._emit = emit
         self._known_names: dict[PeerId, str] = {}  # includes departed members, whose streams may outlast their link
         self._reported_hosts: dict[PeerId, str] = {}
+        self._link_times: dict[PeerId, float] = {}  # when each peer was first linked
         self._move_limiter = SenderRateLimiter(_MOVES_PER_S, _MOVES_BURST)
 
     def status(self) -> dict[str, object]:
@@ -96,7 +98,9 @@ class LinkMonitor:
         for link in (link for link in links if link.address):
             host = parse_host(link.address)
             previous = self._reported_hosts.get(link.id, host)
-            if host != previous:
+            if link.id not in self._reported_hosts:
+                remember(self._link_times, link.id, now)
+            if host != previous and now > self._link_times.get(link.id, 0.0) + _SETTLING_S:
                 if not self._move_limiter.try_acquire(link.id, now):
                     continue  # a later poll reports it
                 self._emit(Told(peer=self._me, text=f"the link to {link.name} now uses {host} instead of {previous}"))

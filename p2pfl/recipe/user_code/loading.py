@@ -334,7 +334,7 @@ def _set_search_folder(folder: str) -> None:
 
 def _unload_folder_modules(folder: Path) -> None:
     """Unload the modules that user files imported from `folder`, but not those imported by the main program."""
-    for name in [*_imported_modules]:
+    for name in sorted(_imported_modules, reverse=True):  # a namespace package finds its path through its parent
         module = sys.modules.get(name)
         # A namespace package (a folder without __init__.py) has no `__file__`.
         location = getattr(module, "__file__", None) or next(iter(getattr(module, "__path__", ())), None)
