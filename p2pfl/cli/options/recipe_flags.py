@@ -50,13 +50,10 @@ def with_settings(command: str, **defaults: str) -> Callable[[Callable[..., None
             values |= {
                 entry.name: _join_values(entry, values[entry.name] or ()) for entry in entries if entry.about.listed
             }
-            from p2pfl.recipe.size_limits import check_model_size, check_numbers  # lazy, since --help needs no NumPy
-
             for given in (values, arguments):  # some commands declare --model themselves
                 if isinstance(given.get("model"), str):
                     given["model"] = _complete_model(given["model"])
-            check_numbers(values)  # run both checks before the command imports PyTorch
-            check_model_size(values.get("model") or "")
+            _check_sizes(values)
             for name, group in groups.items():
                 arguments[name] = {entry.name: values[entry.name] for entry in group if values[entry.name] is not None}
             if "extensions" in declared:
@@ -77,6 +74,15 @@ def with_settings(command: str, **defaults: str) -> Callable[[Callable[..., None
         return called
 
     return decorated
+
+
+def _check_sizes(values: dict[str, Any]) -> None:
+    """Refuse excessive sizes before the command imports PyTorch. A command without settings imports no checks."""
+    if any(value is not None for value in values.values()):
+        from p2pfl.recipe.size_limits import check_model_size, check_numbers
+
+        check_numbers(values)
+        check_model_size(values.get("model") or "")
 
 
 def _complete_model(spec: str) -> str:
