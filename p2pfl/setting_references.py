@@ -26,7 +26,10 @@ SWITCHES = (  # the settings in messages whose flag takes no value
     *("auto_encoding", "common_model", "fair_baselines", "hold", "if_present", "insecure", "overlap", "personalize"),
     *("resume", "secure", "share_init", "share_scores", "wait_for_all"),
 )
-COMMAND_LINE_ONLY = ("card_only", "column", "help", "image_shape", "join", "json", "log_json", "max_mb")
+COMMAND_LINE_ONLY = (
+    *("card_only", "column", "help", "image_shape", "join", "json", "log_json", "max_gb", "max_hours", "max_mb"),
+    *("max_peers", "submitter"),
+)
 _NAMES = ("classes", "group", "ignore", "name", "network", "run", "sheet", "target", "time")  # texts, even if numeric
 _LISTS = ("peer", "announce")  # the settings that need a list even for a single value
 

@@ -27,7 +27,7 @@ from tests.support.virtual import identity
 FORWARD_UNTIL_READY = """
 import os, signal, sys
 from p2pfl.cli import app
-from p2pfl.cli.grid.serve import EventPrinter
+from p2pfl.cli.output.node_events import EventPrinter
 EventPrinter.print_message = lambda self, text, style="": "invite" in text and signal.raise_signal(signal.SIGINT)
 sys.argv = ["p2pfl", "forward", "--interface", "127.0.0.1", "--announce", "hub.invalid:443", "--json"]
 try:

@@ -33,6 +33,7 @@ def machines(tmp_path):
         yield machines
 
 
+@pytest.mark.exhaustive
 @pytest.mark.waits(40)
 def test_run_of_a_killed_submitter_is_collected_by_the_same_command(machines):
     held = HeldSweep(machines)

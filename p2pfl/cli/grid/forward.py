@@ -4,11 +4,12 @@ import asyncio
 
 import typer
 
-from p2pfl.cli.grid.serve import EventPrinter, install_node_service
+from p2pfl.cli.grid.serve import install_node_service
 from p2pfl.cli.options import common as options
 from p2pfl.cli.options.join_code import load_or_join_network
 from p2pfl.cli.options.service import AsService
 from p2pfl.cli.output import printing
+from p2pfl.cli.output.node_events import EventPrinter
 from p2pfl.cli.output.shutdown import on_shutdown_signal
 from p2pfl.command_lines import command_line
 from p2pfl.grid.owner_services import default_owner_name

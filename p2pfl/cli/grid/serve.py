@@ -1,11 +1,9 @@
 """Implements `p2pfl serve`, which runs a data owner's node so that others can find datasets and send requests."""
 
 import asyncio
-import time
 from contextlib import closing
 
 import typer
-from rich.console import Console
 
 from p2pfl.cli.options import common as options
 from p2pfl.cli.options.join_code import load_or_join_network
@@ -14,10 +12,9 @@ from p2pfl.cli.options.page import AllowHost, NoPage, Page, check_page_options, 
 from p2pfl.cli.options.service import AsService, install_and_report
 from p2pfl.cli.options.suggested_commands import passed_arguments
 from p2pfl.cli.output import printing
+from p2pfl.cli.output.node_events import EventPrinter
 from p2pfl.cli.output.shutdown import on_shutdown_signal
-from p2pfl.events import CallAnswered, CatalogChanged, Listening, PeerGone, PeerJoined, RunEvent, Told, Warned
 from p2pfl.grid.owner_services import default_owner_name, owner_services
-from p2pfl.printable import printable
 
 EXAMPLES = """Examples:
 
@@ -108,47 +105,3 @@ def install_node_service(context: typer.Context, network: str, name: str, label:
     typed_arguments = passed_arguments(context, ("network", "name", "join", "service", "json"), absolute=True)
     arguments = [str(context.info_name), "--network", network, "--name", name, *typed_arguments]
     install_and_report(printing.console(json), network, label, arguments, json=json)
-
-
-class EventPrinter:
-    """An event sink that prints one line for each event of a data owner's node."""
-
-    def __init__(self, console: Console, network: str, json: bool) -> None:
-        from p2pfl.telemetry.log_sampling import RepeatCounter
-
-        self._console = console
-        self._network = network
-        self._json = json
-        self._refusal_sampler = RepeatCounter()  # keeps repeated refusals from flooding the terminal
-
-    def __call__(self, event: RunEvent) -> None:
-        match event:
-            case Listening(peer=peer, name=name, addresses=addresses):
-                if self._json:
-                    printing.print_json({"network": self._network, "name": name, "id": peer, "addresses": addresses})
-                self.print_message(
-                    f"{name} is in network {self._network!r} and listening on {addresses[0]}. Press Ctrl-C to stop.",
-                    style="bold",
-                )
-            case CatalogChanged(peer=peer, other=other, name=name, datasets=datasets, models=models):
-                published = ", ".join((*datasets, *(f"model {model_name}" for model_name in models))) or "nothing"
-                self.print_message(f"{'you publish' if other == peer else f'{name} publishes'} {published}")
-            case PeerJoined(name=name):
-                self.print_message(f"{name} is online")
-            case PeerGone(name=name, reason=reason):
-                self.print_message(
-                    f"{name} has left the network" if reason == "left" else f"{name} is no longer reachable"
-                )
-            case CallAnswered(name=name, request=request, refused=refused) if refused:
-                times = self._refusal_sampler.count((name, request, refused))
-                if times is not None:
-                    repeat_note = f" ({times} times)" if times > 1 else ""
-                    self.print_message(f"refused the {request} request from {name}: {refused}{repeat_note}")
-            case Warned(text=text):
-                self.print_message(text, style="yellow")
-            case Told(text=text):
-                self.print_message(text)
-
-    def print_message(self, text: str, style: str = "") -> None:
-        """Print a message prefixed with the current time."""
-        printing.print_line(self._console, f"{time.strftime('%H:%M:%S')} {printable(text)}", style=style)

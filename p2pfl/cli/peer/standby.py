@@ -8,12 +8,12 @@ from pathlib import Path
 
 import typer
 
-from p2pfl.cli.grid.serve import EventPrinter
 from p2pfl.cli.options.join_code import load_or_join_network
 from p2pfl.cli.options.run_folders import safe_file_name
 from p2pfl.cli.options.service import install_and_report, is_service
 from p2pfl.cli.options.suggested_commands import passed_arguments
 from p2pfl.cli.output import printing
+from p2pfl.cli.output.node_events import EventPrinter
 from p2pfl.cli.output.shutdown import on_shutdown_signal
 from p2pfl.cli.peer.standby_check import check_terms
 from p2pfl.cli.peer.start_options import STANDBY_OPTIONS, StartOptions

@@ -191,7 +191,7 @@ def _summary_key(entry: ReleaseLogEntry) -> tuple[str, ...]:
     if entry.request:
         return "training", entry.request
     if entry.what in _METADATA_KINDS:
-        return "description", entry.run or entry.content, entry.data
+        return "description", entry.run or entry.content or entry.data
     return "model", entry.what, entry.data, entry.run, entry.via
 
 
