@@ -340,7 +340,7 @@ def test_command_help_shows_example(run: Run, words: list[str], monkeypatch: pyt
             "start",
             [
                 "the host name",
-                "the only network on this machine",
+                "this machine's only one",
                 "mnist10k",
                 "refuse",
                 "15",

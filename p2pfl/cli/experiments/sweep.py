@@ -119,7 +119,7 @@ def command(
         Literal["cores", "ray", "lan"],
         typer.Option(
             metavar="cores|ray|lan",
-            help="Simulate here or on Ray, or run live on the machines that stand by.",
+            help="Where to run; lan trains live peers.",
             rich_help_panel=SWEEP_PANEL,
         ),
     ] = "cores",
@@ -170,7 +170,7 @@ def command(
     ] = None,
     json: options.Json = False,
 ) -> None:
-    """Simulate every combination of the given setting values, skipping runs that have already finished."""
+    """Run every combination of the given setting values, except finished runs."""
     if file is None and not grid:
         raise UsageError(
             'no settings to sweep were specified. Add an option such as --grid "topology=ring torus", or pass a '

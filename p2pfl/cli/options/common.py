@@ -70,7 +70,7 @@ Network = Annotated[
     typer.Option(
         metavar="TEXT",
         help="Network to join. Its key must be stored on this machine.",
-        show_default="the only network on this machine",
+        show_default="this machine's only one",
         rich_help_panel=NETWORK,
     ),
 ]

@@ -68,6 +68,7 @@ p2pfl start --data mnist10k --part 2/2
 p2pfl start --standby --max-peers 8
 p2pfl start --run monday --hold --part auto/30
 p2pfl start my-project/ --data my-patients.csv
+p2pfl start --network lab --data scans/ --model auto --min-peers 3
 p2pfl start --network lab --data scans/ --secure --topology complete --min-peers 4
 p2pfl start --network lab --data rows.csv --target price --model auto --peer 192.168.1.20:7470
 p2pfl start --network lab --part 5/5 --ATTACK-THE-NETWORK sign-flip"""
