@@ -128,7 +128,7 @@ def test_evaluation_uses_larger_batches_only_if_they_change_nothing(build, is_fa
     model = case.build()
     outputs = torch.cat([model(batch) for batch in case.test.inputs.split(4)]).detach()
     vector = nn.utils.parameters_to_vector(model.parameters()).detach()
-    result = VectorEvaluator(case, torch.float32, CPU).evaluate(vector)
+    result = VectorEvaluator(case, torch.float32, CPU, case.test).evaluate(vector)
     assert result.loss == pytest.approx(float(functional.cross_entropy(outputs, case.test.targets)), rel=1e-5)
 
 

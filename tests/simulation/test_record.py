@@ -85,11 +85,11 @@ def test_metrics_csv_has_live_columns_and_one_row_per_peer_and_round(tmp_path: P
     lines = (tmp_path / "metrics.csv").read_bytes().decode().removesuffix("\n").split("\n")
     assert lines[0] == (
         "round,step,peer,steps,wall_time_s,simulated_time_s,train_loss,test_loss,test_accuracy,consensus_distance,"
-        "neighbor_distance,neighbors,bytes_sent,bytes_received,train_s,wait_s,mix_s"
+        "neighbor_distance,neighbors,bytes_sent,bytes_received,train_s,wait_s,mix_s,train_objective"
     )
-    assert lines[1] == "0,2,0,2,0.5,1,1.5,1,0.5,0.25,,1,100,100,0.125,,"
-    assert lines[3] == "0,3,2,3,0.5,2,,3,0.75,0.25,,1,0,100,0.125,,"
-    assert lines[6] == "1,6,2,3,0.5,3,,3,0.75,0.25,,1,0,100,0.125,,"
+    assert lines[1] == "0,2,0,2,0.5,1,1.5,1,0.5,0.25,,1,100,100,0.125,,,"
+    assert lines[3] == "0,3,2,3,0.5,2,,3,0.75,0.25,,1,0,100,0.125,,,"
+    assert lines[6] == "1,6,2,3,0.5,3,,3,0.75,0.25,,1,0,100,0.125,,,"
     assert len(lines) == 7
 
 
@@ -142,7 +142,7 @@ def test_absent_peer_has_no_row_and_is_excluded_from_aggregates(tmp_path: Path) 
 def test_learner_metrics_follow_standard_columns(tmp_path: Path) -> None:
     record_reports(tmp_path, report(0, metrics={"mae": np.array([1.0, 2.0, 3.0])}))
     frame = load_run(tmp_path).metrics
-    assert frame.columns[-1] == "mae"
+    assert list(frame.columns[-2:]) == ["mae", "train_objective"]
     assert frame["mae"].tolist() == [1.0, 2.0, 3.0]
 
 
@@ -154,7 +154,7 @@ def test_metric_columns_do_not_depend_on_first_round(tmp_path: Path) -> None:
         report(1, metrics={"mae": np.array([1.0, 2.0, 3.0])}),
         **regression_settings,
     )
-    assert recorder.extra == ("mae",)
+    assert recorder.extra == ("mae", "train_objective")
     metrics = pd.read_csv(tmp_path / "metrics.csv")
     assert metrics["mae"].dropna().tolist() == [1.0, 2.0, 3.0]
 

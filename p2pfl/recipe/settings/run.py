@@ -282,8 +282,8 @@ class RunSettings(NetworkSettings, frozen=True, kw_only=True, forbid_unknown_fie
     diagnostics: Annotated[
         bool,
         SettingInfo(
-            "Measure the gradient norm and the suboptimality of the averaged model. A measurement takes a pass over "
-            "all training data, and does not affect training.",
+            "Measure the training objective of every model, and the gradient norm and the suboptimality of the "
+            "averaged model. A measurement takes a pass over all training data, and does not affect training.",
             SIMULATOR,
             changeable=("simulated",),
             since="0.2.1",

@@ -123,13 +123,14 @@ class BatchedTrainer:
     def _evaluator(self) -> VectorEvaluator | None:
         """The reference evaluator, or None for a built-in dense model and loss, which are evaluated in blocks."""
         problem = self._problem
+        assert problem.test is not None  # checked by `evaluate`
         is_built_in = problem.recipe.model != OWN and not is_function_reference(problem.recipe.model)
         is_simple = is_built_in and problem.loss is loss_for_dataset(problem.recipe.data)
         is_simple &= not has_convolutions(self._module)
         return (
             None
             if is_simple and not isinstance(problem.test, LazyExamples)
-            else VectorEvaluator(problem, self._dtype, _CPU)
+            else VectorEvaluator(problem, self._dtype, _CPU, problem.test)
         )
 
     @cached_property

@@ -208,6 +208,7 @@ class RoundReporter:
                 for name in dict.fromkeys(name for each in evaluations.values() for name in each.metrics)
             },
             models=lambda: self.vectors,
+            memory=self._trainer.state_dict,
         )
         self._last_report_time = wall
         for number in exchanges:

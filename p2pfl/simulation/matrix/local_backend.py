@@ -77,10 +77,11 @@ class LocalBackend:
         peers = run.problem.peers
         block_size = tasks.block_size if tasks.block_size > 1 else max(1, peers // (_TASKS_PER_WORKER * plan.count))
         self._blocks = group_into_blocks(peers, block_size)
-        self._row_ranges = _split_range(peers, _TASKS_PER_WORKER * plan.count if plan.count > 1 else 1)
-        width = columns_per_block(peers)
-        columns = _split_range(-(-len(run.mean) // width), 2 * plan.count if plan.count > 1 else 1)
-        self._column_ranges = [(low * width, min(high * width, len(run.mean))) for low, high in columns]
+        row_tasks = _TASKS_PER_WORKER * plan.count if plan.count > 1 else 1
+        self._row_ranges = _split_range(peers, row_tasks)
+        self._evaluation_ranges = _split_range(peers, row_tasks, tasks.evaluation_block_size)
+        column_tasks = 2 * plan.count if plan.count > 1 else 1
+        self._column_ranges = _split_range(len(run.mean), column_tasks, columns_per_block(peers))
         self._methods = _task_methods(run, tasks)
         self._workers = WorkerPool(self._methods)
 
@@ -139,7 +140,7 @@ class LocalBackend:
         return self._measure(before_mixing=True)[0]
 
     def evaluate(self) -> EvaluationMetrics:
-        tasks: list[Task] = [("evaluate_mean", ()), *(("evaluate", rows) for rows in self._row_ranges)]
+        tasks: list[Task] = [("evaluate_mean", ()), *(("evaluate", rows) for rows in self._evaluation_ranges)]
         loss, accuracy = self._workers.run_tasks(tasks)[0]
         # Measuring the distance to a known optimum at full precision requires float64, which some GPUs lack.
         average = self._run.mean if self._problem.objective is None else self.vectors().mean(dim=0, dtype=torch.float64)
@@ -210,7 +211,8 @@ def _average_columns(run: SharedRun, begin: int, end: int, *excluded: int) -> Ta
     return ()
 
 
-def _split_range(count: int, max_ranges: int) -> list[tuple[int, int]]:
-    """Split `range(count)` into at most `max_ranges` non-empty (start, end) ranges of nearly equal length."""
-    ends = np.linspace(0, count, min(max_ranges, count) + 1).astype(int).tolist()
-    return list(pairwise(ends))
+def _split_range(count: int, max_ranges: int, width: int = 1) -> list[tuple[int, int]]:
+    """Split `range(count)` at multiples of `width` into at most `max_ranges` (start, end) ranges of similar length."""
+    blocks = -(-count // width)
+    ends = np.linspace(0, blocks, min(max_ranges, blocks) + 1).astype(int).tolist()
+    return [(low * width, min(high * width, count)) for low, high in pairwise(ends)]

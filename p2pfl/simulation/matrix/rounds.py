@@ -15,6 +15,8 @@ import torch
 
 from p2pfl.averaging.mixing.divergence import check_divergence
 from p2pfl.averaging.shares.shared_tensors import select_shared_tensors
+from p2pfl.data.partition import union_of_partitions
+from p2pfl.data.sources.quadratic_objective import Objective
 from p2pfl.graphs.slicing import MIN_SLICES, allows_slices
 from p2pfl.recipe.protocol_rules import build_slice_sizes
 from p2pfl.recipe.recipe import Recipe
@@ -165,6 +167,7 @@ class RoundLoop:
         self._mixes = (
             self._has_neighbors or self._needs_algorithm_state
         )  # an algorithm updates even a single peer's model
+        self._test_objective = _closed_form_test_loss(problem)
         self._divergence = DivergenceTracker(problem.names, recorder.warn)
 
     def run(self, first_round: int) -> int:
@@ -248,7 +251,7 @@ class RoundLoop:
             backend.distance_before_mixing() if evaluated and self._mixes and not self._needs_algorithm_state else None
         )
         consensus_distance, norm = backend.measure_consensus()
-        evaluation = backend.evaluate() if evaluated else None
+        evaluation = self._evaluate() if evaluated else None
         return RoundReport(
             round=outcome.round,
             present=np.ones(peers, dtype=np.bool_),
@@ -277,7 +280,19 @@ class RoundLoop:
             average=None if evaluation is None else evaluation.average,
             distance_before=distance_before,
             models=backend.vectors,
+            memory=backend.state_dict,
         )
+
+    def _evaluate(self) -> EvaluationMetrics:
+        exact = self._test_objective
+        if exact is None:
+            return self._backend.evaluate()
+        models = self._backend.vectors().double()
+        average = models.mean(dim=0)
+        losses = exact.lowest + exact.excess(models.numpy())
+        mean_loss = exact.lowest + float(exact.excess(average.numpy()))
+        losses[~np.isfinite(losses)] = np.nan
+        return EvaluationMetrics(losses, np.full(len(losses), np.nan), mean_loss, math.nan, average)
 
     def _train(self, round: int) -> tuple[PeerFloats, PeerFloats]:
         losses, seconds = self._backend.train(round, then_mix=self._mixes and self._adapt is None)
@@ -351,6 +366,13 @@ class RoundLoop:
         sizes = share_bytes[arcs[:, 0]]
         received = np.bincount(arcs[:, 1], weights=sizes, minlength=peers).astype(np.int64)
         return ExchangeTraffic(arcs, sizes, neighbors, sent * share_bytes, received)
+
+
+def _closed_form_test_loss(problem: Problem) -> Objective | None:
+    """Return the objective of quadratic data if it equals the test loss, because the peers have all samples."""
+    if problem.objective is None or len(union_of_partitions(problem.parts)) < len(problem.data.train):
+        return None
+    return problem.objective
 
 
 def _server_traffic(is_sampled: npt.NDArray[np.bool_], share_bytes: int) -> ExchangeTraffic:

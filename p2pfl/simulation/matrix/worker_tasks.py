@@ -14,6 +14,7 @@ from p2pfl.simulation.matrix.rows import ModelRows
 from p2pfl.simulation.setup.problem import Problem
 from p2pfl.simulation.setup.round_topologies import participants
 from p2pfl.simulation.state.learner_state import LearnerStateTable
+from p2pfl.simulation.training.dense_evaluator import DenseEvaluator, create_dense_evaluator
 from p2pfl.simulation.training.trainers import make_trainer
 from p2pfl.simulation.training.vector_evaluator import VectorEvaluator
 from p2pfl.vectors.row_views import row_index
@@ -44,10 +45,11 @@ class WorkerTasks:
         self._rows, self._row_by_peer = rows, row_by_peer or {peer: peer for peer in range(problem.peers)}
         self._uses_generator = path == "learners"  # learners are built lazily and draw random numbers
         self.trainer = make_trainer(path, problem, dtype, device, learner_state, is_verified)
-        self._evaluator = None if problem.test is None else VectorEvaluator(problem, dtype, device)
+        self._evaluator = _create_evaluator(problem, dtype, device)
         self._learner_state, self._peer_by_row = learner_state, {row: peer for peer, row in self._row_by_peer.items()}
         self._participants = partial(participants, problem.recipe, problem.peers)
         self.block_size = self.trainer.peers_per_block
+        self.evaluation_block_size = self._evaluator.block_size if isinstance(self._evaluator, DenseEvaluator) else 1
 
     def train(self, round: int, peers: Sequence[int]) -> TaskResult:
         """Train a block of peers for one round, and record their training losses and times."""
@@ -72,6 +74,10 @@ class WorkerTasks:
     def evaluate(self, begin: int, end: int) -> TaskResult:
         """Evaluate the models in rows `begin` to `end`, and record their test losses and accuracies."""
         models, metrics = self._rows.models, self._rows.metrics
+        if isinstance(self._evaluator, DenseEvaluator):
+            rows = slice(begin, end)
+            metrics["test_loss"][rows], metrics["test_accuracy"][rows] = self._evaluator.evaluate(models[rows])
+            return ()
         for row in range(begin, end):
             metrics["test_loss"][row], metrics["test_accuracy"][row] = self.evaluate_model(models[row], row)
         return ()
@@ -79,7 +85,22 @@ class WorkerTasks:
     def evaluate_model(self, model: torch.Tensor, row: int = 0) -> tuple[float, float]:
         """Return the test loss and accuracy of a model with a row's integer buffers, with NaN if unavailable."""
         assert self._evaluator is not None  # only called if there is a test set
+        if isinstance(self._evaluator, DenseEvaluator):
+            losses, accuracies = self._evaluator.evaluate(model[None])
+            return float(losses[0]), float(accuracies[0])
         result = self._evaluator.evaluate(
             model, self._learner_state.buffers(self._peer_by_row[row]), only_accuracy=True
         )
         return np.nan if result.loss is None else result.loss, np.nan if result.accuracy is None else result.accuracy
+
+
+def _create_evaluator(
+    problem: Problem, dtype: torch.dtype, device: torch.device
+) -> DenseEvaluator | VectorEvaluator | None:
+    """Return the fastest evaluator for the test set, or None if there is no test set."""
+    if problem.test is None:
+        return None
+    has_default_accuracy = "accuracy" not in problem.task_metrics
+    if has_default_accuracy and (dense := create_dense_evaluator(problem, problem.test, dtype, device)) is not None:
+        return dense
+    return VectorEvaluator(problem, dtype, device, problem.test)

@@ -35,7 +35,7 @@ def _class_logits(outputs: Tensor) -> Tensor:
 
 
 def _probabilities(outputs: Tensor) -> Tensor:
-    return outputs.sigmoid() if outputs.shape[1] == 1 else outputs.softmax(dim=1)
+    return outputs.sigmoid() if outputs.shape[1] == 1 else outputs.T.softmax(dim=0).T
 
 
 @dataclass(frozen=True)
@@ -72,20 +72,29 @@ class RegressionObjective:
     def _one_hot(self) -> Tensor:
         return torch.cat([self.targets, 1 - self.targets], dim=1) if self.targets.shape[1] == 1 else self.targets
 
+    def outputs(self, x: Tensor) -> Tensor:
+        """Return the outputs [samples, outputs]. They are stored by column, which halves the time of the next steps."""
+        return (x.T @ self.inputs.T).T
+
     def value(self, x: Tensor) -> float:
         """Return the value of the objective at the weights `x`."""
-        return self._value(x, self.inputs @ x)
+        return self._value(x, self.outputs(x))
 
     def gradient(self, x: Tensor) -> Tensor:
         """Return the gradient of the objective at the weights `x`, with the same shape as `x`."""
-        return self._gradient(x, self.inputs @ x)
+        return self._gradient(x, self.outputs(x))
+
+    def value_and_gradient(self, x: Tensor) -> tuple[float, Tensor]:
+        """Return `value` and `gradient` from one pass over the samples."""
+        outputs = self.outputs(x)
+        return self._value(x, outputs), self._gradient(x, outputs)
 
     def value_change(self, x: Tensor, delta: Tensor, gradient: Tensor) -> float:
         """Compute the change in the objective, f(x + `delta`) − f(x), without catastrophic cancellation.
 
         The result is accurate even for changes as small as 1e-30. `gradient` must be the gradient ∇f(x).
         """
-        higher_order = self.sample_weights @ self._bregman_divergence(self.inputs @ x, self.inputs @ delta)
+        higher_order = self.sample_weights @ self._bregman_divergence(self.outputs(x), self.outputs(delta))
         return float((gradient * delta).sum() + higher_order + self.decay / 2 * delta.square().sum())
 
     def minimize(self) -> "RegressionMinimum | None":
@@ -140,7 +149,7 @@ class RegressionObjective:
             if self.is_classification
             else 2 / outputs.shape[1] * (outputs - self.targets)
         )
-        return self.inputs.T @ (residuals * self.sample_weights[:, None]) + self.decay * x
+        return ((residuals.T * self.sample_weights) @ self.inputs).T + self.decay * x
 
     def _bregman_divergence(self, outputs: Tensor, delta: Tensor) -> Tensor:
         """Return each sample's change in loss minus its first-order term when the outputs change by `delta`.
@@ -151,7 +160,7 @@ class RegressionObjective:
             return delta.square().mean(dim=1)
         outputs = _class_logits(outputs)
         delta = _class_logits(delta)
-        probabilities = outputs.softmax(dim=1)
+        probabilities = _probabilities(outputs)
         delta = delta - (probabilities * delta).sum(dim=1, keepdim=True)
         # Compute log Σ p eᵘ, where Σ p u = 0. Near 0, eᵘ − 1 − u is evaluated as the series u²/2 + u³/6 + …
         series = torch.ones_like(delta)
@@ -159,7 +168,7 @@ class RegressionObjective:
         for term in range(_SERIES_TERMS, 2, -1):
             series = 1 + clamped / term * series
         small = torch.log1p((probabilities * clamped.square() / 2 * series).sum(dim=1))
-        large = torch.logsumexp(outputs.log_softmax(dim=1) + delta, dim=1)
+        large = torch.logsumexp(outputs.T.log_softmax(dim=0).T + delta, dim=1)
         return torch.where(delta.abs().amax(dim=1) < _SERIES_THRESHOLD, small, large)
 
     def _separates_classes(self, outputs: Tensor) -> bool:
@@ -274,3 +283,9 @@ class RegressionMinimum:
             if self.x is None
             else max(0.0, self.objective.value_change(self.x, x - self.x, self.gradient))
         )
+
+    def gap_and_gradient(self, x: Tensor) -> tuple[float, Tensor]:
+        """Return the `optimality_gap` and the objective's gradient at `x`."""
+        if self.x is None:
+            return self.objective.value_and_gradient(x)
+        return self.optimality_gap(x), self.objective.gradient(x)

@@ -5,7 +5,6 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
 
-import numpy as np
 import torch
 from torch import Tensor
 
@@ -16,6 +15,7 @@ from p2pfl.simulation.results.linear_model import LinearModel, ObservedBatch, as
 from p2pfl.simulation.results.weight_decay import objective_decay
 from p2pfl.simulation.setup.problem import Problem
 from p2pfl.simulation.training.batches import steps_per_round
+from p2pfl.simulation.training.objective_weights import sample_weights
 
 _NUM_PROBE_SAMPLES = 64  # number of samples used to identify the loss
 _BATCH_SIZE = 1000
@@ -39,7 +39,7 @@ class _ConvexLoss:
     factor: float = 1.0
 
     def objective(self, features: Tensor, indices: Tensor, weights: Tensor, decay: float) -> RegressionObjective:
-        targets = self.targets[indices].double()
+        targets = self.targets[indices].double().T.contiguous().T  # by column, like the outputs
         return RegressionObjective(features, targets, self.factor * weights, self.is_classification, decay)
 
     def explains(self, batch: ObservedBatch, indices: Tensor, x: Tensor) -> bool:
@@ -80,8 +80,8 @@ def find_convex_minimum(problem: Problem) -> tuple[RegressionMinimum, LinearMode
 
 def _observe_objective(problem: Problem, model: LinearModel, decay: float) -> RegressionObjective | str:
     """Identify the loss on a few samples, and verify it on all. Return the objective, or why there is none."""
-    sample_weights = _sample_weights(problem)
-    used = sample_weights.nonzero().flatten()
+    weights = sample_weights(problem)
+    used = weights.nonzero().flatten()
     probe = used[:: max(1, len(used) // _NUM_PROBE_SAMPLES)]
     x = torch.randn(model.size, dtype=torch.float64, generator=torch.Generator().manual_seed(0))
     x /= (model.observe(probe).features @ x).abs().max()
@@ -101,18 +101,7 @@ def _observe_objective(problem: Problem, model: LinearModel, decay: float) -> Re
         if not loss.explains(batch, indices, x):
             return _UNKNOWN_LOSS
         features.append(batch.features)
-    return loss.objective(torch.cat(features), used, sample_weights[used], decay)
-
-
-def _sample_weights(problem: Problem) -> Tensor:
-    """Return the weight of each training sample in the joint objective."""
-    parts = [part for part in problem.parts if len(part)]
-    total = sum(map(len, parts))
-    weights = np.zeros(len(problem.data.train))
-    for part in parts:
-        weight = 1 / len(parts) / len(part) if problem.recipe.sample_weight_fn is None else 1 / total
-        np.add.at(weights, part, weight)
-    return torch.from_numpy(weights)
+    return loss.objective(torch.cat(features), used, weights[used], decay)
 
 
 def _all_targets(problem: Problem) -> Tensor:

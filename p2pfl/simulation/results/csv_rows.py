@@ -11,7 +11,7 @@ import numpy as np
 import numpy.typing as npt
 
 from p2pfl.simulation.setup.engine_interface import PeerCounts, RoundReport, RoundSpan
-from p2pfl.telemetry.run_folder.tables import METRICS_COLUMNS
+from p2pfl.telemetry.run_folder.tables import METRICS_COLUMNS, OBJECTIVE_COLUMNS, TRAIN_OBJECTIVE
 
 if TYPE_CHECKING:
     import pandas as pd
@@ -21,6 +21,7 @@ _FULL_PRECISION_COLUMNS = {
     "mean_model_loss",
     "suboptimality",
     "gradient_norm",
+    *OBJECTIVE_COLUMNS,
 }  # written at full precision
 
 ColumnValues: TypeAlias = int | float | npt.NDArray[Any] | None  # one value for all peers, or one per present peer
@@ -52,6 +53,7 @@ def peer_metric_columns(report: RoundReport, cumulative_steps: PeerCounts) -> di
         "train_s": report.train_s,
         "wait_s": report.wait_s,
         "mix_s": report.mix_s,
+        TRAIN_OBJECTIVE: report.train_objective,
         **report.metrics,
     }
     return scalars | {
@@ -86,6 +88,12 @@ def round_metrics(report: RoundReport) -> dict[str, int | float | None]:
         "gradient_norm": _float_or_none(report.gradient_norm),
         "distance_before_mixing": _float_or_none(report.distance_before),
     }
+
+
+def objective_metrics(report: RoundReport) -> dict[str, float | None]:
+    """Return one round's values of `OBJECTIVE_COLUMNS`."""
+    values = _aggregate(np.mean, report.train_objective), _float_or_none(report.mean_objective)
+    return dict(zip(OBJECTIVE_COLUMNS, values, strict=True))
 
 
 def span_peer_columns(span: RoundSpan, earlier_steps: PeerCounts) -> dict[str, ColumnValues]:

@@ -22,6 +22,12 @@ def score_final_models(record: SimulationRecorder, ending: FinalState, layout: M
     if last is None:
         return
     honest = record.honest_peers(last)
+    if last.train_objective is not None and not record.has_replaced_models:
+        record.final_objective = last
+    elif record.objective.is_measurable and not record.stopped:
+        record.final_objective = record.objective.add_to(
+            replace(last, memory=lambda: ending.memory), ending.vectors, honest
+        )
     if record.has_replaced_models or (problem.test is not None and not last.evaluated):
         _replace_scores(record, last, ending, layout)
     elif problem.test is not None and problem.optimum is None and problem.peers <= _MAX_PEERS_FOR_TASK_METRICS:

@@ -9,8 +9,9 @@ import torch
 from p2pfl.simulation.results.fine_tuning import TunedModels, fine_tune_models, personalize_models
 from p2pfl.simulation.results.own_tests import OwnTestScores
 from p2pfl.simulation.results.record import SimulationRecorder, mean_extra_metrics
-from p2pfl.simulation.setup.engine_interface import FinalState, PeerFloats
+from p2pfl.simulation.setup.engine_interface import FinalState, PeerFloats, RoundReport
 from p2pfl.telemetry.run_folder.outcome import Score, combine_scores
+from p2pfl.telemetry.run_folder.tables import TRAIN_OBJECTIVE
 from p2pfl.vectors.layout import ModelLayout, Vector
 
 
@@ -22,11 +23,15 @@ class FinalScores:
         test: The peers' test `accuracy` and `loss`, as far as they are known.
         metrics: The mean of each additional metric over the peers, and the largest `epsilon`.
         average: The scores of the average model by name, or None if no round was evaluated.
+        objective: The global training objective at the peers' models, if it was measured.
+        average_objective: The same at the average model.
     """
 
     test: Mapping[str, Score]
     metrics: Mapping[str, float]
     average: Mapping[str, float | None] | None
+    objective: Mapping[str, Score] = field(default_factory=dict)
+    average_objective: float | None = None
 
 
 @dataclass(frozen=True)
@@ -58,11 +63,13 @@ def collect_final_scores(record: SimulationRecorder, epsilon: float | None) -> F
         metrics.pop("epsilon", None)  # after an error, the last value may be from an earlier round
     if epsilon is not None:
         metrics["epsilon"] = epsilon
+    final = record.final_objective
+    objective = _objective_scores(final), None if final is None else final.mean_objective
     report, last = record.last_evaluated, record.last
     if report is None and last is not None and last.suboptimality is not None:  # the run has no test set
         report = last
     if report is None:
-        return FinalScores({}, metrics, None)
+        return FinalScores({}, metrics, None, *objective)
     average = {
         "accuracy": report.mean_accuracy,
         "loss": report.mean_loss,
@@ -71,7 +78,7 @@ def collect_final_scores(record: SimulationRecorder, epsilon: float | None) -> F
     }
     accuracies = None if report.test_accuracy is None else report.test_accuracy[report.present]
     losses = None if report.test_loss is None else report.test_loss[report.present]
-    return FinalScores(_test_scores(accuracies, losses), metrics, average)
+    return FinalScores(_test_scores(accuracies, losses), metrics, average, *objective)
 
 
 def adapt_to_local_data(record: SimulationRecorder, ending: FinalState, layout: ModelLayout) -> AdaptedModels:
@@ -95,6 +102,9 @@ def _fine_tune(record: SimulationRecorder, ending: FinalState, layout: ModelLayo
         present = np.flatnonzero(last.present).tolist()
         custom = record.own.evaluate(record.final_best_round or ending.round, present, tuned.trained, honest)
         scores |= combine_scores([{**mean_extra_metrics(custom.per_peer, last.present), **custom.network}])
+    if last is not None and record.final_objective is not None:
+        report = replace(last, memory=lambda: ending.memory)
+        scores |= _objective_scores(record.objective.add_to(report, tuned.trained, honest))
     accuracies = np.array([evaluation.accuracy for evaluation in evaluations], dtype=np.float64)
     losses = np.array([evaluation.loss for evaluation in evaluations], dtype=np.float64)
     has_validation = last is not None and problem.validation is not None
@@ -116,6 +126,12 @@ def _with_own_scores(
     if record.problem.validation is not None:
         adapted = replace(adapted, own_validation=record.own.validate(vectors, peers, on_own_data=True))
     return adapted
+
+
+def _objective_scores(report: RoundReport | None) -> dict[str, Score]:
+    if report is None or report.train_objective is None:
+        return {}
+    return combine_scores({TRAIN_OBJECTIVE: value} for value in report.train_objective.tolist())
 
 
 def _test_scores(accuracies: PeerFloats | None, losses: PeerFloats | None) -> dict[str, Score]:

@@ -87,9 +87,8 @@ class OptimalityMonitor:
             return report
         if not isinstance(self._minimum, str):
             minimum, model = self._minimum
-            weights = model.weights(average)
-            gradient_norm = float(minimum.objective.gradient(weights).norm())
-            return replace(report, suboptimality=minimum.optimality_gap(weights), gradient_norm=gradient_norm)
+            gap, gradient = minimum.gap_and_gradient(model.weights(average))
+            return replace(report, suboptimality=gap, gradient_norm=float(gradient.norm()))
         assert self._gradient is not None
         return replace(report, gradient_norm=self._gradient.norm(average, self._decay or 0.0))
 

@@ -20,6 +20,7 @@ from p2pfl.telemetry.run_folder.outcome import (
     combine_scores,
     early_end,
 )
+from p2pfl.telemetry.run_folder.tables import TRAIN_OBJECTIVE
 
 _MAX_LISTED_PEERS = 1000  # more would make summary.json too large to read
 
@@ -60,7 +61,8 @@ def with_models(outcome: Outcome, record: SimulationRecorder, scores: FinalScore
     if problem.peers <= _MAX_LISTED_PEERS:
         model = replace(model, accuracies=_accuracies(record, adapted))
 
-    others = [SavedModel("average", round, combine_scores([scores.average or {}]))]
+    average = {**(scores.average or {}), TRAIN_OBJECTIVE: scores.average_objective}
+    others = [SavedModel("average", round, combine_scores([average]))]
     if adapted.personalized:
         others.append(SavedModel("personalized", round, _of_personalized(adapted)))
 
@@ -84,7 +86,7 @@ def with_files(outcome: Outcome, files: Sequence[str]) -> Outcome:
 
 
 def _of_peers(scores: FinalScores, adapted: AdaptedModels) -> dict[str, Score]:
-    result = _finite(scores.test) | combine_scores([scores.metrics])
+    result = _finite(scores.test) | combine_scores([scores.metrics]) | dict(scores.objective)
     if adapted.own is not None:
         result |= _finite(adapted.own.scores)
     if adapted.tuned is None and adapted.own_personalized is None:

@@ -22,6 +22,7 @@ from p2pfl.simulation.results.csv_rows import (
     columns_to_rows,
     format_edge_lines,
     format_round_row,
+    objective_metrics,
     peer_metric_columns,
     prefix_with_round,
     round_metrics,
@@ -32,6 +33,7 @@ from p2pfl.simulation.results.custom_metrics import CustomMetricEvaluator, Custo
 from p2pfl.simulation.results.model_snapshots import ModelSnapshotWriter
 from p2pfl.simulation.results.optimality import OptimalityMonitor
 from p2pfl.simulation.results.own_tests import OwnTestEvaluator
+from p2pfl.simulation.results.train_objective import ObjectiveMonitor
 from p2pfl.simulation.setup.data_split import partition_class_counts
 from p2pfl.simulation.setup.engine_interface import PeerCounts, PeerFloats, RoundReport, RoundSpan, StateTensors
 from p2pfl.simulation.setup.problem import Problem
@@ -49,14 +51,22 @@ from p2pfl.storage.run_layout import (
 )
 from p2pfl.telemetry.csv_text import format_csv_cell
 from p2pfl.telemetry.run_folder.folder import SIMULATION, RunFolder
-from p2pfl.telemetry.run_folder.tables import EDGES_COLUMNS, METRICS_COLUMNS, ROUNDS_COLUMNS, extra_columns, read_header
+from p2pfl.telemetry.run_folder.tables import (
+    EDGES_COLUMNS,
+    METRICS_COLUMNS,
+    OBJECTIVE_COLUMNS,
+    ROUNDS_COLUMNS,
+    TRAIN_OBJECTIVE,
+    extra_columns,
+    read_header,
+)
 from p2pfl.telemetry.run_folder.truncation import truncate_simulation
 from p2pfl.telemetry.run_folder.writer import RunWriter, format_recipe_file
 from p2pfl.telemetry.trackers.tracker import TrackedRun, Tracker, TrackerThread
 from p2pfl.vectors.layout import ModelLayout
 
 # The per-peer columns that also exist as network-wide columns.
-_SHARED_COLUMNS = frozenset(METRICS_COLUMNS) & frozenset(ROUNDS_COLUMNS) | frozenset(VALIDATION_COLUMNS)
+_SHARED_COLUMNS = frozenset(METRICS_COLUMNS) & frozenset(ROUNDS_COLUMNS) | {*VALIDATION_COLUMNS, TRAIN_OBJECTIVE}
 _MAX_EDGE_ROWS = 10_000_000  # row limit of edges.csv (metrics.csv always has each peer's byte counts)
 _MAX_DIAGNOSTICS_FRACTION = 0.1  # of a run's time, above which a note names the switch
 _MIN_NOTED_RUN_S = 2.0  # a shorter run counts as this long, so that a few milliseconds cause no note
@@ -174,8 +184,16 @@ class SimulationRecorder:
         self.own = CustomMetricEvaluator(problem, layout, self.warn)
         self._user_state = StateMark()  # after the trial of the metrics
         self.own_tests = OwnTestEvaluator(problem, layout)
+        # A custom metric with the name of an objective's column keeps that column.
+        is_name_free = {*self.own.peer_columns, *self.own.network_columns}.isdisjoint(OBJECTIVE_COLUMNS)
+        self._records_objective = recipe.diagnostics and is_name_free
+        self.objective = ObjectiveMonitor(problem, layout, self._records_objective, self.warn)
+        self.round_columns = (*ROUNDS_COLUMNS, *self.own.network_columns)
+        if self._records_objective:
+            self.round_columns += OBJECTIVE_COLUMNS
         self.best: BestRound | None = None  # the round with the best validation score
         self._has_rare_class = bool(rare_classes(class_counts(problem.data.train)))
+        self.final_objective: RoundReport | None = None  # a report with the objective at the final models
         self.figures: dict[str, float] = {}  # latest additional metrics, averaged over peers
         self._snapshots = snapshots
         self._tracking = None if tracker is None else TrackerThread(tracker, self.warn)
@@ -213,13 +231,12 @@ class SimulationRecorder:
         self.folder.mkdir(parents=True, exist_ok=True)
         truncate_simulation(self.folder, begin, events)
         self.extra = extra_columns(self.folder / METRICS_FILE)
-        network_columns = (*ROUNDS_COLUMNS, *self.own.network_columns)
-        self._header = read_header(self.folder / ROUNDS_FILE) or network_columns  # earlier releases wrote fewer columns
+        self._header = read_header(self.folder / ROUNDS_FILE) or self.round_columns  # earlier releases had fewer
         if begin and problem.validation is not None:
             for row in checkpoints.read_rounds_before(self.folder, begin):
                 self._update_best_round(row)
         self._writer.open()
-        self._writer.write_header(ROUNDS_FILE, network_columns)
+        self._writer.write_header(ROUNDS_FILE, self.round_columns)
         self._writer.write_header(EDGES_FILE, EDGES_COLUMNS)
         atomic_files.write(self.folder / RECIPE_FILE, format_recipe_file(recipe))
         if parse_name(recipe.topology) not in named.NAMES and problem.schedule.static:  # the recipe only has its name
@@ -249,21 +266,25 @@ class SimulationRecorder:
         if self._byzantine_mask is not None:
             report = _mask_byzantine_peers(report, self._byzantine_mask)
         start_time = time.monotonic()
-        report = replace(self.optimality.add_metrics(report, is_stopping=self._stop_requested), models=None)
+        if models is not None and self.objective.is_due(report):
+            report = self.objective.add_to(report, models(), self.honest_peers(report))
+        report = self.optimality.add_metrics(report, is_stopping=self._stop_requested)
+        report = replace(report, models=None, memory=dict)
         self._diagnostics_s += time.monotonic() - start_time
         self.steps += np.where(report.present, report.steps, 0)
         if self.extra is None:
             # Also derive the columns from the dataset, because the first round may not be evaluated.
             usual = {*self.problem.task_metrics} - {"accuracy"}  # accuracy has a standard column
             self.extra = tuple(sorted(usual.union(report.metrics, self.own.peer_columns, self.own_tests.columns)))
+            if self._records_objective:
+                self.extra += (TRAIN_OBJECTIVE,)
         self.last = report
         if report.evaluated:
             self.last_evaluated = report
         cells = peer_metric_columns(report, self.steps)
         self.metrics.append((cells, self._names[report.present]))
-        self.rounds.append(
-            round_metrics(report) | {name: custom.network.get(name) for name in self.own.network_columns}
-        )
+        row = round_metrics(report) | {name: custom.network.get(name) for name in self.own.network_columns}
+        self.rounds.append(row | objective_metrics(report) if self._records_objective else row)
         self.figures = figures or self.figures
         is_best = self._update_best_round(self.rounds[-1])
         if self._snapshots is not None:
@@ -336,7 +357,8 @@ class SimulationRecorder:
     def honest_peers(self, report: RoundReport) -> list[int]:
         """Return the peers that finished a round and are not Byzantine, whose scores count."""
         is_honest = report.present if self._byzantine_mask is None else report.present & ~self._byzantine_mask
-        return [int(peer) for peer in np.flatnonzero(is_honest)]
+        peers: list[int] = np.flatnonzero(is_honest).tolist()
+        return peers
 
     def _update_best_round(self, row: Row) -> bool:
         """Record the round as the best if its validation score is the best so far, and return whether it is."""
@@ -434,10 +456,12 @@ class SimulationRecorder:
     @property
     def diagnostics_note(self) -> str:
         """A note that names the switch for diagnostics if they have taken much of the time, or an empty string."""
+        if self.objective.note:
+            return self.objective.note
         if self._diagnostics_s <= _MAX_DIAGNOSTICS_FRACTION * max(self.elapsed_s, _MIN_NOTED_RUN_S):
             return ""
         return (
-            f"note: the gradient norm and suboptimality took {self._diagnostics_s:.1f} of {self.elapsed_s:.1f} s. To "
+            f"note: the measurements on all training data took {self._diagnostics_s:.1f} of {self.elapsed_s:.1f} s. To "
             "skip them, add --no-diagnostics."
         )
 

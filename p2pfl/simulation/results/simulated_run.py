@@ -35,7 +35,7 @@ from p2pfl.telemetry.run_folder.outcome import Outcome, format_score
 from p2pfl.telemetry.run_folder.outcome_from_folder import model_files
 from p2pfl.telemetry.run_folder.outcome_from_summary import read_outcome
 from p2pfl.telemetry.run_folder.summary import describe_run, results_html
-from p2pfl.telemetry.run_folder.tables import PARTITION_COLUMNS, ROUNDS_COLUMNS
+from p2pfl.telemetry.run_folder.tables import PARTITION_COLUMNS
 from p2pfl.vectors.layout import ModelLayout, load_constants, load_vector_into_module
 
 if TYPE_CHECKING:
@@ -124,9 +124,7 @@ class SimulatedRun:
 
         # Use NaN for empty cells, because a column of None values would get the object dtype.
         rows = [[float("nan") if cell is None else cell for cell in cells.values()] for cells in self.record.rounds]
-        return self._prepend_earlier_rounds(
-            ROUNDS_FILE, pd.DataFrame(rows, columns=[*ROUNDS_COLUMNS, *self.record.own.network_columns])
-        )
+        return self._prepend_earlier_rounds(ROUNDS_FILE, pd.DataFrame(rows, columns=self.record.round_columns))
 
     @cached_property
     def edges(self) -> "pd.DataFrame":

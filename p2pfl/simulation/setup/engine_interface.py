@@ -37,8 +37,11 @@ class RoundReport:
         average: The average model [size] in evaluated rounds, used for `suboptimality` and `gradient_norm`.
         suboptimality: f(x̄) − f*, if the minimum f* is known. f is the peers' joint training objective.
         gradient_norm: ‖∇f(x̄)‖, if it was measured.
+        train_objective: f at each peer's model, if it was measured.
+        mean_objective: f(x̄), if it was measured.
         models: A function that returns the models [peers, size] after the round. It is valid until the next round
             starts. The rows of peers that did not finish the round are meaningless.
+        memory: A function that returns the learners' state, which includes the models' integer buffers.
     """
 
     round: int
@@ -69,6 +72,9 @@ class RoundReport:
     distance_before: float | None = None
     metrics: Mapping[str, PeerFloats] = field(default_factory=dict)
     models: Callable[[], torch.Tensor] | None = None
+    memory: Callable[[], StateTensors] = dict
+    train_objective: PeerFloats | None = None
+    mean_objective: float | None = None
 
 
 @dataclass(frozen=True)

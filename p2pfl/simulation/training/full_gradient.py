@@ -1,12 +1,12 @@
 """Computes the gradient of the training loss over all samples."""
 
-import numpy as np
 import torch
 
 from p2pfl.learning.modules import has_only_known_layers, preserve_rng_state
 from p2pfl.learning.step.loss import BatchLoss
 from p2pfl.simulation.setup.problem import Problem
 from p2pfl.simulation.training.fast_forward import ForwardSettings, fast_forward
+from p2pfl.simulation.training.objective_weights import group_samples_by_weight
 from p2pfl.vectors.layout import load_vector_into_module
 
 _MAX_BATCH_SIZE = 1000  # maximum number of samples per batch
@@ -36,7 +36,7 @@ class FullGradient:
             self._forward = ForwardSettings(max(recipe.batch_size, largest))
         self._batches = [
             (batch, weight * len(batch) / len(indices))
-            for indices, weight in _group_samples_by_weight(problem)
+            for indices, weight in group_samples_by_weight(problem)
             for batch in torch.split(indices, self._forward.batch_size)
         ]
 
@@ -62,13 +62,3 @@ class FullGradient:
                 if gradient is not None:
                     sum_.add_(gradient.cpu(), alpha=weight)
         return float(torch.cat([tensor.flatten() for tensor in total]).norm())
-
-
-def _group_samples_by_weight(problem: Problem) -> list[tuple[torch.Tensor, float]]:
-    """Group the training samples by their weight in the objective, and return each group's indices and total weight."""
-    parts = [part for part in problem.parts if len(part)]
-    if problem.recipe.sample_weight_fn is not None:
-        return [(torch.from_numpy(np.concatenate(parts)), 1.0)]
-    sizes = sorted({len(part) for part in parts})
-    parts_by_size = [[part for part in parts if len(part) == size] for size in sizes]
-    return [(torch.from_numpy(np.concatenate(group)), len(group) / len(parts)) for group in parts_by_size]

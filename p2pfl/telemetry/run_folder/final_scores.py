@@ -7,10 +7,11 @@ _AVERAGE_CURVE_NAMES = {
     "accuracy": "mean_model_accuracy",
     "suboptimality": "suboptimality",
     "gradient_norm": "gradient_norm",
+    "train_objective": "mean_model_objective",
 }
 _MODEL_SCORES = (
     *("accuracy", "accuracy_worst", "test_loss", "own_accuracy", "own_test_loss", "mean_model_accuracy"),
-    *("validation_accuracy", "validation_loss"),
+    *("validation_accuracy", "validation_loss", "train_objective", "mean_model_objective"),
 )
 
 

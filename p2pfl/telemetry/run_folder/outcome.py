@@ -15,7 +15,7 @@ ModelKind: TypeAlias = Literal["own", "common", "average", "fine-tuned", "person
 _VERDICT_NAMES = {"mean absolute error": "mae"}  # the verdict's names for scores that the tables also have
 _FRACTIONS = ("accuracy", "sensitivity", "specificity")  # endings of the names of scores that are shown in percent
 _HIGHER_IS_BETTER = (*_FRACTIONS, "AUC", "R²")
-_LOWER_IS_BETTER = ("loss", "mae", "Brier score")
+_LOWER_IS_BETTER = ("loss", "train_objective", "mae", "Brier score")
 _DECIMALS = {"AUC": 3, "R²": 3, "Brier score": 3, "O/E ratio": 2}
 PRIVACY_BUDGET = ("epsilon", "epsilon_left")  # reported with the metrics, but no scores of a model
 

@@ -53,6 +53,8 @@ ROUNDS_COLUMNS = (
 )
 EDGES_COLUMNS = ("round", "from", "to", "bytes")
 OWN_TEST_COLUMNS = ("own_test_accuracy", "own_test_loss")  # in metrics.csv, if clients have their own test data
+TRAIN_OBJECTIVE = "train_objective"  # in metrics.csv, rounds.csv and the outcome of a simulation
+OBJECTIVE_COLUMNS = (TRAIN_OBJECTIVE, "mean_model_objective")  # in rounds.csv, unless diagnostics are turned off
 PARTITION_COLUMNS = ("peer", "label", "count")
 TEXT_COLUMNS = {METRICS_FILE: ("peer",), ROUNDS_FILE: (), EDGES_FILE: ("from", "to"), PARTITION_FILE: ("peer", "label")}
 TAIL_BYTES = 1 << 16  # enough for the last few rounds of a live run

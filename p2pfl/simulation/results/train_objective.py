@@ -1,0 +1,170 @@
+"""Measures the global training objective f at the peers' own models and at their average."""
+
+import math
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import replace
+from functools import cached_property
+
+import numpy as np
+import torch
+
+from p2pfl.data.sources.quadratic_objective import Objective
+from p2pfl.learning.modules import preserve_rng_state
+from p2pfl.printable import without_period
+from p2pfl.runtime.worker_pool import single_threaded
+from p2pfl.simulation.results.weight_decay import objective_decay
+from p2pfl.simulation.setup.engine_interface import PeerFloats, RoundReport, StateTensors
+from p2pfl.simulation.setup.problem import Problem
+from p2pfl.simulation.state.learner_state import integer_buffers
+from p2pfl.simulation.training.batches import steps_per_round
+from p2pfl.simulation.training.dense_evaluator import DenseEvaluator, create_dense_evaluator
+from p2pfl.simulation.training.forward_cost import forward_cost
+from p2pfl.simulation.training.objective_weights import group_samples_by_weight, sample_weights
+from p2pfl.simulation.training.vector_evaluator import VectorEvaluator
+from p2pfl.vectors.layout import ModelLayout
+
+_MAX_EARLIER_ROUNDS = 10  # measured rounds before the last
+_MAX_COST_FRACTION = 1 / 4  # of training and testing, which those rounds may add
+_NEGLIGIBLE_S = 0.02  # estimated time of a measurement that is made in all of those rounds
+_MAX_OPTIONAL_S = 60.0  # estimated time from which a run with a test set may skip the objective
+_STEP_COST = 3  # of a training step, in forward passes
+_MULTIPLICATIONS_PER_S = 2e10
+
+
+class ObjectiveMonitor:
+    """A monitor that adds the objective to the reports of some rounds. `OptimalityMonitor` defines the objective.
+
+    A closed form is computed at every evaluation. Otherwise, every model takes a pass over the training set. That is
+    done in the last round, and in up to ten evenly spaced others, as far as they add less than a quarter to the run.
+
+    Attributes:
+        note: Why the objective was skipped although it was not turned off, or an empty string.
+    """
+
+    def __init__(self, problem: Problem, layout: ModelLayout, is_enabled: bool, warn: Callable[[str], None]) -> None:
+        self._problem = problem
+        self._layout = layout
+        self._is_enabled = is_enabled
+        self._warn = warn
+        self.note = ""
+
+    def is_due(self, report: RoundReport) -> bool:
+        """Return whether the objective is measured in a round."""
+        recipe = self._problem.recipe
+        completed = report.round + 1
+        if completed != recipe.rounds and completed % recipe.evaluate_every:
+            return False
+        return self.is_measurable and (completed == recipe.rounds or completed % self._interval_rounds == 0)
+
+    @property
+    def is_measurable(self) -> bool:
+        """Whether the run records the objective at all."""
+        return self._is_enabled and self._interval_rounds > 0
+
+    def add_to(self, report: RoundReport, models: torch.Tensor, peers: Sequence[int]) -> RoundReport:
+        """Return the report with the objective at the models [peers, size] of `peers`, and at the average model."""
+        if not peers:
+            return report
+        present = models if report.present.all() else models[torch.from_numpy(report.present)]
+        average = present.mean(dim=0, dtype=torch.float64)
+        selected = models if len(peers) == len(models) else models[list(peers)]
+        values = self._measure(torch.cat([selected, average[None].to(models.dtype)]), [*peers, 0], report.memory)
+        by_peer = np.full(len(models), np.nan)
+        by_peer[list(peers)] = values[:-1]
+        return replace(report, train_objective=by_peer, mean_objective=float(values[-1]))
+
+    def _measure(self, vectors: torch.Tensor, peers: Sequence[int], memory: Callable[[], StateTensors]) -> PeerFloats:
+        if (exact := self._closed_form) is not None:
+            return np.asarray(exact.lowest + exact.excess(vectors.numpy()))
+        try:
+            with single_threaded(), preserve_rng_state(self._device):
+                return self._losses(vectors, peers, memory) + self._penalties(vectors)
+        except Exception as error:  # the user's model or dataset can raise any exception
+            self._is_enabled = False
+            self._warn(
+                f"the loss on all training data is not recorded, because it failed: {type(error).__name__}: "
+                f"{without_period(error)}. To skip it, add --no-diagnostics."
+            )
+            return np.full(len(vectors), np.nan)
+
+    def _losses(self, vectors: torch.Tensor, peers: Sequence[int], memory: Callable[[], StateTensors]) -> PeerFloats:
+        if self._dense is not None:
+            return self._dense.evaluate(vectors)[0]
+        state = memory() if self._has_integer_buffers else {}
+        losses = np.zeros(len(vectors))
+        train = self._problem.data.train
+        for indices, weight in group_samples_by_weight(self._problem):
+            self._evaluator.use_examples(train.subset(indices))
+            for row, peer in enumerate(peers):
+                loss = self._evaluator.loss(vectors[row], integer_buffers(state, peer))
+                losses[row] += weight * (math.nan if loss is None else loss)
+        return losses
+
+    def _penalties(self, vectors: torch.Tensor) -> PeerFloats:
+        """Return ½ λ ‖x‖² over the trainable parameters of each model."""
+        penalties = np.zeros(len(vectors))
+        if self._decay:
+            views: Mapping[str, torch.Tensor] = self._layout.views(vectors)
+            for name, parameter in self._module.named_parameters():
+                if parameter.requires_grad:
+                    penalties += views[name].reshape(len(vectors), -1).double().square().sum(dim=1).numpy()
+        return self._decay / 2 * penalties
+
+    @cached_property
+    def _interval_rounds(self) -> int:
+        """The number of rounds between two measurements, or 0 if even the last round is too expensive."""
+        problem, recipe = self._problem, self._problem.recipe
+        if self._closed_form is not None:
+            return recipe.evaluate_every
+        evaluations = math.ceil(recipe.rounds / recipe.evaluate_every)
+        passes = (problem.peers + 1) * int(problem.counts.sum())  # samples that one measurement evaluates
+        trained = sum(steps_per_round(recipe, count) * min(recipe.batch_size, count) for count in problem.counts)
+        tested = 0 if problem.test is None else (problem.peers + 1) * len(problem.test)
+        run_passes = _STEP_COST * trained * recipe.rounds + tested * evaluations
+        seconds = passes * self._seconds_per_sample()
+        if problem.test is not None and passes > run_passes and seconds > _MAX_OPTIONAL_S:
+            self.note = "note: the loss on all training data was skipped, because it would take longer than the run."
+            return 0
+        earlier = _MAX_EARLIER_ROUNDS if seconds <= _NEGLIGIBLE_S else int(_MAX_COST_FRACTION * run_passes / passes)
+        return recipe.evaluate_every * math.ceil(evaluations / (min(earlier, _MAX_EARLIER_ROUNDS) + 1))
+
+    def _seconds_per_sample(self) -> float:
+        """Estimate the time of a forward pass from shapes, so that the same rounds are measured on every machine."""
+        seconds = (self._layout.whole or self._layout).size / _MULTIPLICATIONS_PER_S
+        if self._dense is not None:
+            return seconds
+        cost = forward_cost(self._problem, self._layout.torch_dtype)
+        return seconds + cost.seconds / max(1, cost.samples) / _STEP_COST
+
+    @cached_property
+    def _decay(self) -> float:
+        return objective_decay(self._problem) or 0.0
+
+    @cached_property
+    def _closed_form(self) -> Objective | None:
+        exact = self._problem.objective
+        return None if exact is None else exact.with_decay(self._decay)
+
+    @cached_property
+    def _device(self) -> torch.device:
+        return self._problem.choose_device()
+
+    @cached_property
+    def _module(self) -> torch.nn.Module:
+        with preserve_rng_state(torch.device("cpu")):
+            return self._problem.build()
+
+    @cached_property
+    def _has_integer_buffers(self) -> bool:
+        return any(not buffer.is_floating_point() for buffer in self._module.buffers())
+
+    @cached_property
+    def _dense(self) -> DenseEvaluator | None:
+        problem = self._problem
+        with preserve_rng_state(self._device):
+            weights = sample_weights(problem)
+            return create_dense_evaluator(problem, problem.data.train, self._layout.torch_dtype, self._device, weights)
+
+    @cached_property
+    def _evaluator(self) -> VectorEvaluator:
+        return VectorEvaluator(self._problem, self._layout.torch_dtype, self._device, self._problem.data.train)
