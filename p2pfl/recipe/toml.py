@@ -135,6 +135,12 @@ def read_explicit_settings(path: Path) -> dict[str, Setting]:
     return {name: AUTO if value == AUTO else getattr(recipe, name) for name, value in settings.items()}
 
 
+def is_sweep_file(path: Path) -> bool:
+    """Return whether a TOML file contains a list, as only a sweep may. Raise `RecipeError` if it cannot be read."""
+    _, _, settings = _read_settings(path)
+    return any(isinstance(value, list) for value in settings.values())
+
+
 def read_sweep(path: Path) -> Sweep:
     """Read a parameter sweep from a TOML file. A plain recipe is read as a sweep with one run.
 

@@ -1,6 +1,6 @@
 """Implements `simulate`, which runs a recipe and its baselines on this machine and supports resuming."""
 
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager, nullcontext
 from dataclasses import replace
 from functools import partial
@@ -17,7 +17,7 @@ from p2pfl.data.lazy_examples import stop_loader_workers
 from p2pfl.data.sources.fields import check_read_options
 from p2pfl.data.sources.load import check_default_model, mixed_writers
 from p2pfl.data.tables.summary import summarize_table
-from p2pfl.errors import UsageError
+from p2pfl.errors import RecipeError, UsageError
 from p2pfl.graphs.schedule import Schedule
 from p2pfl.graphs.topology import Topology
 from p2pfl.learning.decision import describe_decision
@@ -30,7 +30,7 @@ from p2pfl.recipe.auto import AUTOMATIC_SETTINGS, describe_choices, explicit_set
 from p2pfl.recipe.from_settings import build_run_recipe, check_attackers, recipe_to_settings
 from p2pfl.recipe.read_options import read_options
 from p2pfl.recipe.recipe import AVERAGED_STATISTICS_NOTE, Recipe
-from p2pfl.recipe.toml import read_recipe
+from p2pfl.recipe.toml import Sweep, is_sweep_file, read_explicit_settings, read_recipe, read_sweep
 from p2pfl.recipe.topology_files import TopologyLike, as_topology, with_peer_count
 from p2pfl.recipe.unused import given_settings
 from p2pfl.recipe.user_code.fresh_state import StateMark, isolated, seeded_run, watch
@@ -44,7 +44,7 @@ from p2pfl.simulation.identity.run import identify
 from p2pfl.simulation.results.record import DisplayCallback, SimulationProgress, SimulationRecorder
 from p2pfl.simulation.results.simulated_run import SimulatedRun, write_each
 from p2pfl.simulation.results.warning_output import WarningOutput
-from p2pfl.simulation.setup.arguments import warn_unused, with_named_data
+from p2pfl.simulation.setup.arguments import split_arguments, warn_unused, with_named_data
 from p2pfl.simulation.setup.engine_interface import Engine
 from p2pfl.simulation.setup.problem import OWN, Problem
 from p2pfl.simulation.setup.resolve import resolve
@@ -68,7 +68,7 @@ _BASELINE_LABELS = {"alone": "each peer alone", "pooled": "all data in one place
 @isolated()
 @PYTHON.entry_point
 def simulate(
-    recipe: Recipe | Mapping[str, Setting | CustomComponent] | str | Path | None = None,
+    recipe: Recipe | Mapping[str, Any] | str | Path | None = None,
     *,
     out: str | Path | None = None,
     model: nn.Module | Builder | str | None = None,
@@ -81,14 +81,14 @@ def simulate(
     address: str | None = None,
     metrics: MetricFunctions | None = None,
     track: str | Tracker | None = None,
-    references: Sequence[str] = (),
+    references: Sequence[str] | None = None,
     resume: bool = False,
     progress: Callable[[SimulationProgress], None] | bool | None = None,
     say: Callable[[str], None] | None = None,
     save_models: bool | None = None,
     stopped: Callable[[], bool] | None = None,
     schedule: ScheduleFactory | None = None,
-    **settings: Setting | CustomComponent,
+    **settings: Any,
 ) -> SimulatedRun:
     """Simulate decentralized training of an entire network on this machine, using the same code as live peers.
 
@@ -96,7 +96,9 @@ def simulate(
     A second Ctrl-C stops it immediately. Without `out`, the first Ctrl-C stops it immediately.
 
     Args:
-        recipe: The settings, or the path of a .toml file that contains them. If None, the defaults are used.
+        recipe: The settings, in any form that `sweep` accepts as its `base`. A mapping may contain objects, such as
+            `model`, `train` and `topology`. If the .toml file of a sweep lists several values of a setting, select one
+            with a keyword argument. If None, the defaults are used.
         out: The folder for the run's files. If None, nothing is written.
         model: A module whose weights all peers start from, a function that builds a module, or a model name.
         train: Custom training data to use instead of the recipe's dataset, in any form that `Peer` accepts. A name or
@@ -114,7 +116,8 @@ def simulate(
         metrics: Custom metric functions, each of which adds a column to the run's tables. See `custom_metrics`.
         track: A tracker that receives the metrics of each round: tensorboard:DIR, or a custom function. See
             the manual page "Track metrics".
-        references: The baselines ("alone", "pooled" or "fedavg") to run afterward and add to the summary.
+        references: The baselines ("alone", "pooled" or "fedavg") to run afterward and add to the summary. The default
+            is none, or those that a sweep's file lists.
         resume: Whether to resume from the last checkpoint in `out`. If `recipe` is None, the recipe saved there is
             used.
         progress: A callback that is called after every round, or a bool that turns live training curves on or off. With
@@ -127,12 +130,21 @@ def simulate(
         schedule: A function that creates a learning rate scheduler, as in `Peer`. It requires a function as the
             `optimizer` setting.
         settings: Settings that override the recipe, such as `topology="torus", peers=64`. The algorithm, compressor,
-            optimizer and robust rule may also be custom objects, or functions that create them.
+            optimizer and robust rule may also be custom objects, or functions that create them. None selects the
+            default, or the value in the recipe's file.
 
     Raises:
         RecipeError, DataError, ModelError, TopologyError, UsageError: An argument or setting is invalid.
         TrainingError: The training loss is not finite.
     """
+    (PATH | with_method("a dict", "keys") | instance_of("a Recipe", Recipe, Sweep)).check(recipe=recipe)
+    keywords = {"model": model, "train": train, "test": test, "clients": clients, "loss": loss, "topology": topology}
+    keywords |= {"engine": engine, "metrics": metrics, "track": track, "save_models": save_models, "schedule": schedule}
+    keywords |= {"references": references}
+    recipe, given = _combine_arguments(recipe, keywords, settings)
+    model, train, test, clients, loss, topology, engine, metrics, track, save_models, schedule, references = (
+        given.pop(name, None) for name in keywords
+    )
     FUNCTION.check(say=say, stopped=stopped, schedule=schedule)
     FLAG.check(resume=resume, save_models=save_models)
     PATH.check(out=out)
@@ -140,12 +152,12 @@ def simulate(
     (FUNCTION | FLAG).check(progress=progress)
     (FUNCTION | STRING | COLLECTION).check(metrics=metrics)
     (STRING | with_method("an Engine", "objection")).check(engine=engine)
-    (PATH | with_method("a dict", "keys") | instance_of("a Recipe", Recipe)).check(recipe=recipe)
     references = _baseline_names(references)
+    model = str(model) if isinstance(model, Path) else model
     folder = Path(out) if out is not None else None
-    watch([model, train, test, clients, loss, topology, metrics, schedule, settings])
+    watch([model, train, test, clients, loss, topology, metrics, schedule, given])
     watch(recipe if isinstance(recipe, Mapping) else None)
-    settings, samples = with_named_data(settings, train, test)
+    settings, samples = with_named_data(given, train, test)
     settings, clients = with_clients(recipe, settings, clients)
     if callable(topology):
         settings, topology = {**settings, "topology": topology}, None
@@ -153,7 +165,7 @@ def simulate(
     arguments = {"model": model, "topology": topology, "engine": engine, "metrics": metrics, "loss": loss}
     settings |= {key: value for key, value in arguments.items() if isinstance(value, str)}
     check_single_optimizer(settings.get("optimizer"))
-    if isinstance(topology, Topology | Schedule) and recipe is None and not resume:
+    if isinstance(topology, Topology | Schedule) and not resume and not _sets_peers(recipe):
         settings.setdefault("peers", topology.nodes)
     full_recipe = merge_recipe(_read_saved_recipe(folder) if resume and recipe is None else recipe, settings)
     if model is None and samples is None and not resume and not isinstance(recipe, Recipe):  # a Recipe names its model
@@ -164,8 +176,8 @@ def simulate(
     _check_unused(full_recipe, settings, samples, address)
     if save_models and folder is None:
         warn_unused("save_models", "there is no output folder. Pass one as out")
-    given = {"train": samples, "test": test, "clients": clients, "schedule": schedule, **arguments}
-    objects = {key: value for key, value in given.items() if value is not None and not isinstance(value, str)}
+    inputs = {"train": samples, "test": test, "clients": clients, "schedule": schedule, **arguments}
+    objects = {key: value for key, value in inputs.items() if value is not None and not isinstance(value, str)}
     with seeded_run(full_recipe.seed, full_recipe.seed_for("data")):
         with limit_threads():
             problem = resolve_with_objects(full_recipe, objects, folder if resume else None)
@@ -194,7 +206,50 @@ def simulate(
         return _run_with_baselines(problem, replace(options, warnings=warnings), references, progress, track)
 
 
-def _baseline_names(references: Sequence[str]) -> list[str]:
+def _combine_arguments(
+    recipe: Recipe | Sweep | Mapping[str, Any] | str | Path | None,
+    keywords: Mapping[str, Any],
+    settings: Mapping[str, Any],
+) -> tuple[Recipe | Mapping[str, Any] | str | Path | None, dict[str, Any]]:
+    """Move the objects in `recipe` to the keyword arguments, which take precedence. Return both, without any None.
+
+    Args:
+        keywords: The arguments that `simulate` declares.
+        settings: Its other keyword arguments, for which None removes the recipe's value, as it does in `sweep`.
+    """
+    given = {key: value for key, value in {**keywords, **settings}.items() if value is not None}
+    unset = dict.fromkeys(settings.keys() - given.keys())
+    if isinstance(recipe, str | Path) and is_sweep_file(Path(recipe)):
+        recipe = read_sweep(Path(recipe))
+    if isinstance(recipe, Sweep):
+        return _select_run(recipe, given), {"references": recipe.references, **given}
+    if isinstance(recipe, Recipe) and unset:
+        recipe = recipe_to_settings(recipe)
+    if not isinstance(recipe, Mapping):
+        return recipe, given
+    recipe, arguments = split_arguments({**recipe, **unset})
+    return recipe, arguments | given
+
+
+def _select_run(sweep: Sweep, given: Collection[str]) -> dict[str, Any]:
+    """Return the settings of a sweep that are not `given`, or raise `RecipeError` if one has several values."""
+    axes = {key: values for key, values in sweep.grid.items() if key not in given}
+    if varied := [key for key, values in axes.items() if len(values) > 1]:
+        raise RecipeError(
+            f"the recipe lists several values of {format_names(varied, conjunction='and')}, but a single run needs a "
+            f"single value. Select one, as in {varied[0]}={axes[varied[0]][0]!r}, or use p2pfl.sweep to run them all."
+        )
+    return {**sweep.base, **{key: values[0] for key, values in axes.items()}}
+
+
+def _sets_peers(recipe: Recipe | Mapping[str, Any] | str | Path | None) -> bool:
+    """Return whether a recipe states the number of peers, which a topology of a fixed size determines otherwise."""
+    if isinstance(recipe, str | Path):
+        return "peers" in read_explicit_settings(Path(recipe))
+    return isinstance(recipe, Recipe) or "peers" in (recipe or {})
+
+
+def _baseline_names(references: Sequence[str] | None) -> list[str]:
     names = list(dict.fromkeys(STRING.to_tuple("references", references)))
     if unknown := [name for name in names if name not in BASELINE_NAMES]:
         raise UsageError(f"unknown baseline {unknown[0]!r} in references. Choose from: {', '.join(BASELINE_NAMES)}.")
@@ -258,7 +313,10 @@ def merge_recipe(
         RecipeError, UsageError: The file or a setting is invalid.
     """
     if isinstance(recipe, str | Path):
-        recipe = read_recipe(Path(recipe))
+        from_file = recipe_to_settings(read_recipe(Path(recipe)))
+        if not _sets_peers(recipe):
+            from_file.pop("peers", None)
+        recipe = from_file
     if isinstance(recipe, Recipe):
         recipe = recipe_to_settings(recipe)
     if settings.get("steps") and "epochs" in settings:

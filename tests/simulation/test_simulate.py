@@ -128,12 +128,42 @@ def test_recipe_object_file_dict_and_keywords_are_equivalent(tmp_path: Path) -> 
 
 
 @pytest.mark.slow
+def test_mapping_of_a_sweep_gives_the_run_of_that_sweep(tmp_path: Path) -> None:
+    def size(model: nn.Module) -> float:
+        return 6.0
+
+    inputs = torch.linspace(-1, 1, 48).reshape(24, 2)
+    samples = (inputs, (inputs[:, 0] > 0).long())
+    objects = {"model": nn.Linear(2, 2), "train": samples, "test": samples, "metrics": [size]}
+    shared = {**objects, "topology": nx.path_graph(3), "rounds": 2, "alpha": None, "lr": 0.5}
+    (row,) = p2pfl.sweep(shared, out=tmp_path, workers=1, lr=None).to_dict("records")
+    run = p2pfl.simulate(shared, lr=None)
+    assert (len(run.peers), run.recipe.lr, run.summary["metrics"]) == (3, Recipe().lr, {"size": 6.0})
+    assert run.summary["loss"]["mean"] == pytest.approx(row["loss_mean"])
+    assert len(p2pfl.simulate(shared, topology="ring", peers=4).peers) == 4
+
+
+@pytest.mark.slow
+def test_file_of_a_sweep_is_simulated_once_a_run_is_selected(tmp_path: Path) -> None:
+    file = tmp_path / "sweep.toml"
+    common = 'data = "quadratic"\nrounds = 1\nsteps = 1\ntopology = "petersen"\n'
+    file.write_text(common, encoding="utf-8")
+    assert len(p2pfl.simulate(file).peers) == 10
+    file.write_text(common + 'references = ["alone"]\nlr = [0.3]\nseed = [1, 2]', encoding="utf-8")
+    with pytest.raises(RecipeError, match=naming("seed=1")):
+        p2pfl.simulate(file)
+    run = p2pfl.simulate(file, seed=2)
+    assert (run.recipe.lr, run.recipe.seed, len(run.peers), list(run.references)) == (0.3, 2, 10, ["alone"])
+
+
+@pytest.mark.slow
 def test_epochs_argument_overrides_recipe_steps() -> None:
     recipe = Recipe(**SMALL, steps=1)
     assert p2pfl.simulate(recipe, engine=LoopEngine()).metrics["steps"].unique().tolist() == [1]
     assert p2pfl.simulate(recipe, epochs=2, engine=LoopEngine()).metrics["steps"].unique().tolist() == [4]
 
 
+@pytest.mark.slow
 def test_fedavg_replaces_default_topology_but_rejects_explicit_one() -> None:
     assert merge_recipe(Recipe(), {"algorithm": "fedavg"}).topology == "complete"
     with pytest.raises(RecipeError, match=naming("topology", "torus")):
@@ -438,6 +468,7 @@ def test_simulate_works_outside_main_thread() -> None:
     assert len(runs) == 1
 
 
+@pytest.mark.slow
 def test_existing_run_folder_is_not_overwritten(tmp_path: Path) -> None:
     simulate(out=tmp_path)
     with pytest.raises(UsageError, match=naming("already", "output folder", "resume")):

@@ -3,9 +3,37 @@
 import os
 import warnings
 from collections.abc import Mapping
+from pathlib import Path
 from typing import Any
 
 from p2pfl.errors import UnusedInput, UsageError
+from p2pfl.recipe.recipe import Recipe
+
+# The arguments of `simulate` that a recipe cannot name if they are objects. Other functions are registered by name.
+OBJECT_ARGUMENTS = ("model", "train", "test", "clients", "metrics", "schedule", "engine", "track", "save_models")
+
+
+def is_object(key: str, value: Any) -> bool:
+    """Return whether a setting's value is an object that a recipe cannot name."""
+    is_list_of_names = key == "metrics" and isinstance(value, list | tuple) and all(isinstance(v, str) for v in value)
+    return key in OBJECT_ARGUMENTS and not isinstance(value, str | Path) and not is_list_of_names
+
+
+def split_arguments(settings: Mapping[str, Any]) -> tuple[dict[str, Any], dict[str, Any]]:
+    """Split a mapping into the settings of a recipe and the arguments of `simulate`, and drop values that are None."""
+    recipe, arguments = {}, {}
+    for key, value in settings.items():
+        is_graph = key == "topology" and not isinstance(value, str | Path) and not callable(value)
+        is_argument_only = key in OBJECT_ARGUMENTS and key not in Recipe.__struct_fields__
+        if value is None:
+            continue
+        if is_graph or is_argument_only or is_object(key, value):
+            arguments[key] = value
+        else:
+            recipe[key] = value
+    if "train" in arguments and "data" in recipe:  # `simulate` checks these two against each other
+        arguments["data"] = recipe.pop("data")
+    return recipe, arguments
 
 
 def warn_unused(name: str, reason: str, depth: int = 0) -> None:

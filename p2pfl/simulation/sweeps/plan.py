@@ -28,14 +28,11 @@ from p2pfl.simulation.baselines import BASELINE_NAMES
 from p2pfl.simulation.identity.digests import UNKNOWN, short_digest
 from p2pfl.simulation.identity.files import FileHasher
 from p2pfl.simulation.identity.run import identify_object
-from p2pfl.simulation.setup.arguments import with_named_data
+from p2pfl.simulation.setup.arguments import OBJECT_ARGUMENTS, is_object, with_named_data
 from p2pfl.simulation.setup.problem import OWN
 from p2pfl.simulation.sweeps.jobs import TOPOLOGIES_DIR, SweepJob, baseline_recipe, create_job
 from p2pfl.specs import plugins
 from p2pfl.specs.matching import unused_name
-
-# The arguments of `simulate` that a recipe cannot name if they are objects. Other functions are registered by name.
-_OBJECT_ARGUMENTS = ("model", "train", "test", "clients", "metrics", "schedule", "engine", "track", "save_models")
 
 
 @dataclass(frozen=True)
@@ -78,7 +75,7 @@ class Plan:
         for labels in itertools.product(*self.axes.values()):
             chosen = dict(zip(self.axes, labels, strict=True))
             values = {**self.sweep.base, **self.fixed, **{key: self.axes[key][label] for key, label in chosen.items()}}
-            objects = {key: value for key, value in values.items() if _is_object(key, value)}
+            objects = {key: value for key, value in values.items() if is_object(key, value)}
             names = {key: label for key, label in chosen.items() if key in objects or label != values[key]}
             settings = with_peer_count({key: value for key, value in values.items() if key not in objects})
             ignores_topology = "algorithm" in chosen and settings["algorithm"] == "fedavg"
@@ -151,7 +148,7 @@ def build_plan(
     common, train = with_named_data(common, common.get("train"), common.get("test"))
     if train is None:
         common.pop("train", None)
-    fixed = {key: value for key, value in common.items() if _is_object(key, value)}
+    fixed = {key: value for key, value in common.items() if is_object(key, value)}
     everything = {**start.base, **start.grid, **common, **grid}
     save = partial(
         _save_topology, out=out, has_names="clients" in everything or "column" in str(everything.get("split"))
@@ -174,17 +171,12 @@ def build_plan(
     return Plan(replace(sweep, references=tuple(dict.fromkeys(baselines))), fixed, axes)
 
 
-def _is_object(key: str, value: Any) -> bool:
-    is_list_of_names = key == "metrics" and isinstance(value, list | tuple) and all(isinstance(v, str) for v in value)
-    return key in _OBJECT_ARGUMENTS and not isinstance(value, str | Path) and not is_list_of_names
-
-
 def _labeled_axis(key: str, values: Any, save_topology: Callable[[Any], Any]) -> dict[str, Any]:
     """Return the values of an axis by label if it is a dict or has objects, and otherwise nothing.
 
     The keys of a dict are the labels. In a list, a function has its name, and another object its type and digest.
     """
-    if key not in (*_OBJECT_ARGUMENTS, *PLUGIN_SETTINGS):
+    if key not in (*OBJECT_ARGUMENTS, *PLUGIN_SETTINGS):
         return {}
     is_list = isinstance(values, list) or (isinstance(values, tuple) and key not in ("train", "test"))
     items = list(values.values()) if isinstance(values, Mapping) else values if is_list else [values]
@@ -193,17 +185,17 @@ def _labeled_axis(key: str, values: Any, save_topology: Callable[[Any], Any]) ->
             f"the grid's {key} contains a name or a file. List those under data, as in {{'data': ['a.csv', 'b.csv']}}. "
             "Each provides its own test split."
         )
-    if not isinstance(values, Mapping) and not any(_is_object(key, item) or _is_anonymous(item) for item in items):
+    if not isinstance(values, Mapping) and not any(is_object(key, item) or _is_anonymous(item) for item in items):
         return {}
     labeled: dict[str, Any] = {}
     for index, item in enumerate(items):
         value = item
-        if not _is_object(key, item):
+        if not is_object(key, item):
             [value] = normalize_axis(key, [save_topology(item) if key == "topology" else item])
         if isinstance(values, Mapping):
             label = str(list(values)[index])
         else:
-            label = _object_label(key, item) if _is_object(key, item) or _is_anonymous(item) else value
+            label = _object_label(key, item) if is_object(key, item) or _is_anonymous(item) else value
         labeled[unused_name(label, labeled)] = value
     return labeled
 
