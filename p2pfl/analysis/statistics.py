@@ -4,12 +4,15 @@ import math
 from collections.abc import Hashable, Mapping, Sequence
 from dataclasses import dataclass
 from itertools import permutations
-from typing import TypeVar
+from typing import TYPE_CHECKING, Any, TypeVar
 
 import numpy as np
 import numpy.typing as npt
 
 from p2pfl.errors import UsageError
+
+if TYPE_CHECKING:
+    import pandas as pd
 
 _K = TypeVar("_K", bound=Hashable)
 FEW = 6  # fewest pairs for which a two-sided Wilcoxon test can give p < 0.05 (its minimum p is 2 / 2^n)
@@ -78,11 +81,17 @@ def mean_std(values: npt.ArrayLike) -> MeanStd:
     return MeanStd(float(array.mean()), float(array.std(ddof=1)) if len(array) > 1 else None, len(array))
 
 
-def paired(a: Mapping[_K, float], b: Mapping[_K, float], folds: int = 1, selection_factor: float = 1.0) -> Paired:
+def paired(
+    a: "Mapping[_K, float] | pd.Series[float]",
+    b: "Mapping[_K, float] | pd.Series[float]",
+    folds: int = 1,
+    selection_factor: float = 1.0,
+) -> Paired:
     """Compare two configurations with paired significance tests over the seeds that they have in common.
 
     Args:
-        a: The first configuration's metric, keyed by seed or by another key that identifies a pair.
+        a: The first configuration's metric, keyed by seed or by another key that identifies a pair. A pandas Series
+            is paired by its index, never by position.
         b: The second configuration's metric, with the same kind of keys.
         folds: The number of cross-validation folds, if each pair was tested on one fold. The training sets then
             overlap, so the differences are not independent. The t-test and its interval are corrected for this, and the
@@ -90,12 +99,14 @@ def paired(a: Mapping[_K, float], b: Mapping[_K, float], folds: int = 1, selecti
         selection_factor: The factor by which the error rate of the interval is divided. See `Paired`.
 
     Raises:
-        UsageError: If the configurations have no seed in common.
+        UsageError: If the configurations have no seed in common, if an index has duplicates, or if the two indexes
+            have different names.
 
     Source of the correction: Nadeau and Bengio, "Inference for the generalization error", 2003, section 3.
     """
     from scipy import stats
 
+    a, b = _as_mappings(a, b)
     seeds = [seed for seed in a if seed in b and not (math.isnan(a[seed]) or math.isnan(b[seed]))]
     if not seeds:
         raise UsageError(
@@ -120,6 +131,26 @@ def paired(a: Mapping[_K, float], b: Mapping[_K, float], folds: int = 1, selecti
         # applies.
         wilcoxon_p = float(stats.wilcoxon(differences, method="auto").pvalue)
     return Paired(n, mean, interval, t_p, wilcoxon_p, None, _test_caveat(n, all_equal, folds), selection_factor)
+
+
+def _as_mappings(*results: "Mapping[Any, float] | pd.Series[float]") -> list[Mapping[Any, float]]:
+    """Key each Series by its index, or raise `UsageError` if the indexes do not determine the pairs."""
+    import pandas as pd
+
+    indexes = [each.index for each in results if isinstance(each, pd.Series)]
+    for index in indexes:
+        if index.has_duplicates:
+            raise UsageError(
+                f"cannot pair the results because an index contains {index[index.duplicated()][0]} more than once. "
+                "Select one round and configuration, and average the repetitions of each seed."
+            )
+    names = [list(index.names) for index in indexes if any(index.names)]
+    if names and names[0] != names[-1]:
+        raise UsageError(
+            f"cannot pair results that are indexed by {names[0]} with results that are indexed by {names[-1]}. Give "
+            'both the same index, for example with set_index("seed").'
+        )
+    return [each.dropna().to_dict() if isinstance(each, pd.Series) else each for each in results]
 
 
 def _test_caveat(n: int, all_equal: bool, folds: int) -> str:

@@ -331,6 +331,17 @@ def test_paired_test_matches_results_by_seed() -> None:
     assert "cannot be below 0.25" in result.note
 
 
+def test_paired_test_matches_series_by_index() -> None:
+    a = pd.Series({0: 0.95, 1: 0.90, 2: 0.86, 3: None}, dtype="Float64").rename_axis("seed")
+    b = pd.Series({3: 0.5, 1: 0.89, 2: 0.84, 0: 0.92})
+    result = paired(a, b)
+    assert (result.n, result.t_p) == (3, pytest.approx(0.07418, abs=1e-5))
+    with pytest.raises(UsageError, match=naming("2", "more than once")):
+        paired(a, b.rename({0: 2}))
+    with pytest.raises(UsageError, match=naming("seed", "round")):
+        paired(a, b.rename_axis("round"))
+
+
 def test_paired_test_needs_more_than_one_seed() -> None:
     result = paired({0: 0.5}, {0: 0.4})
     assert (result.t_p, result.interval) == (None, None)
