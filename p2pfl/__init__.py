@@ -29,6 +29,7 @@ from typing import TYPE_CHECKING
 from p2pfl.old_names import install_import_hook, lazy_getattr
 
 if TYPE_CHECKING:
+    from p2pfl.analysis.curve_table import load_curves
     from p2pfl.analysis.diagnosis import Diagnosis, diagnose
     from p2pfl.analysis.loading.run import Run, load_run
     from p2pfl.averaging.algorithms.algorithm import Algorithm, Local, LocalResult, Steering, StepCorrection
@@ -104,6 +105,7 @@ _HOMES = {
     "federate": "p2pfl.grid.remote.loader",
     "gossip": "p2pfl.loop.peer",
     "join_network": "p2pfl.storage.keys.network_keys",
+    "load_curves": "p2pfl.analysis.curve_table",
     "load_data": "p2pfl.data.sources.load",
     "load_model": "p2pfl.learning.inference.predictor",
     "Diagnosis": "p2pfl.analysis.diagnosis",
@@ -161,6 +163,7 @@ __all__ = [
     "federate",
     "gossip",
     "join_network",
+    "load_curves",
     "load_data",
     "load_model",
     "load_run",

@@ -255,13 +255,10 @@ def test_sharing_adapters_matches_full_model_with_fewer_bytes() -> None:
 
 
 @pytest.mark.exhaustive
-def test_analysis_examples_plot_from_run_folder(tmp_path: Path) -> None:
+def test_convergence_example_plots_from_run_folder(tmp_path: Path) -> None:
     folder = tmp_path / "run"
     options = ["--data", "digits", "--peers", "4", "--rounds", "3", "--steps", "2", "--model", "logistic", "--json"]
     run("-m", "p2pfl.cli.app", "simulate", *options, "--out", str(folder))
-    output = run("experiments/from_csv.py", str(folder / "metrics.csv"), str(tmp_path / "study.png"))
-    assert "MB per peer" in output
-    assert (tmp_path / "study.png").read_bytes().startswith(b"\x89PNG")
     output = run("experiments/convergence.py", str(folder), str(tmp_path / "distance.png"), ".3")
     assert re.search(r"Ξ², where it settles +[\d.e-]+ +[\d.e-]+ ", output)
     assert (tmp_path / "distance.png").read_bytes().startswith(b"\x89PNG")

@@ -87,9 +87,4 @@ def test_readme_starts_with_demo_and_test_commands() -> None:
     "pages", [pytest.param(pages, id=pages[0], marks=_marks(pages[0])) for pages in _page_sequences()]
 )
 def test_snippets_run_as_printed(pages: Sequence[str], runner: SnippetRunner) -> None:
-    blocks = [block for page in pages for block in read_blocks(page)]
-    if not any("p2pfl network create" in block.text for block in blocks if block.language == "sh"):
-        runner.run_command("p2pfl network create home", "before the guide")
-    for block in blocks:
-        runner.run_block(block)
-    runner.wait_for_peers(stop_others=True)
+    runner.run_blocks([block for page in pages for block in read_blocks(page)])

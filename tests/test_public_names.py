@@ -50,6 +50,7 @@ NAMES = [
     "federate",
     "gossip",
     "join_network",
+    "load_curves",
     "load_data",
     "load_model",
     "load_run",

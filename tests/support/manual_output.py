@@ -39,10 +39,8 @@ def regenerate(page: Path) -> None:
     text = page.read_text(encoding="utf-8")
     last_line = text.count("\n", 0, max(match.start() for each in (OUTPUT, FIGURE) for match in each.finditer(text)))
     with tempfile.TemporaryDirectory() as folder, open_runner(Path(folder), shortens=False) as runner:
-        for block in read_blocks(page.relative_to(ROOT).as_posix()):
-            if int(block.location.rpartition(":")[2]) <= last_line:
-                runner.run_block(block)
-        runner.wait_for_peers(stop_others=True)
+        blocks = read_blocks(page.relative_to(ROOT).as_posix())
+        runner.run_blocks([block for block in blocks if int(block.location.rpartition(":")[2]) <= last_line])
         for plot, image in FIGURE.findall(text):
             shutil.copy(Path(folder, plot), page.parent / image)
         text = OUTPUT.sub(lambda marked: marked[1] + excerpt(runner, *marked.groups()[1:]), text)

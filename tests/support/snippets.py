@@ -19,7 +19,7 @@ import signal
 import subprocess
 import threading
 import uuid
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
@@ -137,6 +137,14 @@ class SnippetRunner:
         self._enter_namespace = ("ip", "netns", "exec", namespace)
         self._output_changed = threading.Condition()
         self._running: list[tuple[str, LiveProcess]] = []
+
+    def run_blocks(self, blocks: Sequence[Block]) -> None:
+        """Run the blocks of a page, after creating a network unless they do so themselves."""
+        if not any("p2pfl network create" in block.text for block in blocks if block.language == "sh"):
+            self.run_command("p2pfl network create home", "before the guide")
+        for block in blocks:
+            self.run_block(block)
+        self.wait_for_peers(stop_others=True)
 
     def run_block(self, block: Block) -> None:
         """Run a block. After a heading, first wait for the peers of the previous section."""

@@ -61,6 +61,8 @@ def test_live_run_returns_the_curves_of_its_simulation(lab):
     assert run.summary["machines"] == {"a": "a", "b": "b", "a.2": "a"}
     curves = run.metrics.pivot(index="round", columns="peer", values="test_accuracy")[["a", "b", "a.2"]]
     np.testing.assert_allclose(curves, truth.metrics.pivot(index="round", columns="peer", values="test_accuracy"))
+    both = p2pfl.load_curves(live, simulated).pivot(index="round", columns="mode", values="accuracy")
+    np.testing.assert_allclose(both.loc[[1, 2, 3], ["lan", "simulation"]].T, 2 * [curves.mean(axis=1)])
     assert set(run.edges["from"] + ">" + run.edges["to"]) == {"a>b", "b>a", "b>a.2", "a.2>b"}
     assert not list((lab.folder / "live").rglob("*.safetensors"))
     assert [len(list((lab.folder / name).rglob("*.safetensors"))) for name in "ab"] == [2, 1]

@@ -51,7 +51,7 @@ _TOPICS = {
         "Simulation and runs",
         "These classes and functions simulate networks and read the results of runs. See "
         "[Simulate a network](../../guides/simulate.md).",
-        "simulate Client SimulatedRun sweep recommend average load_run Run diagnose Diagnosis Recipe",
+        "simulate Client SimulatedRun sweep recommend average load_curves load_run Run diagnose Diagnosis Recipe",
         ("p2pfl.simulation.recommendation.recommend.Recommendation", "p2pfl.simulation.scalars.engine.Averaging"),
     ),
     "algorithms": _Topic(
