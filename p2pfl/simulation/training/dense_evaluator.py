@@ -4,11 +4,11 @@ from collections.abc import Iterator, Sequence
 from typing import NamedTuple
 
 import numpy as np
+import numpy.typing as npt
 import torch
 
 from p2pfl.data.examples import Examples
 from p2pfl.data.lazy_examples import LazyExamples
-from p2pfl.learning.devices import widest_float_dtype
 from p2pfl.learning.modules import perturbed_weights
 from p2pfl.simulation.setup.engine_interface import PeerFloats
 from p2pfl.simulation.setup.problem import Problem
@@ -24,7 +24,7 @@ _TRIAL_TOLERANCE = 1e-4  # relative to the largest output
 class _Chunk(NamedTuple):
     inputs: torch.Tensor  # [features, samples]
     targets: torch.Tensor  # [1, samples] classes, or [outputs, samples] numbers
-    weights: torch.Tensor  # [samples]
+    weights: npt.NDArray[np.float64]  # [samples]
 
 
 class DenseEvaluator:
@@ -49,7 +49,6 @@ class DenseEvaluator:
         self._weights = weights
         self._dtype = dtype
         self._device = device
-        self._total_dtype = widest_float_dtype(device)
         self._is_classification = not examples.targets.is_floating_point()
         self._cached: list[_Chunk] | None = None
         widest = max(layer.outputs for layer in layers)
@@ -67,11 +66,11 @@ class DenseEvaluator:
                 outputs = self.forward(vectors[block], chunk.inputs)
                 if self._is_classification:
                     targets = chunk.targets.expand(len(outputs), 1, -1)
-                    sample_losses = outputs.log_softmax(1).gather(1, targets).neg_()[:, 0]
+                    sample_losses = outputs.log_softmax(1).gather(1, targets).neg_()
                     correct[block] += (outputs.max(1).indices == chunk.targets).sum(1).numpy(force=True)
                 else:
-                    sample_losses = outputs.sub_(chunk.targets).square_().mean(1)
-                losses[block] += (sample_losses.to(self._total_dtype) * chunk.weights).sum(1).numpy(force=True)
+                    sample_losses = outputs.sub_(chunk.targets).square_().mean(1, keepdim=True)
+                losses[block] += np.einsum("mis,s->m", sample_losses.numpy(force=True), chunk.weights)
         losses[~np.isfinite(losses)] = np.nan
         has_accuracy = self._is_classification and self._layers[-1].outputs > 1
         return losses, correct / len(self._weights) if has_accuracy else np.full(len(vectors), np.nan)
@@ -81,7 +80,7 @@ class DenseEvaluator:
         values = inputs
         offset = 0
         for layer in self._layers:
-            weights = vectors[:, offset : offset + layer.outputs * layer.inputs].unflatten(1, (layer.outputs, -1))
+            weights = vectors[:, offset : offset + layer.outputs * layer.inputs].view(len(vectors), layer.outputs, -1)
             offset += layer.outputs * layer.inputs
             if values is inputs:
                 values = (weights.flatten(0, 1) @ inputs).unflatten(0, (len(vectors), -1))
@@ -107,7 +106,7 @@ class DenseEvaluator:
         return _Chunk(
             inputs.to(self._device, self._dtype).flatten(1).T,
             targets.reshape(len(indices), -1).T.contiguous(),
-            self._weights[indices].to(self._device, self._total_dtype),
+            self._weights[indices].numpy(),
         )
 
 
