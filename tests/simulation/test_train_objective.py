@@ -90,6 +90,17 @@ def test_outcome_has_the_objective_of_the_final_models(settings):
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize("model", [dense, normalized])
+def test_workers_measure_the_same_bits(monkeypatch, model):
+    monkeypatch.setattr("p2pfl.simulation.training.dense_evaluator._MAX_BLOCK_ACTIVATIONS", 3 * 5 * 120)
+    runs = [p2pfl.simulate(**SETTINGS | {"peers": 7, "workers": count}, model=model, test=TEST) for count in (1, 2)]
+    assert runs[1].summary["facts"]["workers"] == 2
+    columns = ["train_objective", "test_loss"]
+    assert runs[0].metrics[columns].notna().all(axis=None)
+    pd.testing.assert_frame_equal(runs[0].metrics[columns], runs[1].metrics[columns], check_exact=True)
+
+
+@pytest.mark.slow
 def test_attackers_do_not_count():
     run = p2pfl.simulate(**SETTINGS, model=dense, attack="gaussian", attackers=1)
     values = run.metrics["train_objective"].tail(4).to_numpy()

@@ -148,6 +148,12 @@ class LocalBackend:
             self._copy_metric("test_loss"), self._copy_metric("test_accuracy"), loss, accuracy, average
         )
 
+    def training_losses(self, block_size: int) -> PeerFloats | None:
+        if self._problem.recipe.attack:  # the workers' labels may be poisoned
+            return None
+        ranges = _split_range(self._problem.peers, 2 * self._plan.count if self._plan.count > 1 else 1, block_size)
+        return np.concatenate(self._workers.run_tasks([("training_losses", rows) for rows in ranges]))
+
     def vectors(self, copy: bool = False) -> torch.Tensor:
         return self._rows.models.to("cpu", copy=copy)
 
@@ -190,6 +196,7 @@ def _task_methods(run: SharedRun, tasks: WorkerTasks) -> TaskMethods:
         "level": partial(_average_columns, run),
         "measure": measure,
         "evaluate": tasks.evaluate,
+        "training_losses": tasks.training_losses,
         "evaluate_mean": lambda: tasks.evaluate_model(run.mean),
         **run.rows.tasks,
     }

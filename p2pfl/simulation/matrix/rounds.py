@@ -94,6 +94,10 @@ class RoundBackend(Protocol):
         """Evaluate every peer's model on the test set, and the average from the last call to `measure_consensus`."""
         ...
 
+    def training_losses(self, block_size: int) -> PeerFloats | None:
+        """See `RoundReport.training_losses`."""
+        ...
+
     def vectors(self, copy: bool = False) -> torch.Tensor:
         """Return all models [peers, size] on the CPU. Unless `copy` is set, the next round may overwrite them."""
         ...
@@ -281,6 +285,7 @@ class RoundLoop:
             distance_before=distance_before,
             models=backend.vectors,
             memory=backend.state_dict,
+            training_losses=backend.training_losses,
         )
 
     def _evaluate(self) -> EvaluationMetrics:

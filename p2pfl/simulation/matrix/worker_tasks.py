@@ -3,7 +3,7 @@
 import time
 from collections.abc import Mapping, Sequence
 from contextlib import nullcontext
-from functools import partial
+from functools import cache, partial
 
 import numpy as np
 import torch
@@ -16,6 +16,7 @@ from p2pfl.simulation.setup.round_topologies import participants
 from p2pfl.simulation.state.learner_state import LearnerStateTable
 from p2pfl.simulation.training.dense_evaluator import DenseEvaluator, create_dense_evaluator
 from p2pfl.simulation.training.trainers import make_trainer
+from p2pfl.simulation.training.training_loss import TrainingLossEvaluator
 from p2pfl.simulation.training.vector_evaluator import VectorEvaluator
 from p2pfl.vectors.row_views import row_index
 
@@ -46,6 +47,7 @@ class WorkerTasks:
         self._uses_generator = path == "learners"  # learners are built lazily and draw random numbers
         self.trainer = make_trainer(path, problem, dtype, device, learner_state, is_verified)
         self._evaluator = _create_evaluator(problem, dtype, device)
+        self._training_loss = cache(partial(TrainingLossEvaluator, problem, dtype, device))
         self._learner_state, self._peer_by_row = learner_state, {row: peer for peer, row in self._row_by_peer.items()}
         self._participants = partial(participants, problem.recipe, problem.peers)
         self.block_size = self.trainer.peers_per_block
@@ -81,6 +83,17 @@ class WorkerTasks:
         for row in range(begin, end):
             metrics["test_loss"][row], metrics["test_accuracy"][row] = self.evaluate_model(models[row], row)
         return ()
+
+    def training_losses(self, begin: int, end: int) -> TaskResult:
+        """Return the losses on all training data of the models in rows `begin` to `end`, or NaN if that fails."""
+
+        def buffers(index: int) -> dict[str, torch.Tensor]:
+            return self._learner_state.buffers(self._peer_by_row[begin + index])
+
+        try:
+            return tuple(self._training_loss().losses(self._rows.models[begin:end], buffers).tolist())
+        except Exception:  # a measurement must not end the run, and the recorder has tried the model before
+            return (np.nan,) * (end - begin)
 
     def evaluate_model(self, model: torch.Tensor, row: int = 0) -> tuple[float, float]:
         """Return the test loss and accuracy of a model with a row's integer buffers, with NaN if unavailable."""

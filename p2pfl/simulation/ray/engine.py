@@ -226,6 +226,9 @@ class RayBackend:
         losses, accuracies = self._merge_metrics(self._ray.get(peer_futures))
         return EvaluationMetrics(losses, accuracies, loss, accuracy, torch.from_numpy(self._average))
 
+    def training_losses(self, block_size: int) -> None:
+        return None  # an actor has only the data of its own peers
+
     def vectors(self, copy: bool = False) -> torch.Tensor:
         return self._gather_models("vectors")
 

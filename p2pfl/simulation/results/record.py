@@ -35,7 +35,14 @@ from p2pfl.simulation.results.optimality import OptimalityMonitor
 from p2pfl.simulation.results.own_tests import OwnTestEvaluator
 from p2pfl.simulation.results.train_objective import ObjectiveMonitor
 from p2pfl.simulation.setup.data_split import partition_class_counts
-from p2pfl.simulation.setup.engine_interface import PeerCounts, PeerFloats, RoundReport, RoundSpan, StateTensors
+from p2pfl.simulation.setup.engine_interface import (
+    PeerCounts,
+    PeerFloats,
+    RoundReport,
+    RoundSpan,
+    StateTensors,
+    no_training_losses,
+)
 from p2pfl.simulation.setup.problem import Problem
 from p2pfl.simulation.state import checkpoints
 from p2pfl.simulation.state.function_memory import pack_memories
@@ -269,7 +276,7 @@ class SimulationRecorder:
         if models is not None and self.objective.is_due(report):
             report = self.objective.add_to(report, models(), self.honest_peers(report))
         report = self.optimality.add_metrics(report, is_stopping=self._stop_requested)
-        report = replace(report, models=None, memory=dict)
+        report = replace(report, models=None, memory=dict, training_losses=no_training_losses)
         self._diagnostics_s += time.monotonic() - start_time
         self.steps += np.where(report.present, report.steps, 0)
         if self.extra is None:

@@ -13,19 +13,17 @@ from p2pfl.learning.modules import preserve_rng_state
 from p2pfl.printable import without_period
 from p2pfl.runtime.worker_pool import single_threaded
 from p2pfl.simulation.results.weight_decay import objective_decay
-from p2pfl.simulation.setup.engine_interface import PeerFloats, RoundReport, StateTensors
+from p2pfl.simulation.setup.engine_interface import PeerFloats, RoundReport
 from p2pfl.simulation.setup.problem import Problem
 from p2pfl.simulation.state.learner_state import integer_buffers
 from p2pfl.simulation.training.batches import steps_per_round
-from p2pfl.simulation.training.dense_evaluator import DenseEvaluator, create_dense_evaluator
 from p2pfl.simulation.training.forward_cost import forward_cost
-from p2pfl.simulation.training.objective_weights import group_samples_by_weight, sample_weights
-from p2pfl.simulation.training.vector_evaluator import VectorEvaluator
+from p2pfl.simulation.training.training_loss import TrainingLossEvaluator
 from p2pfl.vectors.layout import ModelLayout
 
 _MAX_EARLIER_ROUNDS = 10  # measured rounds before the last
 _MAX_COST_FRACTION = 1 / 4  # of training and testing, which those rounds may add
-_NEGLIGIBLE_S = 0.02  # estimated time of a measurement that is made in all of those rounds
+_NEGLIGIBLE_S = 0.03  # estimated time of a measurement that is made in all of those rounds
 _MAX_OPTIONAL_S = 60.0  # estimated time from which a run with a test set may skip the objective
 _STEP_COST = 3  # of a training step, in forward passes
 _MULTIPLICATIONS_PER_S = 2e10
@@ -66,39 +64,36 @@ class ObjectiveMonitor:
         if not peers:
             return report
         present = models if report.present.all() else models[torch.from_numpy(report.present)]
-        average = present.mean(dim=0, dtype=torch.float64)
+        average = present.mean(dim=0, dtype=torch.float64, keepdim=True)
         selected = models if len(peers) == len(models) else models[list(peers)]
-        values = self._measure(torch.cat([selected, average[None].to(models.dtype)]), [*peers, 0], report.memory)
-        by_peer = np.full(len(models), np.nan)
-        by_peer[list(peers)] = values[:-1]
-        return replace(report, train_objective=by_peer, mean_objective=float(values[-1]))
-
-    def _measure(self, vectors: torch.Tensor, peers: Sequence[int], memory: Callable[[], StateTensors]) -> PeerFloats:
         if (exact := self._closed_form) is not None:
-            return np.asarray(exact.lowest + exact.excess(vectors.numpy()))
-        try:
-            with single_threaded(), preserve_rng_state(self._device):
-                return self._losses(vectors, peers, memory) + self._penalties(vectors)
-        except Exception as error:  # the user's model or dataset can raise any exception
-            self._is_enabled = False
-            self._warn(
-                f"the loss on all training data is not recorded, because it failed: {type(error).__name__}: "
-                f"{without_period(error)}. To skip it, add --no-diagnostics."
-            )
-            return np.full(len(vectors), np.nan)
+            of_average, values = (exact.lowest + exact.excess(vectors.numpy()) for vectors in (average, selected))
+        else:
+            try:
+                of_average, values = self._evaluate(report, average.to(models.dtype), selected, peers)
+            except Exception as error:  # the user's model or dataset can raise any exception
+                self._is_enabled = False
+                self._warn(
+                    f"the training objective is not recorded, because it failed: {type(error).__name__}: "
+                    f"{without_period(error)}. To skip it, add --no-diagnostics."
+                )
+                return report
+        by_peer = np.full(len(models), np.nan)
+        if np.isfinite(values).all():  # a mean without the peers that have diverged would look too good
+            by_peer[list(peers)] = values
+        return replace(report, train_objective=by_peer, mean_objective=float(of_average[0]))
 
-    def _losses(self, vectors: torch.Tensor, peers: Sequence[int], memory: Callable[[], StateTensors]) -> PeerFloats:
-        if self._dense is not None:
-            return self._dense.evaluate(vectors)[0]
-        state = memory() if self._has_integer_buffers else {}
-        losses = np.zeros(len(vectors))
-        train = self._problem.data.train
-        for indices, weight in group_samples_by_weight(self._problem):
-            self._evaluator.use_examples(train.subset(indices))
-            for row, peer in enumerate(peers):
-                loss = self._evaluator.loss(vectors[row], integer_buffers(state, peer))
-                losses[row] += weight * (math.nan if loss is None else loss)
-        return losses
+    def _evaluate(
+        self, report: RoundReport, average: torch.Tensor, models: torch.Tensor, peers: Sequence[int]
+    ) -> tuple[PeerFloats, PeerFloats]:
+        """Return the objective at the average model [1, size], and at the models of `peers`."""
+        state = report.memory() if self._has_integer_buffers else {}
+        with single_threaded():
+            of_average = self._evaluator.losses(average, lambda _: integer_buffers(state, 0))
+            losses = report.training_losses(self._evaluator.block_size)
+            if losses is None:
+                losses = self._evaluator.losses(models, lambda row: integer_buffers(state, peers[row]))
+        return of_average + self._penalties(average), losses + self._penalties(models)
 
     def _penalties(self, vectors: torch.Tensor) -> PeerFloats:
         """Return ½ λ ‖x‖² over the trainable parameters of each model."""
@@ -123,18 +118,20 @@ class ObjectiveMonitor:
         run_passes = _STEP_COST * trained * recipe.rounds + tested * evaluations
         seconds = passes * self._seconds_per_sample()
         if problem.test is not None and passes > run_passes and seconds > _MAX_OPTIONAL_S:
-            self.note = "note: the loss on all training data was skipped, because it would take longer than the run."
+            self.note = "note: the training objective was skipped, because it would take longer than the run."
             return 0
-        earlier = _MAX_EARLIER_ROUNDS if seconds <= _NEGLIGIBLE_S else int(_MAX_COST_FRACTION * run_passes / passes)
-        return recipe.evaluate_every * math.ceil(evaluations / (min(earlier, _MAX_EARLIER_ROUNDS) + 1))
+        earlier = min(_MAX_EARLIER_ROUNDS, int(_MAX_COST_FRACTION * run_passes / passes))
+        if seconds <= _NEGLIGIBLE_S:
+            earlier = _MAX_EARLIER_ROUNDS
+        elif recipe.engine == "ray":  # an actor has only its own data, so one core of the cluster would do all the work
+            earlier = 0
+        return recipe.evaluate_every * math.ceil(evaluations / (earlier + 1))
 
     def _seconds_per_sample(self) -> float:
         """Estimate the time of a forward pass from shapes, so that the same rounds are measured on every machine."""
-        seconds = (self._layout.whole or self._layout).size / _MULTIPLICATIONS_PER_S
-        if self._dense is not None:
-            return seconds
         cost = forward_cost(self._problem, self._layout.torch_dtype)
-        return seconds + cost.seconds / max(1, cost.samples) / _STEP_COST
+        parameters = (self._layout.whole or self._layout).size
+        return parameters / _MULTIPLICATIONS_PER_S + cost.seconds / max(1, cost.samples) / _STEP_COST
 
     @cached_property
     def _decay(self) -> float:
@@ -146,10 +143,6 @@ class ObjectiveMonitor:
         return None if exact is None else exact.with_decay(self._decay)
 
     @cached_property
-    def _device(self) -> torch.device:
-        return self._problem.choose_device()
-
-    @cached_property
     def _module(self) -> torch.nn.Module:
         with preserve_rng_state(torch.device("cpu")):
             return self._problem.build()
@@ -159,12 +152,5 @@ class ObjectiveMonitor:
         return any(not buffer.is_floating_point() for buffer in self._module.buffers())
 
     @cached_property
-    def _dense(self) -> DenseEvaluator | None:
-        problem = self._problem
-        with preserve_rng_state(self._device):
-            weights = sample_weights(problem)
-            return create_dense_evaluator(problem, problem.data.train, self._layout.torch_dtype, self._device, weights)
-
-    @cached_property
-    def _evaluator(self) -> VectorEvaluator:
-        return VectorEvaluator(self._problem, self._layout.torch_dtype, self._device, self._problem.data.train)
+    def _evaluator(self) -> TrainingLossEvaluator:
+        return TrainingLossEvaluator(self._problem, self._layout.torch_dtype, self._problem.choose_device())

@@ -18,6 +18,10 @@ PeerCounts: TypeAlias = npt.NDArray[np.int64]  # [peers]
 StateTensors: TypeAlias = Mapping[str, torch.Tensor]
 
 
+def no_training_losses(block_size: int) -> None:
+    """Stand in for `RoundReport.training_losses` if there are no workers to compute them."""
+
+
 @dataclass(frozen=True)
 class RoundReport:
     """The metrics of all peers for one simulated round, measured after averaging.
@@ -42,6 +46,8 @@ class RoundReport:
         models: A function that returns the models [peers, size] after the round. It is valid until the next round
             starts. The rows of peers that did not finish the round are meaningless.
         memory: A function that returns the learners' state, which includes the models' integer buffers.
+        training_losses: A function that lets the engine's workers evaluate every model on all training data, in blocks
+            of a given size. It returns None if the engine cannot do that.
     """
 
     round: int
@@ -73,6 +79,7 @@ class RoundReport:
     metrics: Mapping[str, PeerFloats] = field(default_factory=dict)
     models: Callable[[], torch.Tensor] | None = None
     memory: Callable[[], StateTensors] = dict
+    training_losses: Callable[[int], PeerFloats | None] = no_training_losses
     train_objective: PeerFloats | None = None
     mean_objective: float | None = None
 

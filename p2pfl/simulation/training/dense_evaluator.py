@@ -16,7 +16,7 @@ from p2pfl.simulation.training.dense_layers import ACTIVATION_FORWARD, DenseLaye
 
 _CHUNK_SAMPLES = 1024
 _MAX_BLOCK_ACTIVATIONS = 1 << 19  # of a block's widest layer on one chunk, so that they stay in the CPU cache
-_MAX_CACHED_BYTES = 256 << 20
+_MAX_CACHED_BYTES = 64 << 20  # of the converted inputs, which every worker keeps
 _TRIAL_SAMPLES = 8
 _TRIAL_TOLERANCE = 1e-4  # relative to the largest output
 
@@ -83,7 +83,7 @@ class DenseEvaluator:
             weights = vectors[:, offset : offset + layer.outputs * layer.inputs].view(len(vectors), layer.outputs, -1)
             offset += layer.outputs * layer.inputs
             if values is inputs:
-                values = (weights.flatten(0, 1) @ inputs).unflatten(0, (len(vectors), -1))
+                values = (weights.flatten(0, 1) @ inputs).view(len(vectors), layer.outputs, -1)
             else:
                 values = torch.bmm(weights, values)
             if layer.bias:
