@@ -193,6 +193,16 @@ def format_digits(value: float, digits: int, *, signed: bool = False) -> str:
 
 def format_percent(fraction: float | None, decimals: int = 1) -> str:
     """Format a fraction as a percentage, with more decimals if it would otherwise be rounded up to 100 %."""
-    while fraction is not None and round(fraction, 7) < 1 and round(100 * fraction, decimals) == 100:
+    if fraction is None:
+        return "–"
+    while round(fraction, 6) < 1 and round(to_percent(fraction), decimals) == 100:
         decimals += 1
-    return "–" if fraction is None else f"{100 * fraction:.{decimals}f} %"
+    return f"{to_percent(fraction):.{decimals}f} %"
+
+
+def to_percent(fraction: float) -> float:
+    """Convert a fraction to percent, with the six digits that CSV files keep.
+
+    An accuracy such as 0.8485 lies exactly between two printed values, so the order of a sum would otherwise decide.
+    """
+    return 100 * float(f"{fraction:.6g}")

@@ -8,8 +8,8 @@ from typing import Any
 import numpy as np
 
 from p2pfl.analysis.group import RunGroup
-from p2pfl.analysis.ranking import RANKING_METRICS, choose_ranking_metric
 from p2pfl.analysis.settings.numeric_settings import parse_numeric_setting
+from p2pfl.telemetry.run_folder.quantities import Quantity, quantity_of
 
 
 @dataclass(frozen=True)
@@ -33,7 +33,7 @@ class BestValueSelection:
     @property
     def notes(self) -> tuple[str, ...]:
         """Notes that explain the selection to the user, each without a final period."""
-        metric_label = RANKING_METRICS[self.by].name
+        metric_label = quantity_of(self.by).name
         summary = f"Each group is shown at its best {self.setting}, selected by mean {metric_label}"
         if self.flattered:
             summary += (
@@ -45,13 +45,12 @@ class BestValueSelection:
         return summary, f"The best {self.setting} may lie outside the range of values tried: {'; '.join(self.at_edge)}"
 
 
-def selection_metric(groups: Sequence[RunGroup], on_own_data: bool = False) -> str:
+def selection_metric(groups: Sequence[RunGroup], ranking: str) -> str:
     """Return the metric for selecting the best value: a validation score if all runs have one, else the result."""
-    ranking = choose_ranking_metric(groups, on_own_data)
-    if on_own_data:
-        preferred = ["own_validation_accuracy", "own_accuracy", "own_validation_loss", ranking]
-    elif ranking == "suboptimality":
-        preferred = [ranking]
+    if ranking.startswith("own_"):
+        preferred = ["own_validation_accuracy", "own_accuracy", "own_validation_loss"]
+    elif ranking == "excess_loss":
+        preferred = []
     else:
         preferred = ["validation_accuracy", "accuracy", "validation_loss", "test_loss"]
     for column in preferred:
@@ -60,7 +59,7 @@ def selection_metric(groups: Sequence[RunGroup], on_own_data: bool = False) -> s
     return ranking
 
 
-def select_best_group(candidates: Sequence[RunGroup], metric: str) -> RunGroup:
+def select_best_group(candidates: Sequence[RunGroup], metric: str, quantity: Quantity) -> RunGroup:
     """Return the group with the best final value of the metric `metric`, averaged over the common seeds.
 
     Groups with a failed run are considered only if every group has one, because their surviving runs are a biased
@@ -68,13 +67,12 @@ def select_best_group(candidates: Sequence[RunGroup], metric: str) -> RunGroup:
     """
     eligible = [group for group in candidates if not group.failed] or list(candidates)
     common_seeds = set.intersection(*(set(group.runs) for group in eligible))
-    sign = RANKING_METRICS[metric].sign
 
     def score(group: RunGroup) -> float:
         values = [
             value for seeds, value in group.ended_with(metric).items() if seeds in common_seeds or not common_seeds
         ]
-        return sign * float(np.mean(values)) if values else -math.inf
+        return quantity.sign * float(np.mean(values)) if values else -math.inf
 
     return max(eligible, key=score)
 

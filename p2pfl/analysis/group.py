@@ -14,7 +14,7 @@ from p2pfl.analysis.repetitions import aggregate_over_runs, mean_by_seed, observ
 from p2pfl.graphs.prediction import Prediction
 from p2pfl.printable import pluralize
 from p2pfl.recipe.folds import parse_fold
-from p2pfl.telemetry.run_folder.final_scores import final_scores
+from p2pfl.telemetry.run_folder.quantities import rounding_error
 
 if TYPE_CHECKING:
     import pandas as pd
@@ -89,21 +89,24 @@ class RunGroup:
 
         Scores are those of the saved models, which may differ from the last round's.
         """
-        final_values = {}
-        for seeds, curve in self.curves.items():
-            scores = final_scores(self.runs[seeds].outcome)
-            if column in scores:
-                if (score := scores[column]) is not None:
-                    final_values[seeds] = score
-            elif column in curve and len(values := curve[column].dropna()):
-                final_values[seeds] = float(values.iloc[-1])
-        return final_values
+        return {seeds: values[column] for seeds, values in self.finals.items() if column in values}
+
+    @cached_property
+    def finals(self) -> dict[Hashable, dict[str, float]]:
+        """The final value of each run's metrics (see `measures.final_values`), with the keys of `runs`."""
+        return {seeds: measures.final_values(run, self.curves[seeds]) for seeds, run in self.runs.items()}
+
+    def rounding_error(self, column: str) -> float:
+        """Return the largest difference in the final value of a metric that rounding explains."""
+        errors = (
+            rounding_error(column, self.finals[key], run.summary, run.recipe.dtype) for key, run in self.runs.items()
+        )
+        return max(errors, default=0.0)
 
     @property
     def steady_distances(self) -> list[float]:
         """The `observations` of the steady-state consensus distance."""
-        curves = self.curves.values()
-        return self.observations(measures.steady_state_mean(curve["consensus_distance"]) for curve in curves)
+        return self.final_observations("consensus_distance_settled")
 
     @property
     def folds(self) -> int:

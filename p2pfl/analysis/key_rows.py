@@ -3,12 +3,13 @@
 from collections.abc import Iterator
 from typing import Any, TypeAlias
 
+from p2pfl.analysis.overview import format_fact
 from p2pfl.printable import format_names
 from p2pfl.telemetry.run_folder.outcome import Outcome, format_score
+from p2pfl.telemetry.run_folder.quantities import QUANTITIES, are_identical
 
 _Rows: TypeAlias = Iterator[tuple[str, str]]
 
-_MIN_RELATIVE_DISTANCE = 1e-6  # a smaller one is rounding error
 _MAX_SPECTRAL_GAP = 0.999  # a larger one means that every round averages all models
 _MIN_SKEW = 0.1  # of labels or sizes
 _MIN_TRAFFIC_RATIO = 1.5  # of the busiest peer to the mean
@@ -30,7 +31,7 @@ def select_key_rows(outcome: Outcome, facts: dict[str, Any]) -> list[tuple[str, 
 
 def _further_scores(outcome: Outcome) -> _Rows:
     standard = "accuracy" if "accuracy" in outcome.scores else "loss"
-    shown = (outcome.metric, standard, "validation_accuracy", "validation_loss")
+    shown = (outcome.metric, standard, "validation_accuracy", "validation_loss", "train_objective")
     for name in [name for name in outcome.scores if name not in shown][:_MAX_SCORES]:
         alone = outcome.baselines.get("alone", {}).get(name)
         comparison = "" if alone is None else f" (alone {format_score(name, alone.mean)})"
@@ -51,18 +52,22 @@ def _cost_of_target(facts: dict[str, Any]) -> _Rows:
 
 
 def _convergence(facts: dict[str, Any]) -> _Rows:
-    if facts["suboptimality"] is not None:
-        yield "excess training loss", f"{facts['suboptimality']:.3g} above the minimum, for the averaged model"
+    of_peers = "train_objective" if facts["excess_loss"] is None else "excess_loss"
+    for key in (of_peers, "suboptimality"):
+        if facts[key] is not None:
+            yield QUANTITIES[key].heading, format_fact(facts, key)
     if rate := facts["rate"]:
         yield "convergence rate", rate["measured"] + (f" (theory: {rate['theorem']:.4g})" if rate["theorem"] else "")
     predicted = facts["predicted"] or {}
     gap, relative = predicted.get("spectral_gap"), facts["relative_distance"]
     mixes_partly = facts["peers"] > 2 and gap is not None and gap < _MAX_SPECTRAL_GAP
-    models_differ = mixes_partly if relative is None else relative > _MIN_RELATIVE_DISTANCE
-    if models_differ and (distance := facts["consensus_distance_settled"]):
-        expected = predicted.get("consensus_distance")
-        comparison = f" ({expected:.3g} if the models drifted independently)" if expected else ""
-        yield "consensus distance", f"{distance:.3g}{comparison}"
+    models_differ = mixes_partly if relative is None else not are_identical(relative)
+    if models_differ and facts["consensus_distance"]:
+        text = format_fact(facts, "consensus_distance")
+        if expected := predicted.get("consensus_distance"):
+            settled = format_fact(facts, "consensus_distance_settled")
+            text += f" (steady state: {settled}, or {expected:.3g} if the models drifted independently)"
+        yield QUANTITIES["consensus_distance"].heading, text
     if mixes_partly:
         yield "spectral gap", f"{gap:.3g} (1 if one round makes all models agree)"
 

@@ -1,7 +1,9 @@
 """Computes the metrics of a run: learning curves, variation across peers, traffic and time to a target."""
 
+import math
 from collections.abc import Iterable
 from dataclasses import dataclass
+from itertools import repeat
 from typing import TYPE_CHECKING
 
 import numpy as np
@@ -16,6 +18,14 @@ from p2pfl.errors import DataError, UsageError
 from p2pfl.recipe.baseline_notes import describe_unequal_costs
 from p2pfl.storage.run_layout import VALIDATION_COLUMNS
 from p2pfl.telemetry.run_folder.folder import RunFolder
+from p2pfl.telemetry.run_folder.outcome import PRIVACY_BUDGET
+from p2pfl.telemetry.run_folder.quantities import (
+    QUANTITIES,
+    are_identical,
+    objective_key,
+    recorded_final_values,
+    round_excess_loss,
+)
 from p2pfl.telemetry.run_folder.tables import METRICS_COLUMNS, OWN_TEST_COLUMNS, ROUNDS_COLUMNS
 from p2pfl.vectors.layout import ModelLayout
 
@@ -26,7 +36,6 @@ if TYPE_CHECKING:
 
 ROUNDING = 1e-9  # a consensus distance below this fraction of the largest one counts as 0
 _CSV_TOLERANCE = 1e-6  # of an accuracy that was written with six digits
-_FLOAT32_TOLERANCE = 1e-6  # float32 rounding error, relative to the norm of the averaged model
 REFERENCES = ("alone", "fedavg", "pooled")  # the baselines, typically from worst to best
 COSTS = ("rounds", "steps", "bytes", "wall_s", "simulated_s")  # columns of `curves` that measure cost
 
@@ -123,7 +132,11 @@ def curves(run: Measured) -> "pd.DataFrame":
     - `accuracy`, `accuracy_worst`, `accuracy_p5`, `accuracy_std`, `accuracy_jain`: The mean, minimum, 5th percentile,
       standard deviation and Jain index of the peers' test accuracies, as fractions.
     - `mean_model_accuracy`: The test accuracy of the average of all models.
-    - `test_loss`, `train_loss`, `validation_accuracy`, `validation_loss`: Means over peers.
+    - `test_loss`, `validation_accuracy`, `validation_loss`: Means over peers.
+    - `train_loss`: The mean of each peer's loss on its own batches. It does not show which run has better models.
+    - `train_objective`, `mean_model_objective`: The global training objective f at the peers' models (mean over the
+      honest peers) and at their average, in the rounds in which a simulation has measured it.
+    - `excess_loss`: The mean of f(xᵢ) − f* over the peers. Only simulations of the quadratic dataset have it.
     - `consensus_distance`: The mean squared distance Ξ² of the models from their average x̄, after averaging.
     - `neighbor_distance`: The mean squared distance between neighbors' models, before averaging.
     - `relative_distance`: The square root of the consensus distance divided by the averaged model's norm, Ξ/‖x̄‖.
@@ -177,6 +190,10 @@ def curves(run: Measured) -> "pd.DataFrame":
     if curve["consensus_distance"].isna().all():
         curve.loc[curve.index[-1], "consensus_distance"] = _distance_of_saved_models(run)
     curve = curve.join(_averaged_model_metrics(run, curve.index)).join(latest_metrics(rows))
+    if (objective := objective_key(run.outcome, run.summary)) is not None:
+        lowest = repeat(run.summary["lowest"])
+        distances = curve["relative_distance"]
+        curve["excess_loss"] = [*map(round_excess_loss, curve[objective], lowest, curve["suboptimality"], distances)]
     return curve.join(custom_metric_curves(run).drop(columns=curve.columns, errors="ignore"))
 
 
@@ -202,17 +219,42 @@ def _distance_of_saved_models(run: Measured) -> float:
 
 
 def _averaged_model_metrics(run: Measured, index: "pd.Index[int]") -> "pd.DataFrame":
-    """Return the per-round metrics of the averaged model, for rounds in which all models were collected.
+    """Return the per-round metrics that need all models of a round, such as those of the averaged model.
 
     Metrics that the run did not record, for example because an earlier release wrote it, are NaN.
     """
     import pandas as pd
 
     names = ["mean_model_accuracy", "relative_distance", "suboptimality", "gradient_norm"]
+    names += ["train_objective", "mean_model_objective"]
     rounds = getattr(run, "rounds", None)
     if not isinstance(rounds, pd.DataFrame):
         return pd.DataFrame(np.nan, index=index, columns=names)
     return rounds.drop_duplicates("round", keep="last").set_index("round").reindex(index=index, columns=names)
+
+
+def final_values(run: Measured, curve: "pd.DataFrame") -> dict[str, float]:
+    """Return the final value of each metric that a run has measured, given its `curves`.
+
+    A score is that of the saved models, and is omitted if it was measured only on other weights. Any other metric has
+    its last value. `consensus_distance_settled` is the `steady_state_mean` of the consensus distance.
+    """
+    has_last_models = run.outcome.has_last_round_model
+    custom = custom_metric_names(run)
+    values: dict[str, float | None] = {
+        str(name): value
+        for name, value in curve.ffill().iloc[-1].items()
+        if name in QUANTITIES or (name in custom and has_last_models) or name in PRIVACY_BUDGET
+    }
+    distances = curve["consensus_distance"]
+    values["consensus_distance_settled"] = 0.0 if models_are_identical(curve) else steady_state_mean(distances)
+    accuracies = final_accuracy(run)
+    values |= dict.fromkeys(("accuracy_p5", "accuracy_std", "accuracy_jain"))
+    if len(accuracies):
+        stats = spread(accuracies)
+        values |= {"accuracy_p5": stats.p5, "accuracy_std": stats.std, "accuracy_jain": stats.jain}
+    values |= recorded_final_values(run.outcome, run.summary)
+    return {name: float(value) for name, value in values.items() if value is not None and not math.isnan(value)}
 
 
 def final_accuracy(run: Measured) -> "pd.Series[float]":
@@ -238,7 +280,7 @@ def final_accuracy(run: Measured) -> "pd.Series[float]":
 
 def models_are_identical(curve: "pd.DataFrame") -> bool:
     """Return whether all models are identical after every round, up to rounding (False if not measured)."""
-    return "relative_distance" in curve and bool(curve["relative_distance"].max() <= _FLOAT32_TOLERANCE)
+    return "relative_distance" in curve and are_identical(float(curve["relative_distance"].max()))
 
 
 def steady_state_mean(values: "pd.Series[float]", part: float = 0.1) -> float:
@@ -387,27 +429,34 @@ def label_heterogeneity(run: Measured) -> Heterogeneity | None:
 _BUILT_IN_COLUMNS = {
     *VALIDATION_COLUMNS,
     *OWN_TEST_COLUMNS,
+    "train_objective",
+    "mean_model_objective",
     "mae",
     "perplexity",
     "epsilon",
 }  # optional columns that are not custom metrics
 
 
+def custom_metric_names(run: Measured) -> list[str]:
+    """Return the names of the user's custom metrics: those of each peer, and then those of the whole network."""
+    rounds = getattr(run, "rounds", None)
+    names = [name for name in run.metrics.columns if name not in METRICS_COLUMNS]
+    names += [name for name in getattr(rounds, "columns", ()) if name not in ROUNDS_COLUMNS]
+    return [name for name in dict.fromkeys(names) if name not in _BUILT_IN_COLUMNS]
+
+
 def custom_metric_curves(run: Measured) -> "pd.DataFrame":
     """Return the user's custom metrics with one row per round, averaging per-peer metrics over the peers."""
     import pandas as pd
 
-    rows = run.metrics
-    names = [name for name in rows.columns if name not in {*METRICS_COLUMNS, *_BUILT_IN_COLUMNS}]
-    custom_metrics: pd.DataFrame = rows.groupby("round")[names].mean(numeric_only=True)
+    rows, names = run.metrics, custom_metric_names(run)
+    of_peers = [name for name in names if name in rows and name not in METRICS_COLUMNS]
+    custom_metrics: pd.DataFrame = rows.groupby("round")[of_peers].mean(numeric_only=True)
     rounds = getattr(run, "rounds", None)
     if isinstance(rounds, pd.DataFrame):
         table = rounds.drop_duplicates("round", keep="last").set_index("round")
-        custom_metrics = custom_metrics.join(
-            table[
-                [name for name in table.columns if name not in {*ROUNDS_COLUMNS, *_BUILT_IN_COLUMNS, *custom_metrics}]
-            ]
-        )
+        of_network = [name for name in names if name in table and name not in {*ROUNDS_COLUMNS, *custom_metrics}]
+        custom_metrics = custom_metrics.join(table[of_network])
     return custom_metrics
 
 

@@ -4,10 +4,12 @@ from dataclasses import asdict
 from typing import TYPE_CHECKING, Any, TypeAlias
 
 from p2pfl.analysis import measures, rates
+from p2pfl.analysis.formats.numbers import format_quantity
 from p2pfl.analysis.loading.interface import Measured, is_simulated, peers_of, shared_machines_note, topology_label
 from p2pfl.analysis.missing_records import missing_records_to_json
 from p2pfl.analysis.predictions import predict_run
-from p2pfl.printable import pluralize
+from p2pfl.printable import format_percent, pluralize
+from p2pfl.telemetry.run_folder.quantities import QUANTITIES
 
 if TYPE_CHECKING:
     import pandas as pd
@@ -23,7 +25,9 @@ def summarize_run(run: Measured, curve: "pd.DataFrame", target: float | None = N
         curve: The per-round metrics from `measures.curves`.
         target: A target accuracy as a fraction. If given, the result includes the costs from `cost_to_target`.
     """
-    accuracy = measures.final_accuracy(run)
+    final = measures.final_values(run, curve)
+    last = {str(name): float(value) for name, value in curve.ffill().iloc[-1].dropna().items()}
+    latest = last | final  # a single run also shows the values that its saved models lack
     traffic = measures.volume(run)
     heterogeneity = measures.label_heterogeneity(run)
     folder = getattr(run, "folder", None)
@@ -37,19 +41,22 @@ def summarize_run(run: Measured, curve: "pd.DataFrame", target: float | None = N
         "topology": topology_label(run),
         "algorithm": run.recipe.algorithm,
         "seed": run.recipe.seed,
-        "accuracy": asdict(measures.spread(accuracy)) if len(accuracy) else None,
-        "mean_model_accuracy": _averaged_model_accuracy(run, curve),
+        "accuracy": _accuracy_spread(run, final),
+        "mean_model_accuracy": latest.get("mean_model_accuracy"),
         "references": measures.baseline_accuracies(run),
-        "test_loss": run.outcome.mean("loss") if has_saved_scores(run) else _last_value(curve["test_loss"]),
-        "consensus_distance": _last_value(curve["consensus_distance"]),
-        "consensus_distance_settled": _nan_to_none(measures.steady_state_mean(curve["consensus_distance"])),
-        "relative_distance": _last_value(curve["relative_distance"]),
+        "test_loss": (final if has_saved_scores(run) else last).get("test_loss"),
+        "train_objective": final.get("train_objective"),
+        "mean_model_objective": final.get("mean_model_objective"),
+        "excess_loss": final.get("excess_loss"),
+        "consensus_distance": final.get("consensus_distance"),
+        "consensus_distance_settled": final.get("consensus_distance_settled"),
+        "relative_distance": final.get("relative_distance"),
         "contraction": rates.contraction(run),
-        "suboptimality": _last_value(curve["suboptimality"]),
+        "suboptimality": final.get("suboptimality"),
         "rate": _convergence_rate(run),
-        "gradient_norm": _last_value(curve["gradient_norm"]),
+        "gradient_norm": final.get("gradient_norm"),
         "own_accuracy": run.summary.get("own_test", {}).get("accuracy"),
-        "metrics": _final_custom_metrics(run),
+        "metrics": {name: latest[name] for name in measures.custom_metric_names(run) if name in latest},
         "predicted": predict_run(run, curve),
         "volume": {
             "total": traffic.total,
@@ -62,8 +69,8 @@ def summarize_run(run: Measured, curve: "pd.DataFrame", target: float | None = N
         },
         "heterogeneity": asdict(heterogeneity) if heterogeneity is not None else None,
         "to_target": measures.cost_to_target(curve, target) if target is not None else None,
-        "wall_s": _last_value(curve["wall_s"]),
-        "simulated_s": _last_value(curve["simulated_s"]),
+        "wall_s": final.get("wall_s"),
+        "simulated_s": final.get("simulated_s"),
     }
 
 
@@ -72,18 +79,12 @@ def has_saved_scores(run: Measured) -> bool:
     return bool(run.outcome.scores)
 
 
-def _averaged_model_accuracy(run: Measured, curve: "pd.DataFrame") -> float | None:
-    average = run.outcome.other_model("average")
-    if average is not None and "accuracy" in average.scores:
-        return average.scores["accuracy"].mean
-    return _last_value(curve["mean_model_accuracy"])
-
-
-def _final_custom_metrics(run: Measured) -> dict[str, float]:
-    """Return each custom metric of the saved model, or else its last value, averaged over the peers."""
-    columns = {str(name): column.dropna() for name, column in measures.custom_metric_curves(run).items()}
-    last = {name: float(column.iloc[-1]) for name, column in columns.items() if len(column)}
-    return last | {name: score.mean for name, score in run.outcome.scores.items() if name in last}
+def _accuracy_spread(run: Measured, final: dict[str, float]) -> dict[str, float] | None:
+    """Return the fields of `measures.Spread`, with the mean and the worst peer that the run has recorded."""
+    accuracies = measures.final_accuracy(run)
+    if not len(accuracies):
+        return None
+    return asdict(measures.spread(accuracies)) | {"mean": final["accuracy"], "worst": final["accuracy_worst"]}
 
 
 def title(run: Measured) -> str:
@@ -114,37 +115,45 @@ def format_summary(facts: dict[str, Any]) -> "pd.DataFrame":
     return pd.DataFrame(rows, columns=["", "measured", "for comparison"])
 
 
+def format_fact(facts: dict[str, Any], key: str) -> str:
+    """Format one of the quantities in the result of `summarize_run`."""
+    return format_quantity(QUANTITIES[key], facts[key], with_unit=True)
+
+
 def _score_rows(facts: dict[str, Any]) -> list[_Row]:
     rows: list[_Row] = []
     accuracy = facts["accuracy"]
     baseline_labels = {"alone": "each peer alone", "fedavg": "FedAvg", "pooled": "pooled data"}
     if accuracy:
         comparison = ", ".join(
-            f"{baseline_labels[name]} {100 * value:.1f} %" for name, value in facts["references"].items()
+            f"{baseline_labels[name]} {format_percent(value)}" for name, value in facts["references"].items()
         )
         is_shared = any(record["shared_score"] == "accuracy" for record in facts.get("missing_records", ()))
         is_single_peer = facts["measured_peers"] == 1 and not is_shared
         rows.append(
             (
                 "accuracy" if is_single_peer else "accuracy, mean over peers",
-                f"{100 * accuracy['mean']:.1f} %",
+                format_percent(accuracy["mean"]),
                 comparison,
             )
         )
     if accuracy and not is_single_peer:
-        rows.append(("worst peer", f"{100 * accuracy['worst']:.1f} %", ""))
-        rows.append(("5th percentile of peers", f"{100 * accuracy['p5']:.1f} %", ""))
+        rows.append(("worst peer", format_percent(accuracy["worst"]), ""))
+        rows.append(("5th percentile of peers", format_percent(accuracy["p5"]), ""))
         rows.append(("std over peers", f"{100 * accuracy['std']:.2f} points", ""))
         rows.append(("Jain index", f"{accuracy['jain']:.4f}", "1 if all peers are equally accurate"))
     if own := facts.get("own_accuracy"):
         rows.append(
-            ("accuracy on own test data", f"{100 * own['mean']:.1f} %", f"worst peer {100 * own['worst']:.1f} %")
+            ("accuracy on own test data", format_percent(own["mean"]), f"worst peer {format_percent(own['worst'])}")
         )
     rows += [(f"{name}, your metric", f"{value:.4g}", "") for name, value in facts["metrics"].items()]
     if facts["mean_model_accuracy"] is not None:
-        rows.append(("accuracy of the averaged model", f"{100 * facts['mean_model_accuracy']:.1f} %", ""))
+        rows.append(("accuracy of the averaged model", format_percent(facts["mean_model_accuracy"]), ""))
     if not accuracy and facts["test_loss"] is not None:
-        rows.append(("test loss, mean over peers", f"{facts['test_loss']:.4g}", ""))
+        rows.append(("test loss, mean over peers", format_fact(facts, "test_loss"), ""))
+    for key in ("train_objective", "mean_model_objective", "excess_loss"):
+        if facts.get(key) is not None:
+            rows.append((QUANTITIES[key].name, format_fact(facts, key), ""))
     return rows
 
 
@@ -153,21 +162,23 @@ def _convergence_rows(facts: dict[str, Any]) -> list[_Row]:
     rows: list[_Row] = []
     predicted = facts["predicted"]
     if facts["consensus_distance"] is not None:
-        rows.append(("consensus distance Ξ², last round", f"{facts['consensus_distance']:.3g}", ""))
+        rows.append(("consensus distance Ξ², last round", format_fact(facts, "consensus_distance"), ""))
     if facts["consensus_distance_settled"] is not None:
         comparison = ""
         if predicted and predicted["consensus_distance"] is not None:
             comparison = f"{predicted['consensus_distance']:.3g} predicted from neighbor distances"
         rows.append(
-            ("its mean over the last tenth of rounds", f"{facts['consensus_distance_settled']:.3g}", comparison)
+            ("its mean over the last tenth of rounds", format_fact(facts, "consensus_distance_settled"), comparison)
         )
     if facts["relative_distance"] is not None:
-        rows.append(("relative, Ξ/‖x̄‖", f"{facts['relative_distance']:.3g}", "square root of distance / model norm"))
+        rows.append(
+            ("relative, Ξ/‖x̄‖", format_fact(facts, "relative_distance"), "square root of distance / model norm")
+        )
     if facts["suboptimality"] is not None:
         rows.append(
             (
                 "f(x̄) − f* of the averaged model",
-                f"{facts['suboptimality']:.3g}",
+                format_fact(facts, "suboptimality"),
                 "0 at the lowest possible loss",
             )
         )
@@ -184,7 +195,7 @@ def _convergence_rows(facts: dict[str, Any]) -> list[_Row]:
         rows.append(
             (
                 "‖∇f(x̄)‖, its gradient on all training data",
-                f"{facts['gradient_norm']:.3g}",
+                format_fact(facts, "gradient_norm"),
                 "0 at an optimum of the training loss",
             )
         )
@@ -273,15 +284,6 @@ def _busiest_edge(by_edge: "pd.DataFrame") -> dict[str, Any] | None:
         return None
     row = by_edge.iloc[int(by_edge["bytes"].to_numpy().argmax())]
     return {"from": str(row["from"]), "to": str(row["to"]), "bytes": int(row["bytes"])}
-
-
-def _last_value(values: "pd.Series[float]") -> float | None:
-    measured = values.dropna()
-    return float(measured.iloc[-1]) if len(measured) else None
-
-
-def _nan_to_none(value: float) -> float | None:
-    return value if value == value else None
 
 
 of_run = summarize_run  # name in release 0.1.0

@@ -1,87 +1,53 @@
-"""Defines the metrics by which groups of runs are ranked, and chooses one that the runs have measured."""
+"""Chooses the metric by which groups of runs are ranked, and scores the groups by it."""
 
 import math
-from collections.abc import Hashable, Mapping, Sequence
-from dataclasses import dataclass
+from collections.abc import Sequence
+from dataclasses import replace
 
 from p2pfl.analysis.group import RunGroup, nan_mean
-from p2pfl.specs.dataset_names import QUADRATIC
+from p2pfl.errors import UsageError
+from p2pfl.specs import did_you_mean_suffix
+from p2pfl.telemetry.run_folder.quantities import QUANTITIES, Quantity, choose_ranking_metric, quantity_of
+
+_DIRECTIONS = {"max": True, "min": False}  # whether a higher value is better
+_DEFAULT_METRICS = ("accuracy", "excess_loss", "test_loss", "train_objective", "own_accuracy")
 
 
-@dataclass(frozen=True)
-class RankingMetric:
-    """How a metric is named in sentences and headings, and its `digits` as in `format_cell`."""
+def ranking_of(groups: Sequence[RunGroup], request: str = "", on_own_data: bool = False) -> tuple[str, Quantity]:
+    """Return the key and the definition of the metric by which the groups are compared.
 
-    name: str
-    heading: str
-    digits: int = -4
-    is_accuracy: bool = False
+    Args:
+        request: The name of a recorded metric, optionally followed by ":min" or ":max". Empty for the default.
 
-    @property
-    def sign(self) -> int:
-        """1 if a higher value is better, and otherwise -1."""
-        return 1 if self.is_accuracy else -1
-
-    @property
-    def scale(self) -> int:
-        """The factor by which tables multiply the values."""
-        return 100 if self.is_accuracy else 1
-
-
-RANKING_METRICS: Mapping[str, RankingMetric] = {
-    "accuracy": RankingMetric("test accuracy", "accuracy (%)", 1, is_accuracy=True),
-    "test_loss": RankingMetric("test loss", "test loss"),
-    "suboptimality": RankingMetric("excess training loss", "excess loss", -3),
-    "train_loss": RankingMetric("training loss", "training loss"),
-    "validation_accuracy": RankingMetric("validation accuracy", "accuracy (%)", 1, is_accuracy=True),
-    "validation_loss": RankingMetric("validation loss", "validation loss"),
-    "own_accuracy": RankingMetric("accuracy on own test data", "accuracy (%)", 1, is_accuracy=True),
-    "own_test_loss": RankingMetric("loss on own test data", "test loss"),
-    "own_validation_accuracy": RankingMetric("accuracy on own validation data", "accuracy (%)", 1, is_accuracy=True),
-    "own_validation_loss": RankingMetric("loss on own validation data", "validation loss"),
-}
-
-
-def all_runs_are_quadratic(groups: Sequence[RunGroup]) -> bool:
-    """Return whether all runs minimize a synthetic quadratic objective.
-
-    The test loss of such a run is the objective itself, in which the constant minimum f* hides small differences.
+    Raises:
+        UsageError: If no run has recorded the requested metric, or if it is unknown whether higher is better.
     """
-    return all(run.recipe.data.partition(":")[0] == QUADRATIC for group in groups for run in group.runs.values())
+    if not request:
+        measured = [[key for key in _DEFAULT_METRICS if group.ended_with(key)] for group in groups]
+        key = choose_ranking_metric([keys for keys in measured if keys], on_own_data)
+        return key, QUANTITIES[key]
+    key, _, direction = request.rpartition(":")
+    if direction not in _DIRECTIONS:
+        key, direction = request, ""
+    recorded = sorted({name for group in groups for values in group.finals.values() for name in values})
+    if key not in recorded:
+        raise UsageError(
+            f"cannot rank by {key!r} because no run has a final value of it{did_you_mean_suffix(key, recorded) or '.'} "
+            f"The runs have: {', '.join(recorded)}."
+        )
+    quantity = quantity_of(key)
+    is_higher_better = _DIRECTIONS.get(direction, quantity.is_higher_better)
+    if is_higher_better is None:
+        raise UsageError(
+            f"cannot rank by {key!r} without knowing whether a lower or a higher value is better. Use {key}:min or "
+            f"{key}:max."
+        )
+    return key, replace(quantity, is_higher_better=is_higher_better)
 
 
-def choose_ranking_metric(groups: Sequence[RunGroup], on_own_data: bool) -> str:
-    """Return the key in `RANKING_METRICS` by which the groups are compared."""
-
-    def is_measured(metric: str) -> bool:
-        return any(group.ended_with(metric) for group in groups)
-
-    if on_own_data:
-        return "own_accuracy" if is_measured("own_accuracy") else "own_test_loss"
-    if is_measured("accuracy"):
-        return "accuracy"
-    has_gaps = all(group.ended_with("suboptimality") for group in groups)
-    if has_gaps and all_runs_are_quadratic(groups):
-        return "suboptimality"
-    if is_measured("test_loss"):
-        return "test_loss"
-    return "suboptimality" if has_gaps and _have_same_minimum(groups) else "train_loss"
-
-
-def group_score(group: RunGroup, metric: str) -> float:
+def group_score(group: RunGroup, metric: str, quantity: Quantity) -> float:
     """Return a group's mean final result with a sign that makes higher better, or −∞ if it has none."""
     if metric == "accuracy" and not group.ended_with(metric):  # a regression task beside a classification task
-        metric = "test_loss"
+        metric, quantity = "test_loss", QUANTITIES["test_loss"]
     values = list(group.ended_with(metric).values())
-    return RANKING_METRICS[metric].sign * nan_mean(values) if values else -math.inf
-
-
-def _have_same_minimum(groups: Sequence[RunGroup]) -> bool:
-    """Return whether the runs that are compared with each other measure their distance from the same f*."""
-    minima: dict[Hashable, float] = {}
-    for group in groups:
-        for seeds, run in group.runs.items():
-            lowest = run.summary.get("lowest") or 0.0
-            if not math.isclose(lowest, minima.setdefault((group.within, seeds), lowest), rel_tol=1e-6):
-                return False
-    return True
+    return quantity.sign * nan_mean(values) if values else -math.inf

@@ -1,5 +1,6 @@
 """Groups runs that differ only in their seeds, and compares the groups with each other and with theory."""
 
+import math
 from collections import Counter
 from collections.abc import Hashable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
@@ -7,9 +8,8 @@ from functools import cached_property
 from itertools import combinations
 from typing import TYPE_CHECKING, Any
 
-import numpy as np
-
-from p2pfl.analysis import measures
+from p2pfl.analysis import caveats, measures
+from p2pfl.analysis.baselines import IRRELEVANT_TO_BASELINES, Baselines, find_baselines, have_same_settings
 from p2pfl.analysis.best_values import (
     BestValueSelection,
     describe_boundary_value,
@@ -22,16 +22,13 @@ from p2pfl.analysis.loading.find import RunSearchResult
 from p2pfl.analysis.loading.find import find_runs as find_runs
 from p2pfl.analysis.loading.interface import Measured, is_simulated, repetition_of
 from p2pfl.analysis.missing_records import CSV_COLUMN, describe_missing_records, list_missing_records
-from p2pfl.analysis.ranking import all_runs_are_quadratic, choose_ranking_metric, group_score
+from p2pfl.analysis.ranking import group_score, ranking_of
 from p2pfl.analysis.repetitions import observations
-from p2pfl.analysis.settings.input_labels import sweep_labels
 from p2pfl.analysis.settings.methods import METHOD, find_bundle, method_label
 from p2pfl.analysis.settings.numeric_settings import parse_numeric_setting
 from p2pfl.analysis.settings.swept_baselines import blocks_of, shared_panels
 from p2pfl.analysis.settings.varying import (
-    MODE,
     assign_roles,
-    comparable_settings,
     display_names,
     label_settings,
     requested_settings,
@@ -41,13 +38,19 @@ from p2pfl.analysis.statistics import Paired, RankCorrelation, holm, paired, spe
 from p2pfl.errors import DataError
 from p2pfl.old_names import renamed_getattr
 from p2pfl.printable import format_names, pluralize, printable
-from p2pfl.recipe.from_settings import ATTACK_SETTINGS
-from p2pfl.recipe.recipe import AVERAGING_SETTINGS
-from p2pfl.simulation.network.limits import LIMIT_SETTINGS
+from p2pfl.telemetry.run_folder.quantities import LOCAL_LOSS, QUANTITIES, Quantity, is_quadratic
 from p2pfl.telemetry.run_folder.roster import Roster
 
-_NETWORK_MODEL_SETTINGS = ("step_s", "latency", "bandwidth", *LIMIT_SETTINGS, "loss_rate", "churn", "participation")
-_IRRELEVANT_TO_BASELINES = {"topology", "mixing", MODE, *_NETWORK_MODEL_SETTINGS, *AVERAGING_SETTINGS, *ATTACK_SETTINGS}
+_TEST_SCORES = (
+    "accuracy",
+    "accuracy_worst",
+    "mean_model_accuracy",
+    "test_loss",
+    "mae",
+    "own_accuracy",
+    "own_test_loss",
+)
+_TIE_NOTE = "a difference at the level of rounding is a tie, and is not tested"
 _MIN_RANKED_TOPOLOGIES = 3  # topologies needed for a meaningful rank correlation
 
 
@@ -103,6 +106,7 @@ class Study:
         on_own_data: Whether the groups are ranked on the clients' own test data.
         missing: The number of planned runs that have neither finished nor failed, for each group without a result.
         roster: The state of every run that was found or planned.
+        metric: The metric that was requested for the ranking, as in `study`, or "" for the default.
     """
 
     compared: str
@@ -117,6 +121,7 @@ class Study:
     on_own_data: bool = False
     missing: Mapping[GroupKey, int] = field(default_factory=dict)
     roster: Roster = field(default_factory=Roster)
+    metric: str = ""
 
     @property
     def labels(self) -> list[str]:
@@ -163,11 +168,11 @@ class Study:
         return any(not group.first.recipe.averages_models for group in self.groups)
 
     def describe_absent(self, with_error: bool = False) -> list[str]:
-        """Return at most three lines on the runs without a final result and on missing records. Rankings show them."""
+        """Return at most three lines on the runs without a final result and on missing records."""
         lines = self.roster.describe(with_error=True) if with_error else [*self._roster_lines]
         failed = [group for group in (*(self.tried or self.groups), *self.empty_groups) if group.failed]
         if failed and not self.roster.entries:  # the caller has passed only the failed runs
-            names = [" ".join(f"{key}={value}" for key, value in self.settings_of(group).items()) for group in failed]
+            names = [self._row_name(group) for group in failed]
             size = pluralize(sum(group.failed for group in failed), "run")
             lines = [printable(f"Failed ({size}): {format_names(names)}.")]
         if self._cut_short:
@@ -176,6 +181,44 @@ class Study:
             text = printable(f"Failed or ended early, and counted with the last measured value ({size}): {folders}.")
             lines = [*lines[:1], " ".join([*lines[1:], text])]
         return [*lines, self.missing_records_note] if self.missing_records_note else lines
+
+    def describe_caveats(self, with_error: bool = False) -> list[str]:
+        """Return the lines that every ranking shows: those of `describe_absent`, and then the `warnings`."""
+        return [*self.describe_absent(with_error), *filter(None, [self.warnings])]
+
+    @cached_property
+    def warnings(self) -> str:
+        """The sentences that say what the analysis of each run would report, and which rows are not comparable."""
+        by_run = {
+            id(run): (self._row_name(group), caveats.run_warnings(run, group.curves[key]))
+            for group in self.groups
+            for key, run in group.runs.items()
+        }
+        sentences = [caveats.describe_warnings(by_run.values())]
+        unscored = [self._row_name(group) for group in self.groups if not group.ended_with(self.ranking_metric)]
+        if 0 < len(unscored) < len(self.groups):
+            sentences.append(printable(f"No {self.quantity.name}: {format_names(unscored)}."))
+        if self.ranking_metric == "train_objective":
+            blocks = ([group.first for group in groups] for groups in self.blocks.values())
+            if not all(map(caveats.have_same_objective, blocks)):
+                sentences.append("The rows have different objectives, because their loss or weight decay differs.")
+        return " ".join(filter(None, sentences))
+
+    def _row_name(self, group: RunGroup) -> str:
+        return " ".join(f"{name}={self.display(value)}" for name, value in self.settings_of(group).items())
+
+    @cached_property
+    def has_paired_partitions(self) -> bool:
+        """Whether the compared runs with one seed also have the same partition of the data."""
+        return all(caveats.have_same_partitions(group.runs for group in groups) for groups in self.blocks.values())
+
+    @property
+    def pairing(self) -> str:
+        """The words that describe how the tests match the runs of two groups, such as "paired by seed"."""
+        unit = "seed and fold" if any(group.folds > 1 for group in self.groups) else "seed"
+        if self.has_paired_partitions:
+            return f"paired by {unit}"
+        return f"on the differences for each {unit} (the runs' data partitions differ)"
 
     @cached_property
     def runs(self) -> list[Measured]:
@@ -239,58 +282,76 @@ class Study:
         """Return the accuracies that `group_baselines` averages."""
         return {name: [value for _, value in measured] for name, measured in self._baseline_runs(group).items()}
 
-    def _baseline_runs(self, group: RunGroup) -> dict[str, list[tuple[Measured, float]]]:
-        accuracies: dict[str, list[tuple[Measured, float]]] = {}
-        for run in group.runs.values():
-            for name, value in measures.baseline_accuracies(run).items():
-                accuracies.setdefault(name, []).append((run, value))
-        group_settings = self.settings_of(group)
-        relevant = {name: str(value) for name, value in group_settings.items() if name not in _IRRELEVANT_TO_BASELINES}
-        for run in _with_matching_rounds(self.reference_runs, group):
-            run_settings, final = comparable_settings(run) | sweep_labels(run), measures.final_accuracy(run)
-            if len(final) and all(str(run_settings[name]) == value for name, value in relevant.items()):
-                accuracies.setdefault(run.recipe.algorithm, []).append((run, float(final.mean())))
-        return {name: accuracies[name] for name in measures.REFERENCES if name in accuracies}
+    def _baseline_runs(self, group: RunGroup) -> Baselines:
+        selected = {self.best.setting: group.at} if self.best else {}
+        return find_baselines(group, self.settings_of(group) | selected, self.reference_runs)
 
     def block_baselines(self, within: tuple[Any, ...]) -> dict[str, float]:
         """Return the mean accuracy of each baseline that applies to all groups in a block.
 
-        The result is empty if the compared setting also affects the baselines, as alpha does. It omits the baselines
-        that are groups of the block.
+        It omits a baseline whose settings differ between the groups, as they do if alpha is compared. It also omits
+        the baselines that are groups of the block.
         """
         groups = self.blocks.get(within, [])
         compared = next(iter(self.methods.values()), [self.compared])
-        is_relevant = not _IRRELEVANT_TO_BASELINES.issuperset(compared)
-        if "participation" in compared and any(group.first.recipe.fair_baselines for group in groups):
-            is_relevant = True
-        if is_relevant and len(groups) > 1:
+        if len(groups) > 1 and not IRRELEVANT_TO_BASELINES.issuperset(compared):
             return {}
-        accuracies: dict[str, list[float]] = {}
-        for group in groups:
-            for name, value in self.group_baselines(group).items():
-                accuracies.setdefault(name, []).append(value)
-        for group in groups:
-            accuracies.pop(group.first.recipe.algorithm, None)
-        return {name: float(np.mean(accuracies[name])) for name in measures.REFERENCES if name in accuracies}
+        by_group = [self._baseline_runs(group) for group in groups]
+        means = {}
+        for name in measures.REFERENCES:
+            runs = [run for baselines in by_group for run, _ in baselines.get(name, ())]
+            is_group = any(group.first.recipe.algorithm == name for group in groups)
+            if runs and not is_group and have_same_settings(runs):
+                means[name] = nan_mean([self.group_baselines(group).get(name, math.nan) for group in groups])
+        return means
 
     @cached_property
-    def ranking_metric(self) -> str:
-        """The ranking metric: "accuracy" if measured, else "test_loss", "suboptimality" or "train_loss".
+    def _ranking(self) -> tuple[str, Quantity]:
+        return ranking_of(self.groups, self.metric, self.on_own_data)
 
-        Quadratics prefer "suboptimality". With `on_own_data`, it is "own_accuracy" or "own_test_loss".
+    @property
+    def ranking_metric(self) -> str:
+        """The name of the requested metric, or else "accuracy", "test_loss" or "train_objective", if measured.
+
+        Quadratics use "excess_loss". With `on_own_data`, it is "own_accuracy" or "own_test_loss". Runs without any of
+        these show "train_loss", by which no group is best.
         """
-        return choose_ranking_metric(self.groups, self.on_own_data)
+        return self._ranking[0]
+
+    @property
+    def quantity(self) -> Quantity:
+        """The names, direction and format of the ranking metric."""
+        return self._ranking[1]
+
+    @property
+    def has_accuracy(self) -> bool:
+        """Whether a run has a final test accuracy, to which a target can refer."""
+        return any(group.ended_with("accuracy") for group in self.groups)
+
+    @property
+    def can_rank(self) -> bool:
+        """Whether the ranking metric says which group has better models, unlike the loss on local batches."""
+        return self.ranking_metric != LOCAL_LOSS
+
+    def score(self, group: RunGroup) -> float:
+        """Return a group's mean of the ranking metric with a sign that makes higher better, or −∞ if it has none."""
+        return group_score(group, *self._ranking)
 
     def best_groups(self, within: tuple[Any, ...]) -> list[RunGroup]:
-        """Return the group with the best mean in a block, and the groups that tie with it.
+        """Return the group with the best mean in a block, and then those that tie with it up to rounding.
 
         Groups with a failed run are considered only if every group has one, because their surviving runs are a biased
-        sample.
+        sample. The list is empty unless the study `can_rank`.
         """
         groups = self.blocks.get(within, [])
+        if not groups or not self.can_rank:
+            return []
         eligible = [group for group in groups if not group.failed] or groups
-        scores = [group_score(group, self.ranking_metric) for group in eligible]
-        return [group for group, score in zip(eligible, scores, strict=True) if not score < max(scores)]
+        best, *others = sorted(eligible, key=lambda group: -self.score(group))
+        return [best, *(each for each in others if self.score(each) >= self.score(best) - self._rounding(each, best))]
+
+    def _rounding(self, *groups: RunGroup) -> float:
+        return max(group.rounding_error(self.ranking_metric) for group in groups)
 
     def compare_pairs(self, pairs: Iterable[tuple[RunGroup, RunGroup]]) -> list[Comparison]:
         """Test each (group, reference) pair that has seeds in common, and Holm-correct the tests as one family.
@@ -301,9 +362,16 @@ class Study:
         tests, blocks = [], self.blocks
         for group, reference in pairs:
             values, reference_values = group.ended_with(self.ranking_metric), reference.ended_with(self.ranking_metric)
-            if values.keys() & reference_values.keys():
-                folds, factor = max(group.folds, reference.folds), max(1.0, len(blocks.get(group.within, ())) / 2)
-                tests.append((group, reference, paired(values, reference_values, folds, factor)))
+            common = values.keys() & reference_values.keys()
+            if not common or not self.can_rank:
+                continue
+            folds, factor = max(group.folds, reference.folds), max(1.0, len(blocks.get(group.within, ())) / 2)
+            rounding = self._rounding(group, reference)
+            if all(abs(values[seeds] - reference_values[seeds]) <= rounding for seeds in common):
+                test = Paired(len(common), 0.0, None, None, None, None, _TIE_NOTE)
+            else:
+                test = paired(values, reference_values, folds, factor)
+            tests.append((group, reference, test))
         return [
             Comparison(group.label, reference.label, group.within, replace(test, holm_p=p))
             for (group, reference, test), p in zip(tests, holm([test.t_p for *_, test in tests]), strict=True)
@@ -314,6 +382,8 @@ class Study:
 
         The best group is selected on the same results, so Holm's correction covers all pairs within the block.
         """
+        if not self.can_rank:
+            return []
         results: list[Comparison] = []
         for within, groups in self.blocks.items():
             best = self.best_groups(within)[0]
@@ -355,6 +425,7 @@ def study(
     panel: str = "",
     on_own_data: bool = False,
     found: RunSearchResult | None = None,
+    metric: str = "",
 ) -> Study:
     """Build a `Study` by grouping runs that differ only in their seeds and detecting which settings vary.
 
@@ -365,21 +436,26 @@ def study(
         failed: The runs that ended with an error. They are counted so that a group is not judged only by its surviving
             runs.
         best: The name of a setting that varies, such as "lr". Each group keeps only the runs with its best value.
+            Runs that have only the loss on local batches keep all values.
         color: The setting to compare, whose values are the lines of a figure. The default is the topology if it varies.
             "auto" prefers the algorithm, the robust rule or the compressor to the topology.
         panel: The setting that changes from one block to the next. Any other settings that vary change more slowly.
         on_own_data: Whether to rank the groups, and to select `best`, on the clients' own data.
         found: The search that has found the runs. The study then also counts and names those that have not finished.
+        metric: The name of the recorded metric by which to rank and to select `best`, such as "test_loss". Add ":min"
+            or ":max" to say which end of a custom metric is better.
 
     Raises:
         DataError: If there are no runs, or if a run is a duplicate. Only live runs may repeat their settings and seeds.
-        UsageError: If `best`, `color` or `panel` is not a setting that varies, or two of them are the same.
+        UsageError: If `best`, `color` or `panel` is not a setting that varies, or two of them are the same. Also
+            if the runs lack `metric`.
     """
     if not runs:
         raise DataError("there are no runs to compare")
     if on_own_data and not any(run.summary.get("own_test") for run in runs):
         raise DataError("the runs' clients have no test data of their own. Remove on_own_data.")
     found = found or RunSearchResult([], [])
+    given_runs, given_failed = runs, failed
     requests = requested_settings([*runs, *failed, *found.missing], found.roster)
 
     def is_reference(run: Measured) -> bool:
@@ -436,17 +512,23 @@ def study(
     groups = tried = [group for alternatives in candidates.values() for group in alternatives]
     selection = None
     if best:
-        selection_column = selection_metric(groups, on_own_data)
-        groups = [select_best_group(alternatives, selection_column) for alternatives in candidates.values()]
+        by, quantity = ranking_of(groups, metric, on_own_data)
+        if not metric:
+            by = selection_metric(groups, by)
+            quantity = QUANTITIES[by]
+        if by == LOCAL_LOSS:
+            return study(
+                given_runs, given_failed, color=color, panel=panel, on_own_data=on_own_data, found=found, metric=metric
+            )
+        groups = [select_best_group(alternatives, by, quantity) for alternatives in candidates.values()]
         boundary_notes = [
             describe_boundary_value(best, entry, [*runs_by_key[entry.key], *failures.get(entry.key, ())])
             for entry in groups
         ]
-        is_test_score = selection_column in ("accuracy", "test_loss", "own_accuracy", "own_test_loss")
-        is_optimistic = is_test_score and not all_runs_are_quadratic(groups)
-        selection = BestValueSelection(best, selection_column, tuple(filter(None, boundary_notes)), is_optimistic)
-    metric = choose_ranking_metric(groups, on_own_data)
-    ranks = {id(group): -group_score(group, metric) for group in groups}
+        is_optimistic = by in _TEST_SCORES and not all(is_quadratic(run.recipe.data) for run in runs)
+        selection = BestValueSelection(best, by, tuple(filter(None, boundary_notes)), is_optimistic)
+    ranking, quantity = ranking_of(groups, metric, on_own_data)
+    ranks = {id(group): 0.0 if ranking == LOCAL_LOSS else -group_score(group, ranking, quantity) for group in groups}
     numbers = parse_numeric_setting(compared, [group.label for group in groups])
     order = numbers.by_value if numbers is not None else {}
     groups.sort(
@@ -466,16 +548,8 @@ def study(
         on_own_data,
         {key: counts.total() for key, counts in missing.items() if key not in candidates},
         found.roster,
+        metric,
     )
-
-
-def _with_matching_rounds(baselines: Sequence[Measured], group: RunGroup) -> list[Measured]:
-    """Return the baseline runs without `prox` that have the group's participation, or else use all peers."""
-    plain = [run for run in baselines if not run.recipe.prox]
-    participation = group.first.recipe.participation if group.runs else 1
-    matching = [run for run in plain if run.recipe.participation == participation]
-    matched = {run.recipe.algorithm for run in matching}
-    return matching + [run for run in plain if run.recipe.participation == 1 and run.recipe.algorithm not in matched]
 
 
 def _add_run(runs_by_seeds: dict[Hashable, Measured], run: Measured) -> None:

@@ -13,17 +13,31 @@ from p2pfl.analysis.formats.latex import to_latex as to_latex
 from p2pfl.analysis.formats.numbers import format_cell, format_p_value, format_signed
 from p2pfl.analysis.formats.numbers import is_number as is_number
 from p2pfl.analysis.loading.interface import Measured, is_on_lan, is_simulated
-from p2pfl.analysis.ranking import RANKING_METRICS
+from p2pfl.analysis.settings.display_labels import RELEASED_HEADINGS
 from p2pfl.analysis.statistics import mean_std
 from p2pfl.errors import DataError
 from p2pfl.old_names import renamed_getattr
-from p2pfl.telemetry.run_folder.final_scores import final_scores
-from p2pfl.telemetry.run_folder.outcome import PRIVACY_BUDGET
+from p2pfl.printable import format_percent, to_percent
+from p2pfl.telemetry.run_folder.quantities import LOCAL_LOSS, QUANTITIES, quantity_of
 
 if TYPE_CHECKING:
     import pandas as pd
 
     from p2pfl.analysis.study import Agreement, Comparison, RunGroup, Study
+
+_QUANTITY_KEYS = {
+    "worst": "accuracy_worst",
+    "p5": "accuracy_p5",
+    "over_peers_std": "accuracy_std",
+    "jain": "accuracy_jain",
+}
+_CUSTOM_PREFIX = "metric_"
+
+
+def _format_of(key: str) -> tuple[str, float, int]:
+    quantity = quantity_of(key)
+    return RELEASED_HEADINGS.get(key, quantity.heading_with_unit), quantity.scale, quantity.digits
+
 
 # Maps each displayed column of `comparison_table` to (heading, scale factor, digits). Negative digits are significant
 # digits. Programs select columns by these headings, so reword them only in `display_labels`.
@@ -33,18 +47,22 @@ HEADINGS: Mapping[str, tuple[str, float, int]] = {
     "folds": ("held-back parts", 1, 0),
     "failed": ("failed", 1, 0),
     "missing": ("missing", 1, 0),
-    "accuracy": ("accuracy, %", 100, 1),
-    "worst": ("worst peer, %", 100, 1),
-    "own_accuracy": ("on own test data (%)", 100, 1),
-    "p5": ("5th percentile, %", 100, 1),
+    "accuracy": _format_of("accuracy"),
+    "worst": _format_of("accuracy_worst"),
+    "own_accuracy": _format_of("own_accuracy"),
+    "p5": _format_of("accuracy_p5"),
     "over_peers_std": ("std over peers, points", 100, 2),
-    "jain": ("Jain index", 1, 4),
-    "mean_model_accuracy": ("averaged model, %", 100, 1),
-    "test_loss": ("test loss", 1, -4),
-    "train_loss": ("training loss", 1, -4),
-    "suboptimality": ("f(x̄) − f*", 1, -3),
-    "gradient_norm": ("‖∇f(x̄)‖", 1, -3),
-    "consensus_distance": ("Ξ²", 1, -3),
+    "jain": _format_of("accuracy_jain"),
+    "mean_model_accuracy": _format_of("mean_model_accuracy"),
+    "test_loss": _format_of("test_loss"),
+    "train_objective": _format_of("train_objective"),
+    "mean_model_objective": _format_of("mean_model_objective"),
+    "train_loss": _format_of("train_loss"),
+    "excess_loss": _format_of("excess_loss"),
+    "suboptimality": _format_of("suboptimality"),
+    "gradient_norm": _format_of("gradient_norm"),
+    "consensus_distance": _format_of("consensus_distance"),
+    "consensus_distance_settled": _format_of("consensus_distance_settled"),
     "noise_floor": ("noise floor", 1, -3),
     "spectral_gap": ("spectral gap", 1, -3),
     "megabytes": ("MB a peer", 1, 2),
@@ -92,7 +110,9 @@ REACHED_LOSS = (
     "failed",
     "missing",
     "test_loss",
+    "train_objective",
     "train_loss",
+    "excess_loss",
     "suboptimality",
     "consensus_distance",
     "noise_floor",
@@ -118,7 +138,7 @@ BRIEF = (
 
 _CAPTIONS = {  # text that follows the study's title in the caption of each LaTeX table
     "comparison": ". ± is the sample standard deviation over {repeats}",
-    "tests": ": difference from the {best} group, with two-sided tests that are paired by seed. Holm's correction "
+    "tests": ": difference from the {best} group, with two-sided tests {pairing}. Holm's correction "
     "covers the t-tests of all pairs. The intervals and the other p-values are corrected for the selection of that "
     "group",
     "prediction": ": rank correlation (Spearman's ρ) between the predicted noise floor and the measured results",
@@ -127,21 +147,16 @@ _CAPTIONS = {  # text that follows the study's title in the caption of each LaTe
 
 def final_metrics(run: Measured, curve: "pd.DataFrame", target: float | None = None) -> dict[str, float]:
     """Return a run's final metrics, keyed like `HEADINGS`, with NaN for values not measured or not reached."""
-    accuracy = measures.final_accuracy(run)
-    metrics = dict.fromkeys((name for name in HEADINGS if name not in _GROUP_ONLY_COLUMNS), math.nan)
-    if len(accuracy):
-        stats = measures.spread(accuracy)
-        metrics |= {"p5": stats.p5, "over_peers_std": stats.std, "jain": stats.jain}
-    metrics["suboptimality"] = _last_value(curve["suboptimality"])
-    metrics["gradient_norm"] = _last_value(curve["gradient_norm"])
-    scores = final_scores(run.outcome)
-    metrics |= {name: _none_to_nan(score) for name, score in scores.items() if name in metrics}
-    metrics["worst"] = _none_to_nan(scores["accuracy_worst"])
-    if scores["test_loss"] is None and scores["accuracy"] is None:
-        metrics["train_loss"] = _last_value(curve["train_loss"])
-    metrics["consensus_distance"] = (
-        0.0 if measures.models_are_identical(curve) else measures.steady_state_mean(curve["consensus_distance"])
-    )
+    return _table_metrics(run, curve, measures.final_values(run, curve), target)
+
+
+def _table_metrics(
+    run: Measured, curve: "pd.DataFrame", values: Mapping[str, float], target: float | None
+) -> dict[str, float]:
+    columns = (name for name in HEADINGS if name not in _GROUP_ONLY_COLUMNS)
+    metrics = {name: values.get(_QUANTITY_KEYS.get(name, name), math.nan) for name in columns}
+    if "test_loss" in values or "accuracy" in values:
+        metrics[LOCAL_LOSS] = math.nan
     traffic = measures.volume(run)
     peers = max(1, len(traffic.by_peer))
     metrics["megabytes"] = traffic.total / peers / 1e6
@@ -160,7 +175,7 @@ def comparison_table(study: "Study", target: float | None = None) -> "pd.DataFra
 
     Each metric has two columns: its name for the mean over seeds, and its name plus `_std`. The noise floor, the
     spectral gap and the seed count have a single column. Further columns, a metric's name plus `_n`, count the runs
-    that each mean covers. A custom metric has the prefix `metric_`.
+    that each mean covers. A custom metric, or a requested one that has no column of its own, has the prefix `metric_`.
 
     `failed` counts the runs that ended with an error, which are excluded from all metrics. It is NaN if no run in the
     study failed. Likewise, `missing` counts the planned runs that have neither finished nor failed. `reached` counts
@@ -176,7 +191,9 @@ def comparison_table(study: "Study", target: float | None = None) -> "pd.DataFra
     any_missing = bool(study.missing) or any(group.missing for group in study.groups)
     any_on_lan = any(map(is_on_lan, study.runs))
     for group in study.groups:
-        run_metrics = [final_metrics(run, group.curves[seeds], target) for seeds, run in group.runs.items()]
+        run_metrics = [
+            _table_metrics(run, group.curves[key], group.finals[key], target) for key, run in group.runs.items()
+        ]
         if any_on_lan and target is not None and is_simulated(group.first):  # it would be the simulator's speed
             run_metrics = [metrics | {"to_wall_s": math.nan} for metrics in run_metrics]
         row: dict[str, Any] = {study.compared: group.label, **dict(zip(study.within, group.within, strict=True))}
@@ -198,7 +215,7 @@ def comparison_table(study: "Study", target: float | None = None) -> "pd.DataFra
             row[name] = stats.mean if stats else math.nan
             row[f"{name}_std"] = stats.std if stats and stats.std is not None else math.nan
         row |= dict.fromkeys(measures.REFERENCES, math.nan) | study.group_baselines(group) | counts
-        row |= study.settings_of(group) | _custom_metric_columns(group)
+        row |= study.settings_of(group) | _custom_metric_columns(study, group)
         rows.append(row | {"missing": group.missing if any_missing else math.nan} | study.missing_records_cell(group))
     for group in study.empty_groups:
         row = dict.fromkeys(rows[0], math.nan) | {study.compared: group.label} | study.settings_of(group)
@@ -207,35 +224,42 @@ def comparison_table(study: "Study", target: float | None = None) -> "pd.DataFra
     return pd.DataFrame(rows)
 
 
-def _final_custom_metrics(run: Measured) -> dict[str, float]:
-    """Return the custom metrics of a run's saved models, with NaN for those measured only on other weights."""
-    outcome, values = run.outcome, {}
-    for name, last in measures.custom_metric_curves(run).ffill().iloc[-1].items():
-        score = outcome.mean(str(name))
-        if score is None and (outcome.has_last_round_model or name in PRIVACY_BUDGET):
-            score = last
-        values[str(name)] = _none_to_nan(score)
-    return values
-
-
-def _custom_metric_columns(group: "RunGroup") -> dict[str, float]:
+def _custom_metric_columns(study: "Study", group: "RunGroup") -> dict[str, float]:
     import pandas as pd
 
-    finals = pd.DataFrame([_final_custom_metrics(run) for run in group.runs.values()])
+    names = [name for run in group.runs.values() for name in measures.custom_metric_names(run)]
+    if _ranking_column(study).startswith(_CUSTOM_PREFIX):
+        names.append(study.ranking_metric)
     columns = {}
-    for name, values in finals.items():
-        observed = pd.Series(group.observations(values), dtype=float)
-        columns[f"metric_{name}"] = observed.mean()
-        columns[f"metric_{name}_std"] = observed.std()
-        columns[f"metric_{name}_n"] = values.count()
+    for name in dict.fromkeys(names):
+        observed = pd.Series(group.final_observations(name), dtype=float)
+        columns[f"{_CUSTOM_PREFIX}{name}"] = observed.mean()
+        columns[f"{_CUSTOM_PREFIX}{name}_std"] = observed.std()
+        columns[f"{_CUSTOM_PREFIX}{name}_n"] = len(group.final_values(name))
     return columns
 
 
-def main_columns(study: "Study") -> tuple[str, ...]:
-    """Return the columns of `comparison_table` that the terminal and the first table of a report show."""
-    if study.ranking_metric != "accuracy":
-        return REACHED_LOSS
-    return (*REACHED, "suboptimality") if study.methods else REACHED
+def _ranking_column(study: "Study") -> str:
+    """Return the column of `comparison_table` that has the ranking metric."""
+    key = study.ranking_metric
+    column = next((name for name, other in _QUANTITY_KEYS.items() if other == key), key)
+    return column if key in QUANTITIES and column in HEADINGS else f"{_CUSTOM_PREFIX}{key}"
+
+
+def main_columns(study: "Study", *, brief: bool = False) -> tuple[str, ...]:
+    """Return the columns of `comparison_table` that the terminal and a report's first table show, or else LaTeX."""
+    if not study.has_accuracy:
+        # Of the three training losses, a table shows only the most informative one.
+        losses = ("excess_loss", "train_objective", LOCAL_LOSS)
+        shown = next((name for name in losses if any(group.ended_with(name) for group in study.groups)), LOCAL_LOSS)
+        columns = [name for name in REACHED_LOSS if name == shown or name not in losses]
+    elif brief:
+        columns = [*BRIEF]
+    else:
+        columns = [*REACHED, "suboptimality"] if study.methods else [*REACHED]
+    if study.metric and (ranked := _ranking_column(study)) not in columns:
+        columns.insert(columns.index("missing") + 1, ranked)
+    return tuple(columns)
 
 
 def format_comparison(
@@ -256,11 +280,12 @@ def format_comparison(
     formatted = {name: [_format_value(value) for value in table[name]] for name in labels}
     missing = pd.Series(math.nan, index=table.index)
     for name in selected:
-        heading, unit, digits = HEADINGS[name]
+        heading, unit, digits = HEADINGS.get(name) or _format_of(name.removeprefix(_CUSTOM_PREFIX))
+        convert = to_percent if unit == 100 else float
         spreads = table.get(f"{name}_std", missing)
         runs = table.get("runs", table.get("seeds", missing) * table.get("folds", missing).fillna(1))
         formatted[heading] = [
-            format_cell(value * unit, spread * unit, digits) + (f" ({n:g} of {total:g})" if 0 < n < total else "")
+            format_cell(convert(value), convert(spread), digits) + (f" ({n:g} of {total:g})" if 0 < n < total else "")
             for value, spread, n, total in zip(table[name], spreads, table.get(f"{name}_n", missing), runs, strict=True)
         ]
     return pd.DataFrame(formatted)
@@ -319,7 +344,7 @@ def exact_tests_table(comparisons: Sequence["Comparison"], study: "Study") -> "p
 
 def _difference_format(study: "Study") -> tuple[str, int, int]:
     """Return the heading, scale factor and digits of a difference in the ranking metric."""
-    if RANKING_METRICS[study.ranking_metric].is_accuracy:
+    if study.quantity.is_percent:
         return "points", 100, 2
     return study.ranking_metric.replace("_", " "), 1, -3
 
@@ -352,15 +377,22 @@ def agreements_table(agreements: Sequence["Agreement"], study: "Study") -> "pd.D
     return pd.DataFrame(rows)
 
 
-def caption(title: str, name: str, table: "pd.DataFrame", target: float | None = None, best: str = "best") -> str:
+def caption(
+    title: str,
+    name: str,
+    table: "pd.DataFrame",
+    target: float | None = None,
+    best: str = "best",
+    pairing: str = "paired by seed",
+) -> str:
     """Return the caption for the LaTeX table called `name`: "comparison", "tests" or "prediction".
 
-    `best` is the study's `best_adjective`.
+    `best` and `pairing` are the study's `best_adjective` and `pairing`.
     """
     has_spread = any("±" in str(value) for column in table for value in table[column])
     text = _CAPTIONS[name] if has_spread or name != "comparison" else ""
     has_folds = HEADINGS["folds"][0] in table or "folds" in table
-    text = text.format(repeats="seeds and cross-validation folds" if has_folds else "seeds", best=best)
+    text = text.format(repeats="seeds and cross-validation folds" if has_folds else "seeds", best=best, pairing=pairing)
     if target is not None and name == "comparison":
         text += f". {describe_target(target)}"
     return f"{title}{text}."
@@ -393,7 +425,7 @@ def format_baselines(references: Mapping[str, float]) -> str:
         "fedavg": "exact average every round (FedAvg)",
         "pooled": "all data in one place",
     }
-    return ", ".join(f"{labels[name]} {100 * value:.1f} %" for name, value in references.items())
+    return ", ".join(f"{labels[name]} {format_percent(value)}" for name, value in references.items())
 
 
 def write(path: Path, text: str) -> Path:
@@ -414,11 +446,6 @@ def _format_value(value: object) -> str:
 
 def _none_to_nan(value: float | None) -> float:
     return math.nan if value is None else value
-
-
-def _last_value(values: "pd.Series[float]") -> float:
-    measured = values.dropna()
-    return float(measured.iloc[-1]) if len(measured) else math.nan
 
 
 run_figures = final_metrics  # name in release 0.1.0

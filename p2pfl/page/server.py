@@ -83,8 +83,10 @@ class Site(Protocol):
         The server calls this once per second in a worker thread. The keys are title, compared (the settings that
         differ), measure ("accuracy" or "loss"), done, total, left_s and runs. Each run is {id, label, settings (only
         those that differ), state, round, rounds, curve: [[round, mean metric value], …], accuracy, loss, error}.
-        metric names the kind of loss, and a run's own is its final score on the clients' own test data. absent has
-        the lines that name the runs without a result.
+        metric is the key of the compared quantity, whose value is in loss unless it is the accuracy, and quantity is
+        its definition. A run's own is its final score on the clients' own test data, and a difference below its
+        rounding is a tie. absent has the lines that name the runs without a result, and warnings the sentences on
+        the other runs.
         """
         ...
 

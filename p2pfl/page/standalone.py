@@ -16,6 +16,7 @@ from p2pfl.analysis.loading.interface import repetition_of
 from p2pfl.analysis.repetitions import aggregate_over_runs
 from p2pfl.analysis.report.html import InteractiveViews
 from p2pfl.page.runs.run_view import RunViewUpdate
+from p2pfl.page.runs.sweep_view import describe_metric
 
 if TYPE_CHECKING:
     from p2pfl.analysis.study import RunGroup, Study
@@ -23,6 +24,7 @@ if TYPE_CHECKING:
 _WEB_DIR = Path(__file__).with_name("web")
 _ENTRY_SCRIPT = "report.js"
 _STYLES = ("lib/uPlot.min.css", "style.css", "charts.css", "gains.css")
+_OWN_METRICS = {"accuracy": "own_accuracy", "test_loss": "own_test_loss", "train_objective": "own_test_loss"}
 _MAX_POINTS = 200  # per curve
 _IMPORT = re.compile(r'\b(from|import) "\./([\w./-]+)"')
 _URL_SAFE_CHARACTERS = " !$&'()*+,-./:;<=>?@[\\]^_`{|}~\""  # allowed in a data: URL, unlike "%", "#" and line breaks
@@ -35,7 +37,6 @@ def embed_run(update: RunViewUpdate) -> InteractiveViews:
 
 def embed_study(study: "Study", title: str) -> InteractiveViews:
     """Return the embeddable HTML views that compare the runs of a study, in the layout used for sweeps."""
-    has_accuracy = study.ranking_metric == "accuracy"
     runs = [
         _run_entry(
             group,
@@ -50,12 +51,12 @@ def embed_study(study: "Study", title: str) -> InteractiveViews:
     sweep = {
         "title": title,
         "compared": ", ".join((study.compared, *study.within)),
-        "measure": "accuracy" if has_accuracy else "loss",
-        "metric": study.ranking_metric,
+        **describe_metric(study.ranking_metric, study.quantity),
         "done": run_count,
         "total": run_count,
         "runs": runs,
         "absent": study.describe_absent(),
+        "warnings": study.warnings,
     }
     return _embed({"sweep": sweep})
 
@@ -66,7 +67,7 @@ def _run_entry(group: "RunGroup", seeds: Hashable, settings: Mapping[str, Any], 
     if group.has_repetitions:
         repeats = {key: other for key, other in group.runs.items() if repetition_of(other) == seeds}
         curves = aggregate_over_runs(repeats.values(), [group.curves[key] for key in repeats], "mean")
-    values = curves[metric].dropna()
+    values = curves.reindex(columns=[metric])[metric].dropna()  # some scores have no curve
     stride = -(-len(values) // _MAX_POINTS) or 1
     values = values.iloc[(len(values) - 1) % stride :: stride]  # always includes the last round
     return {
@@ -77,7 +78,8 @@ def _run_entry(group: "RunGroup", seeds: Hashable, settings: Mapping[str, Any], 
         "round": int(curves["rounds"].iloc[-1]),
         "rounds": int(curves["rounds"].iloc[-1]),
         "accuracy" if metric == "accuracy" else "loss": group.ended_with(metric).get(seeds),
-        "own": group.ended_with("own_accuracy" if metric == "accuracy" else "own_test_loss").get(seeds),
+        "own": group.ended_with(_OWN_METRICS.get(metric, "")).get(seeds),
+        "rounding": group.rounding_error(metric),
         "curve": [(round, float(f"{value:.4g}")) for round, value in zip(values.index.tolist(), values, strict=True)],
     }
 

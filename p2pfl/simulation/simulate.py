@@ -478,7 +478,7 @@ def _progress_callback(
         yield None
         return
 
-    progress.loss_name = "training loss"
+    progress.loss_name = "local training loss"
 
     def on_round(moment: SimulationProgress) -> None:
         progress.rounds = moment.rounds

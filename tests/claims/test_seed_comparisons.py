@@ -17,9 +17,12 @@ class FinalScores(RunGroup):
     folds = seed_count = 1
 
     def ended_with(self, column):
-        return self.runs
+        return self.runs if column == "accuracy" else {}
 
     final_values = ended_with
+
+    def rounding_error(self, column):
+        return 0.0
 
     def observations(self, values):
         return list(values)

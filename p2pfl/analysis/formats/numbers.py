@@ -3,8 +3,19 @@
 import math
 import re
 
+from p2pfl.printable import to_percent
+from p2pfl.telemetry.run_folder.quantities import Quantity
+
 _POWER = re.compile(r"(?<=\d)e([-+]\d+)(?!\w)")
 _TO_SUPERSCRIPT = str.maketrans("-0123456789", "⁻⁰¹²³⁴⁵⁶⁷⁸⁹")
+
+
+def format_quantity(quantity: Quantity, mean: float, spread: float = math.nan, *, with_unit: bool = False) -> str:
+    """Format a quantity's mean and standard deviation, as in "84.9 ± 0.3"."""
+    if not quantity.is_percent:
+        return format_cell(mean, spread, quantity.digits)
+    text = format_cell(to_percent(mean), to_percent(spread), quantity.digits)
+    return f"{text} %" if with_unit and not math.isnan(mean) else text
 
 
 def format_cell(value: float, spread: float, digits: int) -> str:

@@ -37,24 +37,11 @@ from p2pfl.analysis.plots.x_axes import constant_round_costs as constant_round_c
 from p2pfl.errors import DataError
 from p2pfl.old_names import renamed_getattr
 from p2pfl.telemetry.run_folder.outcome import SavedModel
+from p2pfl.telemetry.run_folder.quantities import QUANTITIES, quantity_of
 
 if TYPE_CHECKING:
     import pandas as pd
 
-METRIC_AXES: Mapping[str, tuple[str, float]] = {
-    "accuracy": ("test accuracy (%)", 0.01),
-    "accuracy_worst": ("accuracy of the worst peer (%)", 0.01),
-    "mean_model_accuracy": ("accuracy of the averaged model (%)", 0.01),
-    "own_accuracy": ("accuracy on own test data (%)", 0.01),
-    "own_test_loss": ("loss on own test data", 1),
-    "test_loss": ("test loss", 1),
-    "train_loss": ("training loss", 1),
-    "mae": ("mean absolute test error", 1),
-    "suboptimality": ("excess training loss f(x̄) − f*", 1),
-    "gradient_norm": ("gradient norm ‖∇f(x̄)‖", 1),
-    "consensus_distance": ("consensus distance Ξ²", 1),
-    "neighbor_distance": ("mean squared distance to neighbors", 1),
-}
 _SINGLE_RUN_LINES: Mapping[str, tuple[str, int]] = {  # curves of a single run: (label, fixed line style index)
     "mean_model_accuracy": ("averaged model", 2),
     "accuracy": ("mean over peers", 0),
@@ -64,15 +51,6 @@ _SINGLE_RUN_LINES: Mapping[str, tuple[str, int]] = {  # curves of a single run: 
 ON_LOGARITHMIC_AXES = (
     "on a logarithmic axis, they extend from mean · exp(−s / mean) to mean · exp(s / mean)"  # caption text
 )
-_LOG_SCALE_METRICS = {
-    "suboptimality",
-    "gradient_norm",
-    "consensus_distance",
-    "neighbor_distance",
-    "own_test_loss",
-    "test_loss",
-    "train_loss",
-}
 _CONSENSUS_STYLE: Mapping[str, Any] = {"color": "#8456CE", "marker": "h"}  # no peer has this color or marker
 _PREDICTION_STYLE: Mapping[str, Any] = {**_CONSENSUS_STYLE, "linestyle": "--", "marker": None, "linewidth": 1}
 _DISTANCE_LINES: Mapping[str, tuple[str, Mapping[str, Any]]] = {
@@ -133,14 +111,14 @@ def plot_curves(
             for label, c in (apart(measured_curves) or measured_curves).items()
         }
     fig, axes = panels(len(costs), share_y=True)
-    label, unit = METRIC_AXES.get(column, (column, 1))
+    quantity = quantity_of(column)
     logarithmic = is_logarithmic(column, measured_curves)
     for panel, cost in zip(axes, costs, strict=True):
         _draw_curves(panel, measured_curves, stds, column, cost, lines)
         draw_baselines(panel, references)
         if saved is not None:
-            mark_saved_model(panel, saved, next(iter(means.values())), column, cost, unit)
-        format_axes(panel, cost, label, logarithmic)
+            mark_saved_model(panel, saved, next(iter(means.values())), column, cost)
+        format_axes(panel, cost, quantity.axis_label, logarithmic)
         final_costs = [float(curve[cost].iloc[-1]) for curve in measured_curves.values()]
         if cost not in _INTEGER_COSTS and 0 < _LOG_COST_RATIO * min(final_costs) < max(final_costs):
             ticks.set_log_scale(panel.xaxis)  # otherwise the cheap runs are squeezed into a corner
@@ -174,6 +152,8 @@ def plot_panels(contents: Sequence[CurvePanel], column: str, per_row: int, targe
     legend_height = _LEGEND_ROW_INCHES * max(len(content.lines) for content in contents) if own_legends else 0.0
     fig, axes = panel_grid(len(contents), per_row, legend_height)
     shared_entries: dict[str, Any] = {}
+    all_curves = [curve for content in contents for curve in content.means.values()]
+    logarithmic = is_logarithmic(column, {str(index): curve for index, curve in enumerate(all_curves)})
     for panel, content in zip(axes, contents, strict=True):
         measured = {name: curve.dropna(subset=[column]) for name, curve in content.means.items()}
         _draw_curves(panel, measured, content.stds, column, "rounds", content.lines)
@@ -195,7 +175,7 @@ def plot_panels(contents: Sequence[CurvePanel], column: str, per_row: int, targe
         shared_entries |= {
             name: h for h, name in zip(*panel.get_legend_handles_labels(), strict=True) if name not in entries
         }
-        format_axes(panel, "rounds", METRIC_AXES[column][0], column in _LOG_SCALE_METRICS)
+        format_axes(panel, "rounds", quantity_of(column).axis_label, logarithmic)
     legend_below(fig, list(shared_entries.values()), list(shared_entries))
     return fig
 
@@ -212,8 +192,9 @@ def measured_rows(curve: "pd.DataFrame", column: str) -> "pd.DataFrame":
 
 def is_logarithmic(column: str, means: Mapping[str, "pd.DataFrame"]) -> bool:
     """Return whether a metric gets a logarithmic axis. A custom metric must be positive and span a wide range."""
-    if column in METRIC_AXES and column != "mae":
-        return column in _LOG_SCALE_METRICS and all((curve[column] > 0).any() for curve in means.values())
+    preference = quantity_of(column).is_logarithmic
+    if preference is not None or not means:
+        return bool(preference) and all((curve[column] > 0).any() for curve in means.values())
     values = np.concatenate([curve[column] for curve in means.values()])
     return bool(0 < _LOG_METRIC_RATIO * np.nanmin(values) < np.nanmax(values))
 
@@ -226,18 +207,18 @@ def _draw_curves(
     cost: str,
     lines: Mapping[str, Mapping[str, Any]],
 ) -> None:
-    _, unit = METRIC_AXES.get(column, (column, 1))
+    scale = quantity_of(column).scale
     logarithmic = is_logarithmic(column, means)
     opacity = _BAND_OPACITY if len(means) <= _MAX_FULL_OPACITY_BANDS else _BAND_OPACITY / 2  # lighter if many overlap
     for index, (name, curve) in enumerate(means.items()):
         x_column, y_column = axis_columns(curve, cost, column)
-        x, y = curve[x_column] / COST_AXES[cost][1], curve[y_column] / unit
+        x, y = curve[x_column] / COST_AXES[cost][1], curve[y_column] * scale
         marker_step = max(1, len(curve) // _MARKERS_PER_LINE)
         first_marker = index * max(1, marker_step // len(means)) % marker_step
         line_style = {**lines[name], "markevery": (first_marker, marker_step)}
         panel.plot(x, y, label=name, **line_style)
         if stds is not None and name in stds:
-            spread = (stds[name][y_column].reindex(curve.index) / unit).fillna(0)
+            spread = (stds[name][y_column].reindex(curve.index) * scale).fillna(0)
             low, high = y - spread, y + spread
             if logarithmic:  # about ± std if the std is small, and never negative
                 low, high = y * np.exp(-spread / y), y * np.exp(spread / y)
@@ -289,8 +270,8 @@ def plot_peer_accuracy(
                 )
         draw_baselines(panel, references)
         if saved is not None:
-            mark_saved_model(panel, saved, curve, "accuracy", cost, METRIC_AXES["accuracy"][1])
-        format_axes(panel, cost, "test accuracy (%)")
+            mark_saved_model(panel, saved, curve, "accuracy", cost)
+        format_axes(panel, cost, QUANTITIES["accuracy"].axis_label)
     add_legend(fig, axes[0])
     return fig
 
@@ -312,7 +293,7 @@ def consensus(curve: "pd.DataFrame", costs: Sequence[str], predicted: npt.ArrayL
         raise DataError("cannot plot the consensus distance because the run measured no distance between models")
     y_label = "squared distance"
     if len(series) == 1:
-        y_label = METRIC_AXES["neighbor_distance" if "neighbor_distance" in series else "consensus_distance"][0]
+        y_label = QUANTITIES["neighbor_distance" if "neighbor_distance" in series else "consensus_distance"].axis_label
     fig, axes = panels(len(costs), share_y=True)
     marker_step = max(1, len(curve) // _MARKERS_PER_LINE)
     for panel, cost in zip(axes, costs, strict=True):

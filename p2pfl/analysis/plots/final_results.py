@@ -13,6 +13,7 @@ from p2pfl.analysis.plots import ticks
 from p2pfl.analysis.plots.labels import legend_below, name_vertical, shortened
 from p2pfl.analysis.plots.style import REFERENCES, line_styles, panels, with_style
 from p2pfl.errors import DataError
+from p2pfl.telemetry.run_folder.quantities import QUANTITIES
 
 _MAX_LABEL_FRACTION = 0.4  # maximum width of the tick labels, as a fraction of the figure width
 
@@ -49,7 +50,9 @@ def plot_ranking(
     labels += [str(REFERENCES[name]["label"]) for name in references or {}]
     max_label_width = fig.get_figwidth() * _MAX_LABEL_FRACTION
     panel.set(
-        xlabel="test accuracy (%)", yticks=rows, yticklabels=[shortened(label, max_label_width) for label in values]
+        xlabel=QUANTITIES["accuracy"].axis_label,
+        yticks=rows,
+        yticklabels=[shortened(label, max_label_width) for label in values],
     )
     panel.set_ylim(len(values) - 0.4, -0.6)
     ticks.set_linear_ticks(panel.xaxis)
@@ -105,7 +108,7 @@ def plot_against_noise_floor(
             panel.xaxis, (zero_position, min(floors)) if any(p[0] == 0 for p in panel_points.values()) else None
         )
         panel.set_xlabel("predicted noise floor")
-        name_vertical(panel, "consensus distance Ξ²" if value_index == 1 else "test accuracy (%)")
+        name_vertical(panel, QUANTITIES["consensus_distance_settled" if value_index == 1 else "accuracy"].axis_label)
         if value_index == 1:
             ticks.set_log_scale(panel.yaxis)
             _draw_proportional_fit(panel, [p[0] for p in panel_points.values()], [p[1] for p in panel_points.values()])

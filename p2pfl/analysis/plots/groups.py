@@ -6,7 +6,6 @@ from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
-from p2pfl.analysis import tables
 from p2pfl.analysis.group import describe_sample_sizes, nan_mean
 from p2pfl.analysis.loading.interface import Measured, is_on_lan
 from p2pfl.analysis.plots import curves, custom_metrics, final_results, style, suboptimality, x_axes
@@ -16,6 +15,8 @@ from p2pfl.errors import DataError
 
 if TYPE_CHECKING:
     import pandas as pd
+
+LOCAL_LOSS_NOTE = "Each peer is measured on its own batches, so a lower value does not mean better models."
 
 
 def group_line_styles(study: Study) -> dict[str, dict[str, Any]]:
@@ -74,7 +75,7 @@ def plot_block(study: Study, groups: Sequence[RunGroup], description: str) -> li
             CaptionedFigure(
                 f"ranking{suffix}",
                 f"Final test accuracy for each {study.compared}{caption_suffix}: the mean over peers and the worst "
-                f"peer. {' '.join(study.describe_absent())}".rstrip(),
+                f"peer. {' '.join(study.describe_caveats())}".rstrip(),
                 final_results.plot_ranking(
                     {label: value for label, value in values.items() if value[0] == value[0]}, references, lines
                 ),
@@ -89,7 +90,7 @@ def plot_block(study: Study, groups: Sequence[RunGroup], description: str) -> li
         )
     if any(mean["train_loss"].notna().any() for mean in means.values()):
         name, note = ("training-loss", "") if figures else ("loss", " The runs have no test scores.")
-        caption = f"Training loss, averaged over peers{caption_suffix}.{note}{cost_note}{bands}"
+        caption = f"Local training loss, averaged over peers{caption_suffix}. {LOCAL_LOSS_NOTE}{note}{cost_note}{bands}"
         figure = curves.plot_curves(means, "train_loss", costs, stds, lines=lines)
         figures.append(CaptionedFigure(f"{name}{suffix}", caption, figure))
     figures += custom_metrics.plot_own_accuracy(means, stds, lines, (suffix, caption_suffix, bands))
@@ -172,9 +173,8 @@ def _label_sort_key(label: str) -> tuple[int, float, str]:
 
 
 def _final_accuracy_stats(group: RunGroup) -> tuple[float, float | None, float]:
-    finals = [tables.final_metrics(run, group.curves[seeds]) for seeds, run in group.runs.items()]
     means = group.final_observations("accuracy")
     if not means:
         return float("nan"), None, float("nan")
-    worst = nan_mean(group.observations(final["worst"] for final in finals))
+    worst = nan_mean(group.final_observations("accuracy_worst"))
     return float(np.mean(means)), float(np.std(means, ddof=1)) if len(means) > 1 else None, worst

@@ -15,6 +15,7 @@ from p2pfl.analysis.plots import curves, ticks
 from p2pfl.analysis.plots.saved_model import mark_saved_model
 from p2pfl.analysis.plots.style import COLORS, MEAN_STYLE, line, panels, with_style
 from p2pfl.analysis.plots.x_axes import COST_AXES, steps_per_round
+from p2pfl.telemetry.run_folder.quantities import QUANTITIES
 from p2pfl.telemetry.shared_scores import to_curve_point
 
 if TYPE_CHECKING:
@@ -79,13 +80,13 @@ def plot_run_metric(
     costs: Sequence[str],
     references: Mapping[str, float] | None = None,
 ) -> Figure:
-    """Plot a metric against each of `costs`. The training loss also gets the validation loss and the local steps.
+    """Plot a metric against each of `costs`. The local training loss also gets the validation loss and the local steps.
 
     Args:
         curve: The per-round metrics from `measures.curves`.
         references: The baseline accuracies from `measures.baseline_accuracies`, drawn as horizontal lines.
     """
-    label, unit = curves.METRIC_AXES[column]
+    quantity = QUANTITIES[column]
     peers = peer_curves(run, curve, column)
     series = [
         (name, table, column, {**line(index), "linewidth": 0.8}) for index, (name, table) in enumerate(peers.items())
@@ -105,14 +106,14 @@ def plot_run_metric(
         for name, table, metric, style in series:
             x_column, y_column = axis_columns(table, cost, metric)
             points = curves.measured_rows(curves.with_missed_rounds(table), metric)
-            x, y = points[x_column] / COST_AXES[cost][1], points[y_column] / unit
+            x, y = points[x_column] / COST_AXES[cost][1], points[y_column] * quantity.scale
             if table is curve:  # a mean over changing peers would jump although no model has changed
                 y = y.mask(y.index.isin(partial_rounds))
             panel.plot(x, y, label=name, markevery=max(1, len(points) // _MARKERS_PER_LINE), **style)
         curves.draw_baselines(panel, references)
         if run.outcome.model is not None:
-            mark_saved_model(panel, run.outcome.model, curve, column, cost, unit)
-        curves.format_axes(panel, cost, label, is_logarithmic)
+            mark_saved_model(panel, run.outcome.model, curve, column, cost)
+        curves.format_axes(panel, cost, quantity.axis_label, is_logarithmic)
     if steps:
         fig.set_figheight(fig.get_figheight() + _TOP_AXIS_INCHES)
         _add_steps_axis(axes[0], steps)

@@ -7,6 +7,7 @@ from matplotlib.axes import Axes
 from p2pfl.analysis.loading.time_axis import axis_columns
 from p2pfl.analysis.plots.x_axes import COST_AXES
 from p2pfl.telemetry.run_folder.outcome import SavedModel, format_score
+from p2pfl.telemetry.run_folder.quantities import quantity_of
 
 if TYPE_CHECKING:
     import pandas as pd
@@ -14,14 +15,11 @@ if TYPE_CHECKING:
 _SCORE_NAMES = {"test_loss": "loss", "own_test_loss": "own_loss"}  # by the column of `measures.curves`
 
 
-def mark_saved_model(
-    panel: Axes, model: SavedModel, curve: "pd.DataFrame", column: str, cost: str, unit: float
-) -> None:
+def mark_saved_model(panel: Axes, model: SavedModel, curve: "pd.DataFrame", column: str, cost: str) -> None:
     """Draw a vertical line at the model's round, and a star at its score if it has the plotted one.
 
     Args:
         curve: The per-round metrics from `measures.curves`.
-        unit: The value of the metric that is drawn as 1.
     """
     position = _position(model.round, curve, column, cost)
     if position is None:
@@ -36,7 +34,7 @@ def mark_saved_model(
     label += f": {format_score(name, score.mean)}"
     panel.plot(
         [position],
-        [score.mean / unit],
+        [score.mean * quantity_of(column).scale],
         label=label,
         linestyle="none",
         marker="*",

@@ -17,6 +17,7 @@ from p2pfl.analysis.plots.groups import value_label
 from p2pfl.analysis.plots.style import CaptionedFigure, line_styles, panels, with_style
 from p2pfl.analysis.settings.numeric_settings import NumericSetting, parse_numeric_setting
 from p2pfl.analysis.statistics import MeanStd, mean_std
+from p2pfl.telemetry.run_folder.quantities import QUANTITIES, quantity_of
 
 if TYPE_CHECKING:
     from p2pfl.analysis.group import RunGroup
@@ -26,13 +27,6 @@ _MIN_VALUES = 3  # distinct values needed to plot a curve
 _MAX_LINES = 12
 _MIN_TICK_SPACING = 0.13  # minimum distance between tick labels, as a fraction of the axis
 _INFINITY_OFFSET = 0.25  # offset of infinity past the largest value, as a fraction of the range
-# Maps each final metric to (axis label, unit, logarithmic scale). The first metric that was measured is plotted.
-_FINAL_METRICS: Mapping[str, tuple[str, float, bool]] = {
-    "accuracy": ("test accuracy (%)", 0.01, False),
-    "suboptimality": ("excess training loss f(x̄) − f*", 1, True),
-    "test_loss": ("test loss", 1, True),
-    "train_loss": ("training loss", 1, True),
-}
 _SETTING_LABELS = {"lr": "learning rate", "alpha": "Dirichlet alpha"}
 _Points = Mapping[str, Mapping[float, MeanStd]]  # keyed by line label, then by the setting's value
 
@@ -81,15 +75,14 @@ def _figures_for_setting(
                 study, position, numbers, subset, {**fixed_settings, names[last]: value}, lines
             )
         return figures
-    column = next(
-        name for name in _FINAL_METRICS if name == "train_loss" or any(group.ended_with(name) for group in groups)
-    )
+    column = study.ranking_metric
     setting = names[position]
     final_stats = {
         name: _final_metric_stats(line_groups, position, numbers, column) for name, line_groups in by_line.items()
     }
     distance_stats = {
-        name: _consensus_distance_stats(line_groups, position, numbers) for name, line_groups in by_line.items()
+        name: _final_metric_stats(line_groups, position, numbers, "consensus_distance")
+        for name, line_groups in by_line.items()
     }
     if not any(final_stats.values()):
         return []
@@ -102,8 +95,9 @@ def _figures_for_setting(
         error_bar_note = f" Error bars show one standard deviation s over {sizes} ({ON_LOGARITHMIC_AXES})."
     caption_suffix = "".join(f", {name} = {study.display(value)}" for name, value in fixed_settings.items())
     caption = (
-        f"Final {_FINAL_METRICS[column][0]} and consensus distance versus {setting}{caption_suffix}.{error_bar_note}"
+        f"Final {study.quantity.axis_label} and consensus distance versus {setting}{caption_suffix}.{error_bar_note}"
     )
+    caption = " ".join([caption, *study.describe_caveats()])
     suffix = "".join(f"-{name}-{value}" for name, value in fixed_settings.items()).replace(", ", "-")
     return [
         CaptionedFigure(
@@ -126,11 +120,13 @@ def plot_metric_vs_setting(
 
     Args:
         final_stats: The mean and standard deviation of the final value of `column`, by line label and setting value.
-        distances: The steady-state consensus distances, with the same keys. Values at the level of rounding error are
+        distances: The final consensus distances, with the same keys. Values at the level of rounding error are
             omitted.
         lines: The line styles by label.
     """
-    label, unit, logarithmic = _FINAL_METRICS[column]
+    quantity = quantity_of(column)
+    is_positive = all(point.mean > 0 for points in final_stats.values() for point in points.values())
+    logarithmic = bool(quantity.is_logarithmic) and is_positive
     largest = max((point.mean for points in distances.values() for point in points.values()), default=0.0)
     distances = {
         name: {number: point for number, point in points.items() if point.mean > ROUNDING * largest}
@@ -138,11 +134,11 @@ def plot_metric_vs_setting(
     }
     has_distances = any(distances.values())
     fig, axes = panels(2 if has_distances else 1)
-    _draw_error_bars(axes[0], numbers, final_stats, unit, logarithmic, lines)
-    labels.name_vertical(axes[0], label)
+    _draw_error_bars(axes[0], numbers, final_stats, quantity.scale, logarithmic, lines)
+    labels.name_vertical(axes[0], quantity.axis_label)
     if has_distances:
         _draw_error_bars(axes[1], numbers, distances, 1, True, lines)
-        labels.name_vertical(axes[1], "consensus distance Ξ²")
+        labels.name_vertical(axes[1], QUANTITIES["consensus_distance"].axis_label)
         fig.align_ylabels(axes)
     handles, names = axes[0].get_legend_handles_labels()
     if len(names) > 1:
@@ -154,7 +150,7 @@ def _draw_error_bars(
     panel: Axes,
     numbers: NumericSetting,
     points: _Points,
-    unit: float,
+    scale: float,
     logarithmic: bool,
     lines: Mapping[str, Mapping[str, Any]],
 ) -> None:
@@ -165,8 +161,8 @@ def _draw_error_bars(
         if not sorted_points:
             continue
         x = [positions[number] for number, _ in sorted_points]
-        y = np.array([point.mean for _, point in sorted_points]) / unit
-        spread = np.array([point.std or 0.0 for _, point in sorted_points]) / unit
+        y = np.array([point.mean for _, point in sorted_points]) * scale
+        spread = np.array([point.std or 0.0 for _, point in sorted_points]) * scale
         # As in `plot_curves`, bars on a logarithmic axis are about ± std if the std is small, and never go below 0.
         bars = [y - y * np.exp(-spread / y), y * np.exp(spread / y) - y] if logarithmic else [spread, spread]
         panel.errorbar(x, y, yerr=bars if spread.any() else None, label=name, capsize=2, elinewidth=0.8, **lines[name])
@@ -219,16 +215,6 @@ def _final_metric_stats(
         numbers.by_value[str(_setting_values(group)[position])]: group.final_observations(column) for group in groups
     }
     return {number: mean_std(values) for number, values in final_values.items() if values}
-
-
-def _consensus_distance_stats(
-    groups: Sequence["RunGroup"], position: int, numbers: NumericSetting
-) -> dict[float, MeanStd]:
-    stats = {}
-    for group in groups:
-        if measured := group.steady_distances:
-            stats[numbers.by_value[str(_setting_values(group)[position])]] = mean_std(measured)
-    return stats
 
 
 def _setting_values(group: "RunGroup") -> tuple[Any, ...]:

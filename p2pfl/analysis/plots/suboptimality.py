@@ -1,4 +1,4 @@
-"""Plots the excess training loss f(x̄) − f* and the gradient norm of the averaged model against training cost."""
+"""Plots the global training objective, the excess loss and the gradient norm against training cost."""
 
 from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING, Any
@@ -13,9 +13,14 @@ if TYPE_CHECKING:
     import pandas as pd
 
 _PLOTTED_METRICS: Mapping[str, tuple[str, str]] = {  # metric: (file name, caption)
+    "train_objective": (
+        "objective",
+        "Global training objective: each peer's model on all training data, averaged over peers",
+    ),
+    "excess_loss": ("excess-loss", "Excess loss f(xᵢ) − f* of the peers' own models, averaged over peers"),
     "suboptimality": (
         "suboptimality",
-        "Excess training loss f(x̄) − f*: the loss of the averaged model minus the lowest possible loss",
+        "Excess loss f(x̄) − f* of the averaged model: its training objective minus the lowest possible loss",
     ),
     "gradient_norm": ("gradient-norm", "Gradient norm ‖∇f(x̄)‖ of the averaged model on all training data"),
 }
@@ -33,9 +38,9 @@ def plot_suboptimality(
     stds: Mapping[str, "pd.DataFrame"] | None = None,
     lines: Mapping[str, Mapping[str, Any]] | None = None,
 ) -> list[CaptionedFigure]:
-    """Plot the excess training loss and the gradient norm on logarithmic axes, in one figure each.
+    """Plot how well the models solve the training problem, with one figure for each metric.
 
-    A metric that was measured in fewer than three rounds is skipped.
+    A metric that was measured in fewer than three rounds is skipped, and so is the objective if its excess is known.
 
     Args:
         means: The per-round metrics by label, as in `curves.plot_curves`.
@@ -47,14 +52,16 @@ def plot_suboptimality(
         lines: The line styles by label.
     """
     figures = []
+    has_excess = all("excess_loss" in curve for curve in means.values())
     for column, (name, caption) in _PLOTTED_METRICS.items():
-        # A value of 0 (exactly the optimum) cannot be shown on a logarithmic axis.
-        positive_curves = {
-            label: curve.assign(**{column: curve[column].where(curve[column] > 0)}) for label, curve in means.items()
-        }
-        if max(curve[column].count() for curve in positive_curves.values()) < _MIN_ROUNDS:
+        shown = {label: curve for label, curve in means.items() if column in curve}
+        if column != "train_objective":  # exactly the optimum cannot be shown on a logarithmic axis
+            shown = {label: c.assign(**{column: c[column].where(c[column] > 0)}) for label, c in shown.items()}
+        elif has_excess:
             continue
-        figure = curves.plot_curves(positive_curves, column, costs, stds, lines=lines)
+        if max((curve[column].count() for curve in shown.values()), default=0) < _MIN_ROUNDS:
+            continue
+        figure = curves.plot_curves(shown, column, costs, stds, lines=lines)
         if "bytes" in costs:
             _add_bits_axis(figure, costs.index("bytes"))
         figures.append(CaptionedFigure(f"{name}{suffix}", f"{caption}{caption_suffix}.{bands}", figure))

@@ -32,11 +32,17 @@ GLOSSARY: Mapping[str, str] = {
     "accurate.",
     "averaged model": "The model obtained by averaging the parameters of all peers. No peer holds it unless all "
     "models are identical.",
-    "excess training loss": "The training loss of the averaged model, including weight decay, minus the lowest "
-    "possible loss: f(x̄) − f*. It is available for quadratic objectives and for linear and logistic regression.",
+    "local training loss": "The mean loss of each peer's model on its own batches. A peer that averages less fits its "
+    "own data better, so this loss never ranks runs.",
+    "training objective": "The global training objective f: the mean of all peers' training losses, including weight "
+    "decay. It is evaluated at each peer's model and averaged over peers.",
+    "excess training loss": "The training objective minus its minimum, at the peers' models (f(xᵢ) − f*, averaged over "
+    "peers) or at the averaged model (f(x̄) − f*). The first is available for quadratic objectives, and the second also "
+    "for linear and logistic regression.",
     "gradient norm": "The norm of the gradient of the peers' mean training loss at the averaged model: ‖∇f(x̄)‖.",
     "consensus distance": "The mean squared distance of the peers' models from the averaged model after each "
-    "averaging step: Ξ² = (1/n) Σ ‖x_i − x̄‖². Comparison tables show its mean over the last 10 % of the rounds.",
+    "averaging step: Ξ² = (1/n) Σ ‖x_i − x̄‖². Tables show that of the last round. The "
+    "steady-state distance is its mean over the last 10 % of the rounds.",
     "noise floor": "The consensus distance predicted for a topology if every peer adds noise of variance 1 in every "
     "round. It is computed before training. Only its ratio between topologies is meaningful.",
     "spectral gap": "1 minus the second largest absolute eigenvalue of the mixing matrix. For a periodic topology, "
@@ -194,14 +200,14 @@ def of_study(
         answer: The lines above those sections, from `SweepOverview.answer`.
     """
     labels = study.labels
-    absent = study.describe_absent()
+    caveats = study.describe_caveats()
     rounds = " or ".join(map(str, sorted({group.first.recipe.rounds for group in study.groups})))
     sizes = describe_sample_sizes(study.groups)
     lead = f"{len(folders)} runs: {_describe_task(study.groups[0].first)}, {rounds} rounds. Means over {sizes}."
-    has_accuracy = study.ranking_metric == "accuracy"
+    has_accuracy = study.has_accuracy
     target_note = f"{tables.describe_target(target)}." if target is not None and has_accuracy else ""
     time_note = shared_machines_note(study.runs)
-    text = [line for line in (target_note, *absent, *reference_lines(study), *study_notes(study), time_note) if line]
+    text = [line for line in (target_note, *caveats, *reference_lines(study), *study_notes(study), time_note) if line]
     summary_tables = [
         for_display(
             tables.format_comparison(table, labels, tables.main_columns(study)),
@@ -217,14 +223,14 @@ def of_study(
     ]
     if len(tests):
         explanation = (
-            f"Each group is compared, seed by seed, with the group that has the {study.best_adjective} mean "
-            f"{study.ranking_metric.replace('_', ' ')} among those with the same other settings. The best group was "
-            "selected on the same results, so its lead is slightly overestimated."
+            f"Each group is compared with the group that has the {study.best_adjective} mean {study.quantity.name} "
+            f"among those with the same other settings. The tests are two-sided, {study.pairing}. The best "
+            "group was selected on the same results, so its lead is slightly overestimated."
         )
         parts.append(
             ReportSection(
                 "Significance tests over seeds",
-                text=[explanation, *absent, *(f"{note}." for note in notes)],
+                text=[explanation, *caveats, *(f"{note}." for note in notes)],
                 tables=[tests],
             )
         )
@@ -233,10 +239,10 @@ def of_study(
             "Spearman's ρ measures how well the noise floor, which is computed before training, predicts the ranking "
             "of the topologies."
         )
-        parts.append(ReportSection("Predicted versus measured ranking", text=[explanation, *absent], tables=[ranks]))
+        parts.append(ReportSection("Predicted versus measured ranking", text=[explanation, *caveats], tables=[ranks]))
     parts.append(
         ReportSection(
-            "All metrics", absent, [for_display(tables.format_comparison(table, labels), study.names)], collapsed=True
+            "All metrics", caveats, [for_display(tables.format_comparison(table, labels), study.names)], collapsed=True
         )
     )
     seed_note = f"These figures show the first seed of each {study.compared}."

@@ -27,7 +27,7 @@ from p2pfl.analysis.loading.mixing import (
 )
 from p2pfl.analysis.missing_records import describe_missing_records
 from p2pfl.analysis.plots import curves, custom_metrics, run_curves, setting_sweeps, suboptimality, x_axes
-from p2pfl.analysis.plots.groups import group_line_styles, plot_block
+from p2pfl.analysis.plots.groups import LOCAL_LOSS_NOTE, group_line_styles, plot_block
 from p2pfl.analysis.plots.label_counts import plot_label_counts
 from p2pfl.analysis.plots.labels import add_note
 from p2pfl.analysis.plots.style import CaptionedFigure
@@ -38,6 +38,7 @@ from p2pfl.graphs.mixing import mixing_matrix
 from p2pfl.graphs.topology import Topology
 from p2pfl.old_names import renamed_getattr
 from p2pfl.printable import format_names
+from p2pfl.telemetry.run_folder.quantities import QUANTITIES
 
 if TYPE_CHECKING:
     import pandas as pd
@@ -119,7 +120,7 @@ def _plot_training_loss(
         return []
     if "steps" not in costs and x_axes.steps_per_round(curve) is None and curve["steps"].max() > 0:
         costs = [costs[0], "steps", *costs[1:]]
-    caption = "Training loss of each round's local steps."
+    caption = f"Local training loss of each round's steps. {LOCAL_LOSS_NOTE}"
     if curve["validation_loss"].notna().any():
         caption += " The validation loss is measured after averaging."
     if not has_test_scores:
@@ -193,7 +194,7 @@ def _plot_network(run: Measured, subject: str) -> CaptionedFigure:
         np.asarray(accuracy, dtype=np.float64) if accuracy.count() else None,
         volume if is_traffic_uneven else None,
         names,
-        "test accuracy (%)",
+        QUANTITIES["accuracy"].axis_label,
         percent_span(accuracy.dropna()),
     )
     return CaptionedFigure("network", caption, figure)

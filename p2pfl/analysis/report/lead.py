@@ -4,15 +4,14 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Any
 
-from p2pfl.analysis.formats.numbers import format_cell, format_p_value
+from p2pfl.analysis.formats.numbers import format_p_value, format_quantity
 from p2pfl.analysis.group import RunGroup, nan_mean
 from p2pfl.analysis.plots.groups import value_label
-from p2pfl.analysis.ranking import RANKING_METRICS, group_score
 from p2pfl.analysis.study import Comparison, Study
 from p2pfl.printable import format_names
 
 _LEVEL = 0.05
-_MAX_BLOCKS = 4  # whose leaders are named
+_MAX_BLOCKS = 4  # whose leads are described with their scores
 
 
 @dataclass(frozen=True)
@@ -20,11 +19,12 @@ class Lead:
     """The leading group of one block.
 
     Attributes:
-        ties: The other groups with the same mean.
+        ties: The other groups with the same mean, up to rounding.
         rival: The best group over which the lead is not significant, or else the one with the largest p-value. None if
             no other group has a result.
         p: The Holm-corrected p-value of the test against `rival`, or None if there is no such test.
         is_significant: Whether the group is significantly better than every other group with a result.
+        runner_up: The best of the other groups, or None if no other group has a result.
     """
 
     group: RunGroup
@@ -32,6 +32,7 @@ class Lead:
     rival: RunGroup | None
     p: float | None
     is_significant: bool
+    runner_up: RunGroup | None = None
 
 
 def find_leads(study: Study, family: Sequence[Comparison]) -> list[Lead]:
@@ -41,41 +42,59 @@ def find_leads(study: Study, family: Sequence[Comparison]) -> list[Lead]:
     leads = []
     for within, cells in study.cells.items():
         measured = [group for group in cells if group.ended_with(metric)]
-        best_keys = {group.key for group in study.best_groups(within)}
-        leaders = [group for group in measured if group.key in best_keys]
+        leaders = [group for group in study.best_groups(within) if group.ended_with(metric)]
         if not leaders:
             continue
         leader, *ties = leaders
-        others = sorted((group for group in measured if group is not leader), key=lambda g: -group_score(g, metric))
+        others = sorted((group for group in measured if group is not leader), key=lambda g: -study.score(g))
         p_values, doubtful = {}, []
         for group in others:
             test = tests.get((within, group.label, leader.label))
             p = p_values[group.label] = None if test is None else test.holm_p
-            is_behind = test is not None and RANKING_METRICS[metric].sign * test.difference < 0
+            is_behind = test is not None and study.quantity.sign * test.difference < 0
             if p is None or p >= _LEVEL or not is_behind:
                 doubtful.append(group)
         rival = doubtful[0] if doubtful else max(others, key=lambda g: p_values[g.label] or 0.0, default=None)
         p = None if rival is None else p_values[rival.label]
-        leads.append(Lead(leader, tuple(ties), rival, p, is_significant=bool(others) and not doubtful))
+        is_significant = bool(others) and not doubtful and not ties
+        leads.append(Lead(leader, tuple(ties), rival, p, is_significant, runner_up=next(iter(others), None)))
     return leads
 
 
 def describe_leads(study: Study, leads: Sequence[Lead]) -> str:
     """Return one line on the leaders of a study."""
-    metric = RANKING_METRICS[study.ranking_metric].name
-    if not leads:
+    metric = study.quantity.name
+    if not any(group.ended_with(study.ranking_metric) for group in study.groups):
         return f"No run has measured the {metric}."
+    if not study.can_rank:
+        advice = (
+            "" if study.metric else " To rank the runs, repeat them with test data, or simulate them with diagnostics."
+        )
+        return f"There is no leader, because the {metric} measures each peer only on its own batches.{advice}"
+    if not leads:
+        return f"No group without a failed run has measured the {metric}."
     subject = f"Final {metric}" if study.is_complete else f"Final {metric}, among the runs with a result"
     if len(study.cells) == 1:
         return f"{subject}: {_describe_lead(study, leads[0])}. {_describe_certainty(study, leads[0])}".rstrip()
-    parts = []
-    for lead in leads[:_MAX_BLOCKS]:
-        block = study.describe(lead.group.within, for_display=True)
-        certainty = f" ({_certainty(lead)})" if lead.rival and not lead.ties else ""
-        parts.append(f"with {block}, {_describe_lead(study, lead)}{certainty}")
     if len(leads) > _MAX_BLOCKS:
-        parts.append(f"the table has {len(leads) - _MAX_BLOCKS} more leaders")
+        return f"{subject}: {_list_leaders(study, leads)}."
+    parts = []
+    for lead in leads:
+        block = study.describe(lead.group.within, for_display=True)
+        parts.append(f"with {block}, {_describe_lead(study, lead)}{_certainty(lead)}")
     return f"{subject}: {'; '.join(parts)}."
+
+
+def _list_leaders(study: Study, leads: Sequence[Lead]) -> str:
+    """Name every leader once, with the blocks in which it leads."""
+    blocks: dict[str, list[str]] = {}
+    for lead in leads:
+        claim = f"{_names(study, lead)} {'tie' if lead.ties else 'leads' if lead.rival else 'is the only one'}"
+        block = study.describe(lead.group.within, for_display=True)
+        blocks.setdefault(claim + _certainty(lead), []).append(f"({block})" if len(study.within) > 1 else block)
+    return "; ".join(
+        f"{claim} with {format_names(names, len(names), conjunction='and')}" for claim, names in blocks.items()
+    )
 
 
 def leads_to_json(study: Study, leads: Sequence[Lead]) -> list[dict[str, Any]]:
@@ -87,6 +106,7 @@ def leads_to_json(study: Study, leads: Sequence[Lead]) -> list[dict[str, Any]]:
             "metric": study.ranking_metric,
             "mean": _mean(study, lead.group),
             "ties": [group.label for group in lead.ties],
+            "runner_up": lead.runner_up.label if lead.runner_up else None,
             "rival": lead.rival.label if lead.rival else None,
             "holm_p": lead.p,
             "is_significant": lead.is_significant,
@@ -98,38 +118,48 @@ def leads_to_json(study: Study, leads: Sequence[Lead]) -> list[dict[str, Any]]:
 def _describe_lead(study: Study, lead: Lead) -> str:
     name, score = _name(study, lead.group), _score(study, lead.group)
     if lead.ties:
-        names = [_name(study, group) for group in (lead.group, *lead.ties)]
-        return f"{format_names(names, conjunction='and')} tie at {score}"
-    if lead.rival:
+        return f"{_names(study, lead)} tie at {score}"
+    if lead.runner_up and study.score(lead.runner_up) < study.score(lead.group):
+        return f"{name} leads with {score}, ahead of {_name(study, lead.runner_up)} at {_score(study, lead.runner_up)}"
+    if lead.runner_up:
         return f"{name} leads with {score}"
     is_alone = len(study.cells[lead.group.within]) == 1
     return f"{name} has {score}" if is_alone else f"{name} has {score} and is the only one"
 
 
 def _certainty(lead: Lead) -> str:
-    if lead.p is None:
-        return "not tested"
-    return "significant" if lead.is_significant else "not significant"
+    """Return the remark that follows a lead in a list of several blocks."""
+    if lead.ties or lead.p is None:
+        return ""
+    return " (significant)" if lead.is_significant else " (not significant)"
 
 
 def _describe_certainty(study: Study, lead: Lead) -> str:
-    if lead.rival is None or lead.ties:
+    if lead.rival is None or lead.runner_up is None or lead.ties:
         return ""
-    rival = f"{_name(study, lead.rival)} at {_score(study, lead.rival)}"
-    metric = study.ranking_metric
-    if group_score(lead.rival, metric) > group_score(lead.group, metric):
-        return f"The mean of {rival} is better, but does not count because some of its runs failed."
+    if study.score(lead.runner_up) >= study.score(lead.group):
+        other = f"{_name(study, lead.runner_up)} at {_score(study, lead.runner_up)}"
+        return f"The mean of {other} is better, but does not count because some of its runs failed."
+    subject = "The lead"
+    if lead.rival is not lead.runner_up:
+        subject = f"Its lead over {_name(study, lead.rival)} at {_score(study, lead.rival)}"
     if lead.p is None:
-        has_pairs = len(lead.group.ended_with(metric).keys() & lead.rival.ended_with(metric).keys()) > 1
-        cause = "the difference is the same for all seeds" if has_pairs else "they have fewer than two seeds in common"
-        return f"Its lead over {rival} cannot be tested, because {cause}."
+        metric = study.ranking_metric
+        if len(lead.group.ended_with(metric).keys() & lead.rival.ended_with(metric).keys()) > 1:
+            return f"{subject} cannot be tested, because the difference is the same for all seeds."
+        return f"{subject} cannot be tested with fewer than two seeds in common."
     p = format_p_value(lead.p)
     p = f"p {p}" if p.startswith("<") else f"p = {p}"
     if not lead.is_significant:
-        return f"Its lead over {rival} is not significant ({p})."
+        return f"{subject} is not significant ({p})."
     if len(study.blocks[lead.group.within]) > 2:
         return f"Its lead over each of the others is significant (largest {p})."
-    return f"Its lead over {rival} is significant ({p})."
+    return f"The lead is significant ({p})."
+
+
+def _names(study: Study, lead: Lead) -> str:
+    """Return the names of a leader and of the groups that tie with it."""
+    return format_names(sorted(_name(study, group) for group in (lead.group, *lead.ties)), conjunction="and")
 
 
 def _name(study: Study, group: RunGroup) -> str:
@@ -144,6 +174,4 @@ def _mean(study: Study, group: RunGroup) -> float:
 
 
 def _score(study: Study, group: RunGroup) -> str:
-    metric = RANKING_METRICS[study.ranking_metric]
-    text = format_cell(metric.scale * _mean(study, group), 0.0, metric.digits)
-    return f"{text} %" if metric.is_accuracy else text
+    return format_quantity(study.quantity, _mean(study, group), with_unit=True)

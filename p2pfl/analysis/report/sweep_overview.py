@@ -13,13 +13,12 @@ import pandas as pd
 
 from p2pfl.analysis import measures
 from p2pfl.analysis.formats.latex import to_latex
-from p2pfl.analysis.formats.numbers import format_cell, format_p_value
+from p2pfl.analysis.formats.numbers import format_cell, format_p_value, format_quantity, format_signed
 from p2pfl.analysis.group import GroupKey, RunGroup, describe_sample_sizes
 from p2pfl.analysis.loading.find import search_run_folders
 from p2pfl.analysis.plots import curves, groups
 from p2pfl.analysis.plots.labels import add_note
 from p2pfl.analysis.plots.style import CaptionedFigure
-from p2pfl.analysis.ranking import RANKING_METRICS, RankingMetric
 from p2pfl.analysis.repetitions import REPETITIONS_NOTE
 from p2pfl.analysis.report.lead import Lead, describe_leads, find_leads
 from p2pfl.analysis.study import Comparison, Study, study
@@ -35,6 +34,7 @@ def compare(
     best: str = "",
     target: float | None = None,
     on_own_data: bool = False,
+    metric: str = "",
 ) -> "SweepOverview":
     """Return the overview of the runs in the given folders. The arguments are the flags of `p2pfl analyze`.
 
@@ -45,7 +45,14 @@ def compare(
     """
     found = search_run_folders(folders)
     grouped = study(
-        found.runs, found.failed, best, color=color or "auto", panel=panel, on_own_data=on_own_data, found=found
+        found.runs,
+        found.failed,
+        best,
+        color=color or "auto",
+        panel=panel,
+        on_own_data=on_own_data,
+        found=found,
+        metric=metric,
     )
     return SweepOverview(grouped, target)
 
@@ -70,7 +77,7 @@ class SweepOverview:
     @property
     def reachable_target(self) -> float | None:
         """The target, or None if the runs measured no accuracy."""
-        return self.target if self.study.ranking_metric == "accuracy" else None
+        return self.target if self.study.has_accuracy else None
 
     @cached_property
     def leads(self) -> list[Lead]:
@@ -79,7 +86,7 @@ class SweepOverview:
 
     @property
     def answer(self) -> list[str]:
-        """At most five lines: how many runs are compared, what is missing, and which value leads."""
+        """At most six lines: how many runs are compared, what is missing or doubtful, and which value leads."""
         groups = self.study.tried or self.study.groups
         roster = self.study.roster
         compared = {id(run) for group in groups for run in group.runs.values()}
@@ -91,7 +98,7 @@ class SweepOverview:
         else:
             heading = f"Compared {pluralize(count, 'run')}."
         leaders = printable(describe_leads(self.study, self.leads))
-        return [heading, *self.study.describe_absent(with_error=True), leaders]
+        return [heading, *self.study.describe_caveats(with_error=True), leaders]
 
     @cached_property
     def table(self) -> pd.DataFrame:
@@ -118,7 +125,7 @@ class SweepOverview:
     @cached_property
     def formatted(self) -> pd.DataFrame:
         """The main columns of `table` as strings for readers. `caption` explains them."""
-        metric = self._metric
+        quantity = self.study.quantity
         rows = []
         for group, cell in zip(self._cells, self.table.to_dict("records"), strict=True):
             settings = {**dict(zip(self.study.within, group.within, strict=True)), self.study.compared: group.label}
@@ -128,22 +135,30 @@ class SweepOverview:
             started = len(group.runs) + group.failed
             planned = started + group.missing
             row[f"{self._unit}s"] = f"{cell['runs']}/{planned}" if cell["runs"] < planned else str(planned)
-            row[metric.heading] = format_cell(metric.scale * cell["mean"], metric.scale * cell["std"], metric.digits)
-            row["p, Holm"] = format_p_value(None if math.isnan(cell["holm_p"]) else cell["holm_p"])
-            if self._references[group.within] is group:
-                row["p, Holm"] = self.study.best_adjective
-            elif self._has_unpaired_runs(group, cell):
-                row["p, Holm"] += f" ({cell['pairs']})"
+            row[quantity.heading_with_unit] = format_quantity(quantity, cell["mean"], cell["std"])
+            if self.study.can_rank:
+                row["p, Holm" if self._has_several_seeds else "difference"] = self._format_comparison(group, cell)
             if (target := self.reachable_target) is not None:
                 rounds = format_cell(cell["median_rounds"], math.nan, 1)
                 row[f"rounds to {100 * target:g} %"] = f"{rounds} ({cell['reached']}/{started})" if started else "–"
             rows.append(row)
         return pd.DataFrame(rows)
 
+    def _format_comparison(self, group: RunGroup, cell: Mapping[Any, Any]) -> str:
+        """Return how a row compares with the best one: by a p-value or, with one seed, by the difference."""
+        if group.key in self._best_keys and len(self.study.cells[group.within]) > 1:
+            is_shared = sum(within == group.within for within, _ in self._best_keys) > 1
+            return "tie" if is_shared else self.study.best_adjective
+        if not self._has_several_seeds:
+            quantity, difference = self.study.quantity, cell["difference"]
+            return "–" if math.isnan(difference) else format_signed(quantity.scale * difference, quantity.digits)
+        p = format_p_value(None if math.isnan(cell["holm_p"]) else cell["holm_p"])
+        return f"{p} ({cell['pairs']})" if self._has_unpaired_runs(group, cell) else p
+
     @property
     def title(self) -> str:
         """The subject of the table, such as "Final test accuracy by algorithm and topology"."""
-        return f"Final {self._metric.name} by {self._settings}"
+        return f"Final {self.study.quantity.name} by {self._settings}"
 
     @property
     def notes(self) -> str:
@@ -168,16 +183,17 @@ class SweepOverview:
             notes.append("The results are measured after personalization, and the curves before it")
         scope = f" with the same {' and '.join(self.study.within)}" if self.study.within else ""
         if size := sum(test.t_p is not None for test in tests):
-            pairing = "seed and fold (Nadeau-Bengio correction)" if self._has_folds else "seed"
+            pairing = self.study.pairing + (" (Nadeau-Bengio correction)" if self._has_folds else "")
             notes.append(
-                f"p: two-sided t-test, paired by {pairing}, against the {self.study.best_adjective} {compared}{scope}. "
+                f"p: two-sided t-test, {pairing}, against the {self.study.best_adjective} {compared}{scope}. "
                 f"Holm's correction covers every pair of rows{scope} ({pluralize(size, 'test')})"
             )
         rows = zip(self._cells, self.table.to_dict("records"), strict=True)
-        compared_rows = [(group, row) for group, row in rows if self._references[group.within] is not group]
+        compared_rows = [(group, row) for group, row in rows if group.key not in self._best_keys]
         if any(self._has_unpaired_runs(group, row) for group, row in compared_rows):
             notes.append("The number of pairs follows p if the reference lacks some of a row's runs")
-        if any(row["runs"] and math.isnan(row["holm_p"]) for _, row in compared_rows):
+        has_p_values = self.study.can_rank and self._has_several_seeds
+        if has_p_values and any(row["runs"] and math.isnan(row["holm_p"]) for _, row in compared_rows):
             notes.append("A dash for p: no test, because there are fewer than two pairs or all differences are equal")
         if (target := self.reachable_target) is not None:
             notes.append(
@@ -189,15 +205,16 @@ class SweepOverview:
     @property
     def caption(self) -> str:
         """The caption of the table."""
-        return " ".join([f"{self.title}.", *self.study.describe_absent(), self.notes])
+        return " ".join([f"{self.title}.", *self.study.describe_caveats(), self.notes])
 
     def to_latex(self, width: float | None = None) -> str:
         """Return the table as LaTeX for a space that is `width` mm wide, by default one column of a two-column page."""
-        table, heading = self.formatted.drop(columns=list(self.study.within)), self._metric.heading
+        table, heading = self.formatted.drop(columns=list(self.study.within)), self.study.quantity.heading_with_unit
         scope = " of each section" if self.study.within else ""
+        bold_note = f" The {self.study.best_adjective} mean{scope} is bold." if self._best_keys else ""
         return to_latex(
             table,
-            f"{self.caption} The {self.study.best_adjective} mean{scope} is bold.",
+            self.caption + bold_note,
             f"tab:{self.name}",
             sections=[self._panel_title(group.within) for group in self._cells] if self.study.within else (),
             bold=[(row, heading) for row, group in enumerate(self._cells) if group.key in self._best_keys],
@@ -207,26 +224,30 @@ class SweepOverview:
     def plot(self) -> CaptionedFigure:
         """Plot the learning curves of all groups. Use `with plots.width(...)` to set the width of the figure."""
         study = self.study
+        metric = study.ranking_metric
         styles = groups.group_line_styles(self.study)
         panels = []
         for look in list(styles.values())[1::2]:
             look["markerfacecolor"] = "white"  # separates overlapping lines in grayscale
         for within, cells in study.cells.items():
             labeled = {groups.legend_label(study, group, with_size=True): group for group in cells}
-            means = {label: group.mean for label, group in labeled.items() if group.ended_with(study.ranking_metric)}
+            means = {
+                label: group.mean
+                for label, group in labeled.items()
+                if group.ended_with(metric) and metric in group.mean
+            }
             stds = {label: labeled[label].std for label in means}
             lines = {label: styles[g.label] if g.runs else {"linestyle": "none"} for label, g in labeled.items()}
-            baselines = study.block_baselines(within) if study.ranking_metric == "accuracy" else {}
+            baselines = study.block_baselines(within) if metric == "accuracy" else {}
             panels.append(curves.CurvePanel(self._panel_title(within), means, stds, baselines, lines))
         per_row = len({within[-1:] for within in study.cells})
-        metric = study.ranking_metric
-        caption = f"Mean {self._metric.name} versus rounds, by {self._settings}."
+        caption = f"Mean {self.study.quantity.name} versus rounds, by {self._settings}."
         caption += f" Lines show the mean over {describe_sample_sizes(self._cells)}."
         if any(len(group.runs) > 1 for group in self._cells):
-            logarithmic = "" if self._metric.is_accuracy else f" s ({curves.ON_LOGARITHMIC_AXES})"
+            logarithmic = "" if study.quantity.is_percent else f" s ({curves.ON_LOGARITHMIC_AXES})"
             caption += f" Bands show one standard deviation{logarithmic}."
-        caption = " ".join([caption, *study.describe_absent()])
-        figure = curves.plot_panels(panels, metric, per_row, self.reachable_target)
+        caption = " ".join([caption, *study.describe_caveats()])
+        figure = curves.plot_panels(panels, metric, per_row, self.reachable_target if metric == "accuracy" else None)
         return add_note(CaptionedFigure(self.name, caption, figure), study.missing_records_note)
 
     @cached_property
@@ -241,8 +262,8 @@ class SweepOverview:
     @cached_property
     def _references(self) -> dict[tuple[Any, ...], RunGroup | None]:
         """The reference group of each block, or None if the block has no finished run that could serve as one."""
-        blocks = self.study.cells.items()
-        return {within: next((g for g in cells if g.key in self._best_keys), None) for within, cells in blocks}
+        best = {within: self.study.best_groups(within) for within in self.study.cells}
+        return {within: next((g for g in tied if g.key in self._best_keys), None) for within, tied in best.items()}
 
     @cached_property
     def _family(self) -> list[Comparison]:
@@ -259,9 +280,9 @@ class SweepOverview:
             pairs += combinations(others, 2)
         return self.study.compare_pairs(pairs)
 
-    @property
-    def _metric(self) -> RankingMetric:
-        return RANKING_METRICS[self.study.ranking_metric]
+    @cached_property
+    def _has_several_seeds(self) -> bool:
+        return any(len(group.ended_with(self.study.ranking_metric)) > 1 for group in self._cells)
 
     @property
     def _has_folds(self) -> bool:

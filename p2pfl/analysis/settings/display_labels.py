@@ -8,22 +8,27 @@ from collections.abc import Iterable, Mapping
 from typing import TYPE_CHECKING
 
 from p2pfl.specs import plugins
+from p2pfl.telemetry.run_folder.quantities import QUANTITIES
 
 if TYPE_CHECKING:
     import pandas as pd
 
 _DIGEST_SUFFIX = re.compile(r"(.*?)( #\w+)?", re.DOTALL)  # see `input_labels`
 _PATH = re.compile(r"([A-Za-z]:)?[^:=]*[/\\][^:=]*")
+RELEASED_HEADINGS = {  # of the public tables, where they differ from the headings that readers see
+    "accuracy": "accuracy, %",
+    "accuracy_worst": "worst peer, %",
+    "accuracy_p5": "5th percentile, %",
+    "mean_model_accuracy": "averaged model, %",
+    "train_loss": "training loss",
+    "suboptimality": "f(x̄) − f*",
+    "gradient_norm": "‖∇f(x̄)‖",
+    "consensus_distance": "Ξ²",
+}
 _COLUMN_LABELS = {
+    **{heading: QUANTITIES[key].heading_with_unit for key, heading in RELEASED_HEADINGS.items()},
     "held-back parts": "folds",
-    "accuracy, %": "accuracy (%)",
-    "worst peer, %": "worst peer (%)",
-    "5th percentile, %": "5th percentile (%)",
     "std over peers, points": "std across peers (points)",
-    "averaged model, %": "averaged model (%)",
-    "f(x̄) − f*": "excess training loss",
-    "‖∇f(x̄)‖": "gradient norm",
-    "Ξ²": "consensus distance",
     "MB a peer": "MB per peer",
     "expected, MB a peer": "expected MB per peer",
     "seeds that reached it": "seeds reaching target",
@@ -32,8 +37,8 @@ _COLUMN_LABELS = {
     "alone, %": "alone (%)",
     "FedAvg, %": "FedAvg (%)",
     "pooled, %": "pooled (%)",
-    "ρ, Ξ²": "ρ, consensus distance",
-    "p, Ξ²": "p, consensus distance",
+    "ρ, Ξ²": "ρ, steady-state distance",
+    "p, Ξ²": "p, steady-state distance",
 }
 _ROW_LABELS = {
     "accuracy": "test accuracy",
@@ -43,10 +48,10 @@ _ROW_LABELS = {
     "std over peers": "standard deviation across peers",
     "Jain index": "Jain fairness index",
     "accuracy of the averaged model": "test accuracy of the averaged model",
-    "consensus distance Ξ², last round": "consensus distance, last round",
-    "its mean over the last tenth of rounds": "consensus distance, last 10 % of rounds",
+    "consensus distance Ξ², last round": QUANTITIES["consensus_distance"].name,
+    "its mean over the last tenth of rounds": QUANTITIES["consensus_distance_settled"].name,
     "relative, Ξ/‖x̄‖": "relative consensus distance",
-    "f(x̄) − f* of the averaged model": "excess training loss of the averaged model",
+    "f(x̄) − f* of the averaged model": QUANTITIES["suboptimality"].name,
     "how it falls": "convergence rate of the excess loss",
     "‖∇f(x̄)‖, its gradient on all training data": "gradient norm of the averaged model",
     "labels: mean total variation": "label skew (mean total variation distance)",

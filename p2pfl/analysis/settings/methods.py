@@ -4,12 +4,19 @@ from collections.abc import Mapping, Sequence
 from typing import Any
 
 from p2pfl.recipe.recipe import AVERAGING_SETTINGS, Recipe
+from p2pfl.simulation.network.limits import LIMIT_SETTINGS
 
 METHOD = "method"  # the compared "setting" of a study of such bundles
+NETWORK_MODEL_SETTINGS = ("step_s", "latency", "bandwidth", *LIMIT_SETTINGS, "loss_rate", "churn")
+WAITING_SETTINGS = ("wait_for_all", "min_deadline_s", "max_wait_s", "patience", "healing")
 _NAMED_BY_VALUE = ("algorithm", "compressor", "robust", "topology", "mixing", "model", "optimizer")
 _TRAINING_SETTINGS = ("lr", "lr_schedule", "steps", "epochs", "batch_size", "rounds", "share", "tune", "personalize")
 # A method's label names these only if they differ from their default.
-_OPTIONS = ("weighting", "exact_average", "participation", "reset_optimizer", "max_grad_norm")
+_OPTIONS = (
+    *("weighting", "exact_average", "participation", "reset_optimizer", "max_grad_norm", "drop_last"),
+    *("stop_after", "common_model", "rollback", "secure", "recover", "dtype", "mixed_precision", "fair_baselines"),
+    *WAITING_SETTINGS,
+)
 # The other settings define the problem, such as the data or an attack, and always get separate panels.
 _METHOD_SETTINGS = tuple(
     dict.fromkeys((*_NAMED_BY_VALUE, *AVERAGING_SETTINGS, *_TRAINING_SETTINGS, "buffers", *_OPTIONS))

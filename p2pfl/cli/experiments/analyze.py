@@ -24,6 +24,8 @@ p2pfl analyze runs/my-sweep --target .9
 
 p2pfl analyze runs/my-sweep --best lr
 
+p2pfl analyze runs/my-sweep --metric accuracy_worst
+
 p2pfl analyze runs/my-sweep --color topology --panel algorithm
 
 p2pfl analyze runs/ring runs/torus --html report.html --format pdf --width 85 --latex"""
@@ -84,6 +86,14 @@ def command(
     csv: Annotated[bool, typer.Option("--csv", help="Also write the results as CSV, at full precision.")] = False,
     latex: Annotated[bool, typer.Option("--latex", help="Also write the tables as LaTeX.")] = False,
     json: options.Json = False,
+    metric: Annotated[
+        str,
+        typer.Option(
+            metavar="NAME",
+            help="Rank and plot by this recorded metric. For your own, add :min or :max to say which end is better.",
+            show_default="test accuracy, if measured",
+        ),
+    ] = "",
 ) -> None:
     """Report whether a run converged, how good its saved model is and what limits it, or compare runs."""
     if target is not None and not 0 < target <= 1:
@@ -105,17 +115,17 @@ def command(
         search_result = search_run_folders(runs, warnings.append)
         loaded_runs = search_result.runs
         folder = out or _default_folder(runs)
-        wants_comparison = bool(best or color or panel)
+        wants_comparison = bool(best or color or panel or metric)
         is_single = search_result.is_single and not wants_comparison
         if html is None and not is_single:
             html = folder / "report.html"
-        record = FigureRecord(inputs, folder, html, (runs, target, best, color, panel, format, width))
+        record = FigureRecord(inputs, folder, html, (runs, target, best, color, panel, metric, format, width))
         output = AnalysisOutput(folder, format, target, width, html, console, status, record)
         if is_single:
             results = analyze_run(output, loaded_runs[0], csv, latex)
             warnings = search_result.roster.describe(with_error=True)  # the diagnosis says how the run ended
         else:
-            results = compare_runs(output, search_result, best, color, panel, csv, latex)
+            results = compare_runs(output, search_result, best, color, panel, metric, csv, latex)
         for warning in warnings:
             printing.print_prose(console, warning)
     if json:

@@ -39,10 +39,9 @@ class ComparisonTables:
         from p2pfl.analysis import tables
 
         comparisons, agreements = study.comparisons(), study.agreements()
-        tests, ranks = (
-            tables.tests_table(comparisons, study),
-            for_display(tables.agreements_table(agreements, study), study.names),
-        )
+        tests = tables.tests_table([each for each in comparisons if each.test.n > 1], study)
+        ranks = for_display(tables.agreements_table(agreements, study), study.names)
+        ranks = ranks.loc[:, (ranks != "–").any()]
         return cls(study, target, comparisons, agreements, tables.comparison_table(study, target), tests, ranks)
 
     @property
@@ -52,7 +51,14 @@ class ComparisonTables:
 
 
 def compare_runs(
-    output: AnalysisOutput, found: "RunSearchResult", best: str, color: str, panel: str, csv: bool, latex: bool
+    output: AnalysisOutput,
+    found: "RunSearchResult",
+    best: str,
+    color: str,
+    panel: str,
+    metric: str,
+    csv: bool,
+    latex: bool,
 ) -> dict[str, Any]:
     """Print and write the comparison of several runs, and return it for the JSON output."""
     from p2pfl.analysis import missing_records, tables
@@ -64,10 +70,10 @@ def compare_runs(
     from p2pfl.analysis.study import study as build_study
 
     runs = found.runs
-    build = partial(build_study, runs, found.failed, best, found=found)
+    build = partial(build_study, runs, found.failed, best, found=found, metric=metric)
     study = build(color=color or "auto", panel=panel)
     overviews = [SweepOverview(study, output.target)]
-    if any(run.summary.get("own_test") for run in runs):
+    if not metric and any(run.summary.get("own_test") for run in runs):
         overviews.append(SweepOverview(build(color=color or "auto", panel=panel, on_own_data=True)))
     if not (color or panel or study.methods or study.has_swept_baselines):
         study = build()  # the names of the other files depend on the default grouping
@@ -90,14 +96,17 @@ def compare_runs(
         output.written.append(tables.write(output.folder / "tests.csv", dataframe_to_csv(tests)))
     if latex:
         target = overviews[0].reachable_target
-        columns = tables.BRIEF if study.ranking_metric == "accuracy" else tables.REACHED_LOSS
+        columns = tables.main_columns(study, brief=True)
         brief = for_display(tables.format_comparison(comparison.groups, comparison.labels, columns))
-        absent_note = "".join(f" {line}" for line in study.describe_absent())
+        caveats = "".join(f" {line}" for line in study.describe_caveats())
         if study.has_repetitions:
-            absent_note += f" {REPETITIONS_NOTE}."
+            caveats += f" {REPETITIONS_NOTE}."
         for name, table in (("comparison", brief), ("tests", comparison.tests), ("prediction", comparison.ranks)):
             if len(table):
-                caption = tables.caption(compose.title(study), name, table, target, study.best_adjective) + absent_note
+                caption = (
+                    tables.caption(compose.title(study), name, table, target, study.best_adjective, study.pairing)
+                    + caveats
+                )
                 brief, constant_note = tables.drop_constant_columns(for_display(table, study.names), comparison.labels)
                 key_columns = sum(label in brief for label in comparison.labels)
                 text = tables.to_latex(brief, caption + constant_note, f"tab:{name}", key_columns)
@@ -109,6 +118,7 @@ def compare_runs(
         "absent": found.roster.to_json(),
         "missing_records": missing_records.missing_records_to_json(runs),
         "shared_machines": shared_machines_note(runs) or None,
+        "warnings": overviews[0].study.warnings or None,
         "is_complete": study.is_complete,
         "runs": len(runs),
         **exported,
@@ -189,7 +199,6 @@ def print_comparison(console: Console, comparison: ComparisonTables, with_tests:
     from p2pfl.analysis.report import compose
 
     study, labels = comparison.study, comparison.labels
-    has_accuracy = study.ranking_metric == "accuracy"
     results = for_display(
         tables.format_comparison(comparison.groups, labels, tables.main_columns(study)),
         study.names,
@@ -198,7 +207,7 @@ def print_comparison(console: Console, comparison: ComparisonTables, with_tests:
     for line in (*compose.reference_lines(study), *compose.study_notes(study)):
         console.print(Text(line))
     print_legend(console, shown)
-    if comparison.target is not None and has_accuracy:
+    if comparison.target is not None and study.has_accuracy:
         heading = f"Cost of first reaching a mean accuracy of {100 * comparison.target:g} %, over the seeds that did"
         print_frame(
             console,
@@ -209,8 +218,7 @@ def print_comparison(console: Console, comparison: ComparisonTables, with_tests:
         if caveat := shared_machines_note(study.runs):
             console.print(Text(caveat))
     if with_tests and len(comparison.tests):
-        metric = study.ranking_metric.replace("_", " ")
-        heading = f"Difference in mean {metric} from the {study.best_adjective} group, paired by seed"
+        heading = f"Difference in {study.quantity.heading} from the {study.best_adjective} group, {study.pairing}"
         print_frame(console, heading, for_display(comparison.tests, study.names), len(labels))
         console.print(*(Text(f"{note}.") for note in tables.notes(comparison.comparisons)), sep="\n")
     if len(comparison.ranks):

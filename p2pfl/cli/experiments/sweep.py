@@ -33,6 +33,7 @@ from p2pfl.recipe.settings import OUTPUT, SETTINGS
 from p2pfl.recipe.user_code.fresh_state import isolated
 from p2pfl.storage.run_layout import SWEEP_RESULTS_FILE
 from p2pfl.telemetry.run_folder.folder import RunFolder
+from p2pfl.telemetry.run_folder.quantities import Quantity, final_distance, quantity_of
 from p2pfl.telemetry.run_folder.roster import Roster, is_repetition_setting, read_roster
 from p2pfl.telemetry.run_folder.sweep_plan import SweepCommand, read_plan, record_command
 
@@ -60,6 +61,11 @@ SWEEP_PANEL = "Sweep"
 _SINGLE_NAME_SETTINGS = frozenset({"topology", "mixing", "algorithm", "compressor", "robust", "attack"})
 # Thousands separators, and commas in a word without a decimal point.
 _COMMA_IN_NUMBER = {int: re.compile(r"\d{1,3}(,\d{3})+|.*,0\d.*"), float: re.compile(r"[^.]*,[^.]+|.*,0\d.*")}
+_QUANTITY_KEYS = {  # of the columns of results.csv that have other names
+    "accuracy_mean": "accuracy",
+    "loss_mean": "test_loss",
+    "own_accuracy_mean": "own_accuracy",
+}
 _MAX_ROWS = 40  # maximum number of rows in the result table
 _MAX_CUSTOM_METRICS = 3  # maximum number of custom metrics in the result table
 _EPSILON_COLUMNS = ("epsilon", "metric_epsilon")  # the second if the grid varies the setting epsilon
@@ -377,10 +383,12 @@ class _SweepProgress:
 
 
 def _with_final_scores(frame: "pd.DataFrame") -> "pd.DataFrame":
-    """Return the results with the scores of the saved models, which fine-tuning may have changed."""
+    """Return the results with the final values that an analysis shows, such as the scores after fine-tuning."""
     from p2pfl.simulation.sweeps.results_table import FINAL_COLUMNS
 
-    return frame.assign(**{name: frame[final] for name, final in FINAL_COLUMNS.items() if final in frame})
+    distances = map(final_distance, frame["consensus_distance"], frame["relative_distance"])
+    scores = {name: frame[final] for name, final in FINAL_COLUMNS.items() if final in frame}
+    return frame.assign(**scores, consensus_distance=[*distances])
 
 
 def _worst_cases(frame: "pd.DataFrame", varied: list[str], key: str) -> list[dict[str, Any]]:
@@ -428,19 +436,20 @@ def _print_results(
     roster: Roster,
 ) -> None:
     """Print the results of a sweep, grouped by the swept settings and averaged over seeds and folds."""
-    from p2pfl.analysis.measures import models_are_identical
     from p2pfl.simulation.sweeps.results_table import own_columns
 
     groups = [key for key in varied if not is_repetition_setting(key)]
-    candidates = ("accuracy_mean", "accuracy_worst", "loss_mean", "suboptimality")
-    metrics = [name for name in candidates if frame[name].notna().any()]
+    candidates = ("accuracy_mean", "accuracy_worst", "loss_mean", "excess_loss", "train_objective", "suboptimality")
+    metrics = [name for name in candidates if name in frame and frame[name].notna().any()]
     on_own_data = [name for name in ("own_accuracy_mean",) if name in frame and frame[name].notna().any()]
     custom = own_columns(frame.drop(columns="is_finished"))
     budgets = [name for name in custom if name in _EPSILON_COLUMNS]
     custom = [name for name in custom if name not in budgets]
     distance = [name for name in ("consensus_distance",) if frame[name].notna().any()]
     metrics = [*metrics[:2], *on_own_data, *distance, *custom[:_MAX_CUSTOM_METRICS]]
-    columns = [*map(TableColumn, groups), *(number_column(name.replace("_", " ")) for name in ("runs", *metrics))]
+    quantities = {name: quantity_of(_QUANTITY_KEYS.get(name, name)) for name in metrics}
+    headings = ["runs", *(quantity.heading.replace("_", " ") for quantity in quantities.values())]
+    columns = [*map(TableColumn, groups), *map(number_column, headings)]
     columns += [number_column("largest epsilon") for _ in budgets]
     failed = frame["error"].notna()
     finished = frame[frame["is_finished"]]
@@ -450,10 +459,8 @@ def _print_results(
     table_rows = []
     for values, all_rows in cells[:_MAX_ROWS]:
         rows = all_rows[all_rows.index.isin(finished.index)]
-        if models_are_identical(rows):  # the distance is only rounding error
-            rows = rows.assign(consensus_distance=0.0)
         runs = f"{len(rows)} of {len(all_rows)}" if len(rows) < len(all_rows) else str(len(rows))
-        spreads = (_format_mean_std(rows[name], "accuracy" in name) for name in metrics)
+        spreads = (_format_mean_std(rows[name], quantity) for name, quantity in quantities.items())
         largest = (_format_upper_bound(rows[name]) for name in budgets)
         table_rows.append((*map(_format_setting_value, values), runs, *spreads, *largest))
     console.print()
@@ -466,6 +473,8 @@ def _print_results(
         console.print()
     if worst:
         _print_worst_cases(console, worst)
+        if warnings := _describe_warnings(finished, groups):
+            print_prose(console, warnings)
     if failed.any():
         console.print(
             Text(
@@ -481,6 +490,17 @@ def _print_results(
         console.print(Text("Next:", style="bold"))
         for command in ("analyze", "page"):
             print_line(console, f"  {command_line(command, folder)}")
+
+
+def _describe_warnings(finished: "pd.DataFrame", groups: list[str]) -> str:
+    """Return what the analyses of the single runs would warn about, which belongs beside a ranking."""
+    from p2pfl.analysis.caveats import describe_warnings, folder_warnings
+
+    runs = []
+    for row in finished.to_dict("records"):
+        name = " ".join(f"{key}={_format_setting_value(row[key])}" for key in groups)
+        runs.append((name, folder_warnings(Path(row["folder"]))))
+    return describe_warnings(runs)
 
 
 def _describe_costs(finished: "pd.DataFrame", groups: list[str]) -> str:
@@ -511,15 +531,10 @@ def _format_upper_bound(values: "pd.Series[Any]") -> str:
     return f"{float(Context(prec=3, rounding=ROUND_CEILING).create_decimal(repr(float(valid.max())))):g}"
 
 
-def _format_mean_std(values: "pd.Series[Any]", as_percent: bool) -> str:
-    """Format values as "mean ± standard deviation", in percent if `as_percent` is true."""
-    valid = values.dropna()
-    if not len(valid):
-        return "–"
-    scale, unit = (100, " %") if as_percent else (1, "")
-    mean = float(valid.mean()) * scale
-    text = f"{mean:.1f}" if as_percent else f"{mean:.3g}"
-    if len(valid) > 1:
-        deviation = float(valid.std()) * scale
-        text += f" ± {deviation:.1f}" if as_percent else f" ± {deviation:.2g}"
-    return text + unit + (f" ({len(valid)} of {len(values)})" if len(valid) < len(values) else "")
+def _format_mean_std(values: "pd.Series[Any]", quantity: Quantity) -> str:
+    """Format values as "mean ± standard deviation", followed by their number if some are missing."""
+    from p2pfl.analysis.formats.numbers import format_quantity
+
+    valid = values.dropna().astype(float)
+    text = format_quantity(quantity, valid.mean(), valid.std(), with_unit=True)
+    return f"{text} ({len(valid)} of {len(values)})" if 0 < len(valid) < len(values) else text

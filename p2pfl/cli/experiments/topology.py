@@ -38,11 +38,11 @@ _DEFAULT_PARAMETERS = 101_770  # parameter count of the default model, a 784-128
 
 # Definitions of the technical terms that appear in result tables.
 _LEGEND = {
-    "consensus distance": "Mean squared distance of the peers' models from the average model, over the last tenth of "
-    "the rounds. 0 means that all models are identical. The neighbor distance shown by demo and start compares only "
-    "neighbors, before averaging.",
-    "excess training loss": "f − f*, where f is the loss of the averaged model on all training data, with weight "
-    "decay. The plain training loss covers only each peer's own model and last batches, so it can be below f*.",
+    "consensus distance": "Mean squared distance of the peers' models from the average model, after the last round. 0 "
+    "means that all models are identical. The neighbor distance shown by demo and start compares only neighbors, "
+    "before averaging.",
+    "training objective": "Loss of each peer's model on the training data of all peers, with weight decay.",
+    "excess loss": "Loss on the training data of all peers, with weight decay, minus the lowest possible loss.",
     "degree": "Number of neighbors that send to a peer per round.",
     "spectral gap": "How fast averaging makes the models agree, from 0 (never) to 1 (in one round).",
     "neighborhood skew": "Distance between the label mix that a peer averages over and that of all peers, from 0 "

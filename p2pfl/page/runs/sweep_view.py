@@ -5,8 +5,9 @@ import math
 import re
 import time
 from collections import defaultdict
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
+from dataclasses import asdict
 from pathlib import Path
 from statistics import fmean
 from typing import Any
@@ -17,25 +18,35 @@ from p2pfl.page.runs.file_tailer import FileReplacedError, FileTailer, to_finite
 from p2pfl.page.runs.path_settings import strip_directories
 from p2pfl.page.runs.run_status import RunStatus, StatusReader, subfolders
 from p2pfl.printable import printable
-from p2pfl.specs.dataset_names import QUADRATIC
 from p2pfl.storage.run_layout import BASELINES_DIR, METRICS_FILE, ROUNDS_FILE, SWEEP_PLAN_FILE, SWEEP_RESULTS_FILE
 from p2pfl.telemetry.csv_text import read_records
-from p2pfl.telemetry.run_folder.final_scores import final_scores
 from p2pfl.telemetry.run_folder.folder import RunFolder
-from p2pfl.telemetry.run_folder.roster import read_roster
+from p2pfl.telemetry.run_folder.quantities import (
+    LOCAL_LOSS,
+    QUANTITIES,
+    Quantity,
+    choose_ranking_metric,
+    is_quadratic,
+    recorded_final_values,
+    round_excess_loss,
+    rounding_error,
+)
+from p2pfl.telemetry.run_folder.roster import is_repetition_setting, read_roster
 from p2pfl.telemetry.run_folder.sweep_plan import SweepPlan, read_plan
 from p2pfl.telemetry.run_folder.sweep_record import read_record
 from p2pfl.telemetry.run_folder.tables import parse_csv_lines
 
 _RUN_FOLDER_NAME = re.compile(r".+-[0-9a-f]{10}")  # run folder names created by `simulation.sweeps.jobs`
 _PROGRESS_CACHE_S = 5.0
+_DIAGNOSIS_BUDGET_S = 2.0  # in one snapshot
 _MAX_POINTS = 100  # per curve
 _MAX_LABEL_LENGTH = 60
 _COLUMNS = {  # the column of rounds.csv and metrics.csv for each metric that the page can show
     "accuracy": "test_accuracy",
     "test_loss": "test_loss",
-    "suboptimality": "suboptimality",
-    "train_loss": "train_loss",
+    "train_objective": "train_objective",
+    "excess_loss": "excess_loss",  # computed from the other columns
+    LOCAL_LOSS: "train_loss",
 }
 _IGNORED_SETTINGS = ("workers", "device")  # settings that do not affect results
 
@@ -48,6 +59,15 @@ def is_sweep(folder: Path) -> bool:
     except OSError:
         return False
     return any(_RUN_FOLDER_NAME.fullmatch(run.name) and RunFolder(run).has_events for run in subfolders(folder)[:3])
+
+
+def describe_metric(key: str, quantity: Quantity) -> dict[str, Any]:
+    """Return the entries of `server.Site.sweep` that define the metric by which the runs are compared."""
+    return {
+        "measure": "accuracy" if key == "accuracy" else "loss",
+        "metric": key,
+        "quantity": {**asdict(quantity), "can_rank": key != LOCAL_LOSS},
+    }
 
 
 class SweepView:
@@ -99,16 +119,17 @@ class SweepView:
         rows.sort(key=lambda row: [_sort_key(value) for value in row["settings"].values()])
         statuses = [status for _, status in snapshots.values()]
         total = max(plan.runs, len(rows))
+        done = sum(row["state"] in ("finished", "stopped") or bool(row["error"]) for row in rows)
         return {
             "title": printable(self.folder.resolve().name),
             "compared": ", ".join(differing),
-            "measure": "accuracy" if metric == "accuracy" else "loss",
-            "metric": metric,
-            "done": sum(row["state"] in ("finished", "stopped") or bool(row["error"]) for row in rows),
+            **describe_metric(metric, QUANTITIES[metric]),
+            "done": done,
             "total": total,
             "left_s": _estimate_remaining_s(statuses, total),
             "runs": rows,
             "absent": self._describe_absent(rows),
+            "warnings": _describe_warnings(snapshots.values(), differing) if done >= total else "",
         }
 
     def progress(self) -> tuple[int, int]:
@@ -208,11 +229,25 @@ def _metric_values(cells: Mapping[str, str]) -> Iterator[tuple[str, float]]:
             yield metric, value
 
 
+def _excess_loss(cells: Mapping[str, str]) -> float:
+    """Return the excess loss in a row of a quadratic run, whose summary with f* may not exist yet."""
+
+    def number(column: str) -> float:
+        value = to_finite_float(cells.get(column))
+        return math.nan if value is None else value
+
+    has_objective = "train_objective" in cells
+    own, average = ("train_objective", "mean_model_objective") if has_objective else ("test_loss", "mean_model_loss")
+    lowest = number(average) - number("suboptimality")
+    return round_excess_loss(number(own), lowest, number("suboptimality"), number("relative_distance"))
+
+
 class _SweepRunReader:
     def __init__(self, folder: Path) -> None:
         self.folder = folder
         self._status_reader = StatusReader(folder)
         self._status: RunStatus | None = None
+        self.warnings: list[str] | None = None  # None until the run has been diagnosed
         self._reset()
 
     def _reset(self) -> None:
@@ -229,6 +264,7 @@ class _SweepRunReader:
                 self._reset()
                 self._read(status)
             self._status = status
+            self.warnings = None
         return status
 
     def _read(self, status: RunStatus) -> None:
@@ -238,6 +274,8 @@ class _SweepRunReader:
         for round, cells in self._rounds.read_new_rows():
             for metric, value in _metric_values(cells):
                 self.points[metric].append((round, value))
+            if is_quadratic(status.settings.get("data")) and not math.isnan(excess := _excess_loss(cells)):
+                self.points["excess_loss"].append((round, excess))
 
     def curve(self, metric: str) -> list[tuple[int, float]]:
         """Return evenly spaced (round, value) pairs of a metric, including the latest."""
@@ -254,28 +292,49 @@ def _with_planned_settings(status: RunStatus, name: str, plan: SweepPlan) -> Run
     return replace(status, settings={**status.settings, **next(requests, {})})
 
 
+def _latest_values(run: _SweepRunReader, status: RunStatus) -> dict[str, float | None]:
+    """Return the values of a run's saved models, or else of its latest ones."""
+    values: dict[str, float | None] = {name: points[-1][1] for name, points in run.points.items() if points}
+    values |= {"accuracy": status.accuracy, "test_loss": status.loss}
+    return values if status.outcome is None else values | recorded_final_values(status.outcome, status.summary)
+
+
 def _choose_metric(runs: Sequence[tuple[_SweepRunReader, RunStatus]]) -> str:
-    """Return the first metric that a run has measured, and that can rank all finished runs."""
-    measured = [metric for metric in _COLUMNS if any(run.points[metric] for run, _ in runs)]
-    if "suboptimality" in measured:
-        if any(status.state == "finished" and not run.points["suboptimality"] for run, status in runs):
-            measured.remove("suboptimality")
-        elif all(str(status.settings.get("data")).partition(":")[0] == QUADRATIC for _, status in runs):
-            return "suboptimality"
-    return measured[0] if measured else "accuracy"
+    """Return the metric that ranks the runs, or "accuracy" while none has measured anything."""
+    measured = [{key for key, value in _latest_values(*run).items() if value is not None} for run in runs]
+    scored = [keys for keys in measured if keys & {*_COLUMNS} - {LOCAL_LOSS}]
+    has_result = any(status.state == "finished" for _, status in runs)
+    return choose_ranking_metric(scored) if scored or has_result else "accuracy"
 
 
 def _final_scores(run: _SweepRunReader, status: RunStatus, metric: str) -> dict[str, float | None]:
-    """Return the accuracy, loss and score on own test data of a run's saved models, or else of its latest ones."""
-    scores: dict[str, float | None] = {name: points[-1][1] for name, points in run.points.items() if points}
-    scores |= {"accuracy": status.accuracy, "test_loss": status.loss}
-    if status.outcome is not None:
-        scores |= final_scores(status.outcome)
+    """Return a run's accuracy, its loss, its score on own test data, and the rounding error of `metric`."""
+    values = _latest_values(run, status)
     return {
-        "accuracy": _round_significant(scores["accuracy"]),
-        "loss": _round_significant(scores.get("test_loss" if metric == "accuracy" else metric)),
-        "own": _round_significant(scores.get("own_accuracy" if metric == "accuracy" else "own_test_loss")),
+        "accuracy": values["accuracy"],
+        "loss": values.get("test_loss" if metric == "accuracy" else metric),
+        "own": values.get("own_accuracy" if metric == "accuracy" else "own_test_loss"),
+        "rounding": rounding_error(metric, values, status.summary, status.settings.get("dtype")),
     }
+
+
+def _describe_warnings(runs: Iterable[tuple[_SweepRunReader, RunStatus]], differing: Sequence[str]) -> str:
+    """Return what the analyses of the finished runs would warn about. A large sweep needs several calls for that."""
+    from p2pfl.analysis.caveats import describe_warnings, folder_warnings
+
+    deadline = time.monotonic() + _DIAGNOSIS_BUDGET_S
+    varied = [key for key in differing if not is_repetition_setting(key)]
+    named = []
+    for run, status in runs:
+        if status.state != "finished":
+            continue
+        if run.warnings is None:
+            if time.monotonic() > deadline:
+                return "The runs are still being checked."
+            run.warnings = folder_warnings(run.folder)
+        name = " ".join(f"{key}={str(status.settings.get(key))[:_MAX_LABEL_LENGTH]}" for key in varied)
+        named.append((name or "all seeds", run.warnings))
+    return describe_warnings(named)
 
 
 def _failed_run_entry(name: str, row: Mapping[str, str], differing: Sequence[str]) -> dict[str, Any]:
@@ -315,10 +374,6 @@ def run_label(settings: Mapping[str, Any], differing: Sequence[str]) -> str:
 def _sort_key(value: object) -> tuple[int, float, str]:
     """Return a sort key that orders numbers by value and places them before strings."""
     return (0, float(value), "") if isinstance(value, int | float) else (1, 0.0, str(value))
-
-
-def _round_significant(value: float | None) -> float | None:
-    return None if value is None else float(f"{value:.5g}")
 
 
 def _estimate_remaining_s(runs: Sequence[RunStatus], total: int) -> float | None:

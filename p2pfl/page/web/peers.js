@@ -108,7 +108,7 @@ function buildColumns(run, round, replayed) {
   const metrics = [
     { id: measure.column, name: capitalize(measure.name), format: measure.format, values: scores },
     { id: "alone", name: "Alone", format: measure.format, values: run.peers.map((_, index) => alone[index] ?? NaN) },
-    { id: "train_loss", name: "Training loss", format: formatNumber, values: last("train_loss") },
+    { id: "train_loss", name: "Local training loss", format: formatNumber, values: last("train_loss") },
     perRound("train_s", "Training time per round", "Trains each round", "s", duration),
     perRound("wait_s", "Waiting time", "Waits", "s", duration),
     perRound("bytes_sent", "Data sent", "Sends", "B", bytes),

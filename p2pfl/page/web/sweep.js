@@ -7,7 +7,6 @@ import { SaveButtons } from "./save.js";
 import { compare, SortableHeader } from "./sorting.js";
 import { capitalize, count, duration, formatNumber, percent, stateForCsv, stateLabel } from "./format.js";
 
-const LOSS_NAMES = { test_loss: "test loss", suboptimality: "excess training loss", train_loss: "training loss" };
 const MAX_LINES = 12;
 const INITIAL_ROWS = 30; // number of runs listed until the user expands the table
 
@@ -17,12 +16,18 @@ const INITIAL_ROWS = 30; // number of runs listed until the user expands the tab
  * `sweep` is the result of `Site.sweep` in p2pfl/page/server.py. `linked` means that each run has a page to link to.
  */
 export function Sweep({ sweep, linked = true }) {
-  const { title, done, total, left_s, runs, absent = [] } = sweep;
+  const { title, done, total, left_s, runs, absent = [], warnings, quantity } = sweep;
   const isComplete = absent.length === 0;
-  const loss = sweep.measure === "loss";
-  const name = loss ? LOSS_NAMES[sweep.metric ?? "test_loss"] : "accuracy";
-  const measure = { name, format: loss ? formatNumber : percent, loss, isGap: sweep.metric === "suboptimality" };
-  const groups = useMemo(() => groupRunsBySettings(runs, loss), [sweep]);
+  const measure = {
+    key: sweep.measure, // of the final value in a run
+    name: sweep.metric === "accuracy" ? quantity.heading : quantity.name,
+    format: quantity.is_percent ? percent : formatNumber,
+    isFraction: quantity.is_percent,
+    sign: quantity.is_higher_better ? 1 : -1,
+    canRank: quantity.can_rank,
+    isLogarithmic: quantity.is_logarithmic,
+  };
+  const groups = useMemo(() => groupRunsBySettings(runs, measure), [sweep]);
   const failed = runs.filter((run) => run.error);
   const left = left_s == null ? "" : `, about ${duration(Math.ceil(left_s))} left`;
   return html`
@@ -40,6 +45,7 @@ export function Sweep({ sweep, linked = true }) {
       </p>`
     }
     ${absent.map((line) => html`<p class="meaning absent"><bdi>${line}</bdi></p>`)}
+    ${warnings && html`<p class="meaning warnings"><bdi>${warnings}</bdi></p>`}
     <div class="charts">
       <${Curves} title=${title} groups=${groups} compared=${sweep.compared} measure=${measure} />
     </div>
@@ -62,25 +68,26 @@ function groupBy(items, keyOf) {
 }
 
 /**
- * Group the runs that differ only in their seeds, as [{label, runs, seeds, failed, last, curve}], best group first.
+ * Group the runs that differ only in their seeds, as [{label, runs, seeds, failed, last, rounding, curve}], best first.
  *
  * `curve` is the mean of `seeds` runs. It omits the `failed` runs, and runs that have not reported a metric yet.
  */
-function groupRunsBySettings(runs, loss) {
+function groupRunsBySettings(runs, { key, sign, canRank }) {
   const labelOf = (run) => {
-    const settings = Object.entries(run.settings ?? {}).filter(([key]) => !isSeed(key));
-    const values = settings.map(([key, value]) => (settings.length === 1 ? value : `${key} ${value}`));
+    const settings = Object.entries(run.settings ?? {}).filter(([name]) => !isSeed(name));
+    const values = settings.map(([name, value]) => (settings.length === 1 ? value : `${name} ${value}`));
     return values.join(", ") || (run.settings ? "all seeds" : run.label);
   };
   const groups = [...groupBy(runs, labelOf)].map(([label, groupRuns]) => {
     const curves = groupRuns.filter((run) => !run.error && run.curve?.length).map((run) => run.curve);
     const failed = groupRuns.filter((run) => run.error).length;
     const curve = meanCurve(curves);
-    const last = finalMean(groupRuns, loss ? "loss" : "accuracy") ?? [...curve.values()].at(-1) ?? null;
-    return { label, runs: groupRuns, seeds: curves.length, failed, curve, last };
+    const last = finalMean(groupRuns, key) ?? [...curve.values()].at(-1) ?? null;
+    const rounding = Math.max(...groupRuns.map((run) => run.rounding ?? 0));
+    return { label, runs: groupRuns, seeds: curves.length, failed, curve, last, rounding };
   });
-  const rank = ({ last }) => (last === null ? Infinity : loss ? last : -last);
-  return groups.sort((a, b) => rank(a) - rank(b));
+  const rank = ({ last }) => (last === null ? Infinity : -sign * last);
+  return canRank ? groups.sort((a, b) => rank(a) - rank(b)) : groups;
 }
 
 /** Return the mean final score of the runs that did not fail, or null unless all of them have finished with one. */
@@ -106,20 +113,25 @@ function meanCurve(curves) {
 const sampleSize = ({ seeds, failed }) =>
   `${seeds} ${seeds === 1 ? "seed" : "seeds"}${failed ? `, ${failed} failed` : ""}`;
 
-function summarizeSweep(groups, { name, format }, isComplete) {
+function summarizeSweep(groups, { name, format, canRank }, isComplete) {
   const measured = groups.filter(({ last }) => last !== null);
   if (!measured.length) return "No run has finished with any metrics.";
   const mean = (group) => format(group.last) + (group.runs.length > 1 ? ` (mean of ${sampleSize(group)})` : "");
   const [best, worst] = [measured[0], measured.at(-1)];
   if (best === worst) return `The final mean ${name}${groups.length > 1 ? ` of ${best.label}` : ""} is ${mean(best)}.`;
+  if (!canRank) return `No setting is best, because the ${name} measures each peer only on its own batches.`;
+  const tied = measured.filter((group) => Math.abs(group.last - best.last) <= Math.max(group.rounding, best.rounding));
   const result = `with ${/^[aeiou]/.test(name) ? "an" : "a"} ${name} of ${mean(best)}`;
   const subject = isComplete ? "The" : "Among the runs with a result, the";
-  return `${subject} best setting is ${best.label}, ${result}. The worst is ${worst.label}, with ${mean(worst)}.`;
+  if (tied.length === measured.length) return `${subject} settings all tie, ${result}.`;
+  const leaders = tied.map(({ label }) => label).join(" and ");
+  const verb = tied.length > 1 ? "settings are" : "setting is";
+  return `${subject} best ${verb} ${leaders}, ${result}. The worst is ${worst.label}, with ${mean(worst)}.`;
 }
 
-function summarizeOwn(groups, { format, loss }, isComplete) {
+function summarizeOwn(groups, { format, sign }, isComplete) {
   const scores = groups.map(({ label, runs }) => ({ label, own: finalMean(runs, "own") }));
-  const ranked = scores.filter(({ own }) => own !== null).sort((a, b) => (loss ? a.own - b.own : b.own - a.own));
+  const ranked = scores.filter(({ own }) => own !== null).sort((a, b) => sign * (b.own - a.own));
   if (ranked.length < 2) return "";
   const best = isComplete ? "best" : "best of them";
   return ` On the clients' own test data, the ${best} is ${ranked[0].label}, with ${format(ranked[0].own)}.`;
@@ -154,15 +166,16 @@ function Curves({ title, groups, compared = "", measure }) {
   const end = Math.max(...groups.flatMap(({ runs }) => runs.map((run) => run.rounds ?? 0)));
   const size = sizesDiffer ? "its seeds" : sampleSize(shown[0]);
   const seeds = groups.some(({ runs }) => runs.length > 1) ? ` Each line is the mean of ${size}.` : "";
-  const limitNote = measured.length > shown.length ? ` The best ${shown.length} of ${groups.length} are shown.` : "";
-  const log = measure.isGap && shown.every(({ curve }) => Math.min(...curve.values()) > 0);
+  const selection = `The ${measure.canRank ? "best" : "first"} ${shown.length} of ${groups.length}`;
+  const limitNote = measured.length > shown.length ? ` ${selection} are shown.` : "";
+  const log = measure.isLogarithmic && shown.every(({ curve }) => Math.min(...curve.values()) > 0);
   const varied = compared.split(", ").filter((setting) => setting && !isSeed(setting));
   return html`<${Chart}
     title=${capitalize(varied.length ? `${measure.name} by ${varied.join(" and ")}` : measure.name)}
-    description=${`${measure.isGap ? "Measured on the averaged model" : "Mean over the peers"} of a run.${seeds}${limitNote}`}
+    description=${`The ${measure.name} in each round of a run.${seeds}${limitNote}`}
     file=${`${title}-curves`}
     x=${{ label: "round", values: rounds.map((round) => round + 1), end }}
-    y=${{ format: measure.format, isFraction: !measure.loss, log }}
+    y=${{ format: measure.format, isFraction: measure.isFraction, log }}
     lines=${lines}
     spanGaps
     version=${groups}
@@ -187,7 +200,10 @@ function FailedRuns({ runs }) {
 
 /** A sortable table of all runs of a sweep. */
 function Runs({ title, runs, measure, linked }) {
-  const [{ by, descending }, sortBy] = useState({ by: "reached", descending: !measure.loss });
+  const [{ by, descending }, sortBy] = useState({
+    by: measure.canRank ? "reached" : null,
+    descending: measure.canRank && measure.sign > 0,
+  });
   const [expanded, setExpanded] = useState(false);
   const settings = [...new Set(runs.flatMap((run) => Object.keys(run.settings ?? {})))];
   const columns = [
@@ -198,7 +214,7 @@ function Runs({ title, runs, measure, linked }) {
       id: "reached",
       name: measure.name,
       format: measure.format,
-      value: (run) => (measure.loss ? run.loss : run.accuracy) ?? run.curve?.at(-1)?.[1] ?? null,
+      value: (run) => run[measure.key] ?? run.curve?.at(-1)?.[1] ?? null,
     },
     ...(runs.some((run) => run.own != null)
       ? [{ id: "own", name: "on own test data", format: measure.format, value: (run) => run.own ?? null }]

@@ -16,9 +16,9 @@ from p2pfl.simulation.sweeps.plan import Cell
 from p2pfl.storage.files import atomic_files
 from p2pfl.storage.run_layout import BASELINES_DIR, SWEEP_RECORD_FILE, SWEEP_RESULTS_FILE
 from p2pfl.telemetry.csv_text import dataframe_to_csv
-from p2pfl.telemetry.run_folder.final_scores import final_scores
 from p2pfl.telemetry.run_folder.folder import RunFolder
 from p2pfl.telemetry.run_folder.outcome_from_summary import read_outcome
+from p2pfl.telemetry.run_folder.quantities import recorded_final_values
 from p2pfl.telemetry.run_folder.sweep_plan import PlannedRun, SweepCall, add_call, read_plan
 from p2pfl.telemetry.run_folder.sweep_record import SweepRecord, read_record, write_record
 
@@ -55,6 +55,7 @@ FINAL_COLUMNS = {
     "own_accuracy_mean": "final_own_accuracy_mean",
 }
 _FINAL_SCORES = dict(zip(FINAL_COLUMNS, ("accuracy", "accuracy_worst", "test_loss", "own_accuracy"), strict=True))
+_OBJECTIVE_COLUMNS = ("train_objective", "mean_model_objective", "excess_loss")  # only if a run has measured them
 _REFRESH_S = 1.0
 _MAX_REWRITES = 3  # of the last table of a shard, while other shards keep adding rows
 _INTEGER_COLUMNS = ("rounds", "steps", "bytes_sent")
@@ -67,11 +68,12 @@ _BASELINE_STATISTICS: Mapping[str, tuple[str, ...]] = {
 
 
 class _Ended(NamedTuple):
-    """A run that has ended. `stamp` is the modification time of its record."""
+    """A run that has ended. `stamp` is the modification time of its record, and `final` has its final values."""
 
     record: SweepRecord
     summary: dict[str, Any]
     stamp: int = 0
+    final: Mapping[str, float | None] = {}
 
     @property
     def is_finished(self) -> bool:
@@ -81,7 +83,7 @@ class _Ended(NamedTuple):
 def own_columns(frame: "pd.DataFrame") -> list[str]:
     """Return the names of the custom metric columns in a sweep's results table."""
     built_in = {*_METRIC_COLUMNS, *_OWN_TEST_COLUMNS, *_baseline_columns(_BASELINE_STATISTICS), *_STATUS_COLUMNS}
-    built_in |= {*FINAL_COLUMNS.values()}
+    built_in |= {*FINAL_COLUMNS.values(), *_OBJECTIVE_COLUMNS}
     first_metric = list(frame.columns).index(next(iter(_METRIC_COLUMNS)))  # earlier columns are the sweep axes
     return [name for name in frame.columns[first_metric:] if name not in built_in]
 
@@ -193,7 +195,8 @@ class ResultsTable:
                 elif (record := read_record(folder)) and not record.is_outdated:
                     summary = {} if record.error else RunFolder(folder).summary_or_empty()
                     if record.error or summary:
-                        self._ended[folder] = _Ended(record, summary, stamp)
+                        final = recorded_final_values(read_outcome(summary, {}), summary)
+                        self._ended[folder] = _Ended(record, summary, stamp, final)
         busy = {path: each for path, each in self._unrecorded.items() if not self._has_finished(path)}
         return self._ended | busy
 
@@ -220,17 +223,19 @@ class ResultsTable:
     ) -> "pd.DataFrame":
         import pandas as pd
 
-        summaries = [ended[Path(folder)].summary for _, folder in rows]
+        summaries = [{**ended[Path(folder)].summary, "final": ended[Path(folder)].final} for _, folder in rows]
         references = dict.fromkeys(
             (*self._references, *(name for each in summaries for name in each.get("references", ())))
         )
         paths = {**_METRIC_COLUMNS, **(_OWN_TEST_COLUMNS if any("own_test" in each for each in summaries) else {})}
         if any(each.get("tuned") for each in summaries):
-            summaries = [{**each, "final": final_scores(read_outcome(each, {}))} for each in summaries]
             paths |= {FINAL_COLUMNS[name]: ("final", score) for name, score in _FINAL_SCORES.items() if name in paths}
         paths = {name: path for name, path in {**paths, **_baseline_columns(references)}.items() if name not in axes}
         for name in dict.fromkeys(name for summary in summaries for name in summary.get("metrics") or {}):
             paths[f"metric_{name}" if name in (*axes, *paths, *_STATUS_COLUMNS) else name] = "metrics", name
+        for name in _OBJECTIVE_COLUMNS:
+            if any(each["final"].get(name) is not None for each in summaries):
+                paths.setdefault(name, ("final", name))
         paths |= {name: (name,) for name in ("stopped", "ended_early")}
         lines = [
             [
