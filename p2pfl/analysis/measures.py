@@ -1,9 +1,8 @@
 """Computes the metrics of a run: learning curves, variation across peers, traffic and time to a target."""
 
 import math
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
-from itertools import repeat
 from typing import TYPE_CHECKING
 
 import numpy as np
@@ -26,7 +25,7 @@ from p2pfl.telemetry.run_folder.quantities import (
     recorded_final_values,
     round_excess_loss,
 )
-from p2pfl.telemetry.run_folder.tables import METRICS_COLUMNS, OWN_TEST_COLUMNS, ROUNDS_COLUMNS
+from p2pfl.telemetry.run_folder.tables import METRICS_COLUMNS, OBJECTIVE_COLUMNS, OWN_TEST_COLUMNS, ROUNDS_COLUMNS
 from p2pfl.vectors.layout import ModelLayout
 
 if TYPE_CHECKING:
@@ -36,6 +35,7 @@ if TYPE_CHECKING:
 
 ROUNDING = 1e-9  # a consensus distance below this fraction of the largest one counts as 0
 _CSV_TOLERANCE = 1e-6  # of an accuracy that was written with six digits
+_NETWORK_COLUMNS = ("mean_model_accuracy", "relative_distance", "suboptimality", "gradient_norm", *OBJECTIVE_COLUMNS)
 REFERENCES = ("alone", "fedavg", "pooled")  # the baselines, typically from worst to best
 COSTS = ("rounds", "steps", "bytes", "wall_s", "simulated_s")  # columns of `curves` that measure cost
 
@@ -189,11 +189,10 @@ def curves(run: Measured) -> "pd.DataFrame":
     curve["peers"] = by_round.size()
     if curve["consensus_distance"].isna().all():
         curve.loc[curve.index[-1], "consensus_distance"] = _distance_of_saved_models(run)
-    curve = curve.join(_averaged_model_metrics(run, curve.index)).join(latest_metrics(rows))
+    curve = curve.join(_network_metrics(run, curve.index, _NETWORK_COLUMNS)).join(latest_metrics(rows))
     if (objective := objective_key(run.outcome, run.summary)) is not None:
-        lowest = repeat(run.summary["lowest"])
-        distances = curve["relative_distance"]
-        curve["excess_loss"] = [*map(round_excess_loss, curve[objective], lowest, curve["suboptimality"], distances)]
+        columns = _network_metrics(run, curve.index, [objective, "suboptimality", "relative_distance"])
+        curve["excess_loss"] = [round_excess_loss(run.summary["lowest"], *row) for row in columns.to_numpy(dtype=float)]
     return curve.join(custom_metric_curves(run).drop(columns=curve.columns, errors="ignore"))
 
 
@@ -218,15 +217,13 @@ def _distance_of_saved_models(run: Measured) -> float:
     return float(distance)
 
 
-def _averaged_model_metrics(run: Measured, index: "pd.Index[int]") -> "pd.DataFrame":
-    """Return the per-round metrics that need all models of a round, such as those of the averaged model.
+def _network_metrics(run: Measured, index: "pd.Index[int]", names: Sequence[str]) -> "pd.DataFrame":
+    """Return columns of rounds.csv, which has the metrics that need all models of a round.
 
     Metrics that the run did not record, for example because an earlier release wrote it, are NaN.
     """
     import pandas as pd
 
-    names = ["mean_model_accuracy", "relative_distance", "suboptimality", "gradient_norm"]
-    names += ["train_objective", "mean_model_objective"]
     rounds = getattr(run, "rounds", None)
     if not isinstance(rounds, pd.DataFrame):
         return pd.DataFrame(np.nan, index=index, columns=names)
@@ -429,8 +426,7 @@ def label_heterogeneity(run: Measured) -> Heterogeneity | None:
 _BUILT_IN_COLUMNS = {
     *VALIDATION_COLUMNS,
     *OWN_TEST_COLUMNS,
-    "train_objective",
-    "mean_model_objective",
+    *OBJECTIVE_COLUMNS,
     "mae",
     "perplexity",
     "epsilon",

@@ -239,7 +239,7 @@ def _excess_loss(cells: Mapping[str, str]) -> float:
     has_objective = "train_objective" in cells
     own, average = ("train_objective", "mean_model_objective") if has_objective else ("test_loss", "mean_model_loss")
     lowest = number(average) - number("suboptimality")
-    return round_excess_loss(number(own), lowest, number("suboptimality"), number("relative_distance"))
+    return round_excess_loss(lowest, number(own), number("suboptimality"), number("relative_distance"))
 
 
 class _SweepRunReader:

@@ -21,6 +21,7 @@ from p2pfl.telemetry.run_folder.outcome_from_summary import read_outcome
 from p2pfl.telemetry.run_folder.quantities import recorded_final_values
 from p2pfl.telemetry.run_folder.sweep_plan import PlannedRun, SweepCall, add_call, read_plan
 from p2pfl.telemetry.run_folder.sweep_record import SweepRecord, read_record, write_record
+from p2pfl.telemetry.run_folder.tables import OBJECTIVE_COLUMNS
 
 if TYPE_CHECKING:
     import pandas as pd
@@ -55,7 +56,7 @@ FINAL_COLUMNS = {
     "own_accuracy_mean": "final_own_accuracy_mean",
 }
 _FINAL_SCORES = dict(zip(FINAL_COLUMNS, ("accuracy", "accuracy_worst", "test_loss", "own_accuracy"), strict=True))
-_OBJECTIVE_COLUMNS = ("train_objective", "mean_model_objective", "excess_loss")  # only if a run has measured them
+_OPTIONAL_COLUMNS = (*OBJECTIVE_COLUMNS, "excess_loss")  # only if a run has measured them
 _REFRESH_S = 1.0
 _MAX_REWRITES = 3  # of the last table of a shard, while other shards keep adding rows
 _INTEGER_COLUMNS = ("rounds", "steps", "bytes_sent")
@@ -83,7 +84,7 @@ class _Ended(NamedTuple):
 def own_columns(frame: "pd.DataFrame") -> list[str]:
     """Return the names of the custom metric columns in a sweep's results table."""
     built_in = {*_METRIC_COLUMNS, *_OWN_TEST_COLUMNS, *_baseline_columns(_BASELINE_STATISTICS), *_STATUS_COLUMNS}
-    built_in |= {*FINAL_COLUMNS.values(), *_OBJECTIVE_COLUMNS}
+    built_in |= {*FINAL_COLUMNS.values(), *_OPTIONAL_COLUMNS}
     first_metric = list(frame.columns).index(next(iter(_METRIC_COLUMNS)))  # earlier columns are the sweep axes
     return [name for name in frame.columns[first_metric:] if name not in built_in]
 
@@ -233,7 +234,7 @@ class ResultsTable:
         paths = {name: path for name, path in {**paths, **_baseline_columns(references)}.items() if name not in axes}
         for name in dict.fromkeys(name for summary in summaries for name in summary.get("metrics") or {}):
             paths[f"metric_{name}" if name in (*axes, *paths, *_STATUS_COLUMNS) else name] = "metrics", name
-        for name in _OBJECTIVE_COLUMNS:
+        for name in _OPTIONAL_COLUMNS:
             if any(each["final"].get(name) is not None for each in summaries):
                 paths.setdefault(name, ("final", name))
         paths |= {name: (name,) for name in ("stopped", "ended_early")}

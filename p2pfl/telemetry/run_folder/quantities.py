@@ -16,7 +16,6 @@ from p2pfl.telemetry.run_folder.outcome import Outcome, is_higher_better
 LOCAL_LOSS = "train_loss"  # never ranks runs, because a peer that averages less fits its own batches better
 FLOAT32_ROUNDING = 1e-6  # relative error of a weight or a score, a few units in the last place
 _FLOAT64_ROUNDING = 1e-14
-_CSV_RESOLUTION = 1e-5  # of a value that was written with six digits, relative to that value
 
 
 @dataclass(frozen=True)
@@ -145,12 +144,12 @@ def recorded_final_values(outcome: Outcome, summary: Mapping[str, Any]) -> dict[
     return values
 
 
-def round_excess_loss(objective: float, lowest: float, suboptimality: float, relative_distance: float) -> float:
-    """Return the peers' excess loss from a row of rounds.csv, or NaN if it is too small for the digits of that file."""
+def round_excess_loss(lowest: float, objective: float, suboptimality: float, relative_distance: float) -> float:
+    """Return the peers' excess loss from a row of rounds.csv, or NaN if the subtraction cannot resolve it."""
     if are_identical(relative_distance):
         return suboptimality
     excess = objective - lowest
-    return excess if excess > _CSV_RESOLUTION * abs(lowest) else math.nan
+    return excess if excess > _FLOAT64_ROUNDING * abs(lowest) else math.nan
 
 
 def are_identical(relative_distance: float | None) -> bool:
