@@ -31,7 +31,7 @@ def test_excess_loss_axis_is_logarithmic_and_omits_zero(run):
     (plot,) = suboptimality.plot_suboptimality({"ring": curves(run)})
     (panel,) = plot.figure.axes
     assert panel.get_yscale() == "log"
-    assert panel.get_ylabel() == "excess training loss f(x̄) − f*"
+    assert panel.get_ylabel() == "excess loss of the averaged model f(x̄) − f*"
     assert panel.lines[0].get_ydata().tolist() == [1, 1e-10, 1e-20, 1e-30]
 
 

@@ -41,8 +41,8 @@ SUMMARY_KEYS = {
 @pytest.mark.parametrize(
     ("max_width", "expected"),
     [
-        (None, "training loss 0.319  accuracy 60.0 % (worst 44.9 %)  consensus distance 0.14  12 s left"),
-        (69, "training loss 0.319  accuracy 60.0 % (worst 44.9 %)  12 s left"),
+        (None, "local training loss 0.319  accuracy 60.0 % (worst 44.9 %)  consensus distance 0.14  12 s left"),
+        (75, "local training loss 0.319  accuracy 60.0 % (worst 44.9 %)  12 s left"),
         (45, "accuracy 60.0 % (worst 44.9 %)  12 s left"),
         (35, "accuracy 60.0 % (worst 44.9 %)"),
         (5, "accuracy 60.0 % (worst 44.9 %)"),
@@ -56,7 +56,7 @@ def test_round_metrics_drop_least_important_values_to_fit_width(max_width: int |
 
 def test_round_metrics_show_test_loss_if_there_is_no_accuracy() -> None:
     progress = SimulationProgress("", 2, 10, None, None, 1.59, 0.14, 3.0, 12.0, test_loss=2.614)
-    assert format_round_metrics(progress) == "training loss 1.590  test loss 2.614  consensus distance 0.14  12 s left"
+    assert format_round_metrics(progress) == "local training loss 1.590  test loss 2.614  consensus distance 0.14  12 s left"
     assert format_round_metrics(progress, 40) == "test loss 2.614  12 s left"
 
 
@@ -106,7 +106,7 @@ def test_simulate_prints_settings_results_and_next_commands(run: Run) -> None:
         "seed 3",
     )
     assert line_mentions(out, "matrix engine", "fastest")
-    assert "together  round 2/2  training loss " in out
+    assert "together  round 2/2  local training loss " in out
     for title in (
         "each peer alone",
         "together",

@@ -425,7 +425,7 @@ def test_analysis_plots_the_logged_loss_of_a_run_without_test_scores(tmp_path):
     train_together([Site(0), Site(1)], 6, after_step=lambda peer, step: peer.log(loss=8 - step), out=tmp_path / "run")
     run = p2pfl.load_run(tmp_path / "run")
     plots = {plot.name: plot.figure for plot in figures.plot_run(run, measures.curves(run))}
-    assert plots["loss"].axes[0].get_ylabel() == "training loss"
+    assert plots["loss"].axes[0].get_ylabel() == "local training loss"
     assert list(plots["loss"].axes[0].lines[0].get_ydata()) == [8, 6.5, 4.5]
     assert measures.volume(run).analytic_per_round == run.edges["bytes"].max()
 

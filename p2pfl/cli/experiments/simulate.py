@@ -304,7 +304,7 @@ def format_round_metrics(progress: "SimulationProgress", max_width: int | None =
         progress.accuracy is None and progress.test_loss is not None
     )  # without accuracy, test loss is the main result
     if progress.loss is not None:
-        parts.append((1, f"local loss {progress.loss:.3f}"))
+        parts.append((1, f"local training loss {progress.loss:.3f}"))
     if show_test_loss:
         parts.append((3, f"test loss {progress.test_loss:.3f}"))
     if progress.accuracy is not None:
