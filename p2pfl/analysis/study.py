@@ -205,7 +205,9 @@ class Study:
         return " ".join(filter(None, sentences))
 
     def _row_name(self, group: RunGroup) -> str:
-        return " ".join(f"{name}={self.display(value)}" for name, value in self.settings_of(group).items())
+        label = f"'{group.label}'" if self.methods else f"{self.compared}={self.display(group.label)}"
+        block = (f"{name}={self.display(value)}" for name, value in zip(self.within, group.within, strict=True))
+        return " ".join((label, *block))
 
     @cached_property
     def has_paired_partitions(self) -> bool:

@@ -161,7 +161,7 @@ def test_quadratic_runs_are_selected_and_ranked_by_excess_loss():
     exact = {"data": "quadratic:condition=5,noise=0", "peers": 4, "steps": 1, "dtype": "float64", "rounds": 100}
     quadratic_runs = [p2pfl.simulate(exact, topology="complete", lr=lr, evaluate_every=100) for lr in (0.8, 1.0, 1.3)]
     result = study(quadratic_runs, best="lr")
-    assert (result.best.by, result.groups[0].at) == ("suboptimality", 1.3)
+    assert (result.best.by, result.groups[0].at) == ("excess_loss", 1.3)
     (message,) = result.best.at_edge
     assert mentions(message, "1.3", "largest", "complete")
     assert {comparison.against for comparison in study(quadratic_runs).comparisons()} == {"1.3"}

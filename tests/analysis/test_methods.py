@@ -80,31 +80,31 @@ def test_sampled_fedavg_shares_a_panel_with_decentralized_methods(tmp_path):
     }
 
 
-def test_methods_without_test_set_are_ranked_by_suboptimality(tmp_path):
+def test_methods_without_test_set_are_ranked_by_the_objective(tmp_path):
     from scipy.stats import ttest_rel
 
     frame = sweep(METHODS, tmp_path, metrics=decline)
-    gaps = frame.groupby("lr")["suboptimality"].agg(list)
+    objectives = frame.groupby("lr")["train_objective"].agg(list)
     analyze.command([tmp_path], csv=True, latex=True)
     table = pd.read_csv(tmp_path / "plots/overview.csv").set_index("lr")
     assert table["is_best"].to_dict() == {0.5: True, 0.1: False, 0.01: False}
     tests = pd.read_csv(tmp_path / "plots/tests.csv").set_index("method")
-    expected = 1.5 * ttest_rel(gaps[0.01], gaps[0.5]).pvalue
+    expected = 1.5 * ttest_rel(objectives[0.01], objectives[0.5]).pvalue
     assert tests.loc["fedavg, lr=0.01", "p, paired t"] == pytest.approx(expected, rel=1e-9)
     assert pd.read_csv(tmp_path / "plots/comparison.csv")["metric_decline"].tolist() == pytest.approx([1e-4] * 3)
     figures = {plot.name: plot.figure for plot in plots.plot_study(plots.compare(tmp_path).study)[""]}
-    for name in ("suboptimality", "metric-decline"):
+    for name in ("objective", "suboptimality", "metric-decline"):
         panels = [(panel.get_xlabel(), panel.get_yscale(), len(panel.lines)) for panel in figures[name].axes]
         assert panels == [("rounds", "log", 3), ("sent per peer (MB)", "log", 3)]
     shown = sorted(run["loss"] for run in SweepView(tmp_path).snapshot()["runs"])
-    assert shown == pytest.approx(sorted(frame["suboptimality"]), rel=1e-4)
+    assert shown == pytest.approx(sorted(frame["train_objective"]), rel=1e-4)
 
 
-def test_training_loss_ranks_runs_without_other_scores(tmp_path):
+def test_local_training_loss_ranks_no_run(tmp_path):
     sweep({"lr": [0.001, 0.5]}, tmp_path, diagnostics=False)
-    assert plots.compare(tmp_path).table["is_best"].tolist() == [False, True]
-    assert plots.compare(tmp_path, best="lr").table["lr"].tolist() == [0.5]
-    assert SweepView(tmp_path).snapshot()["metric"] == "train_loss"
+    assert plots.compare(tmp_path, best="lr").table["is_best"].tolist() == [False, False]
+    page = SweepView(tmp_path).snapshot()
+    assert (page["metric"], page["quantity"]["can_rank"]) == ("train_loss", False)
 
 
 def test_best_tuning_is_selected_on_the_tuned_models(tmp_path):

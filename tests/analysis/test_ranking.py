@@ -72,9 +72,8 @@ def test_runs_with_only_the_local_loss_have_no_best_row():
 @pytest.mark.slow
 @pytest.mark.parametrize(("dtype", "is_tie"), [("float32", True), ("float64", False)])
 def test_rounding_is_a_tie_without_a_p_value(dtype, is_tie):
-    losses = np.array([9.1, 9.5, 8.7])
-    runs = seeds("loss", losses, topology="ring", dtype=dtype)
-    runs += seeds("loss", losses + [1.0e-6, 1.1e-6, 1.2e-6], topology="star", dtype=dtype)
+    runs = seeds("loss", (9.1, 9.5, 8.7), topology="ring", dtype=dtype)
+    runs += seeds("loss", (9.1000010, 9.5000011, 8.7000012), topology="star", dtype=dtype)
     (lead,) = compare(runs).leads
     assert (bool(lead.ties), lead.p is None, lead.is_significant) == (is_tie, is_tie, not is_tie)
 
@@ -123,7 +122,9 @@ def test_ranking_repeats_the_warnings_of_its_runs():
     other = run_with({"accuracy": 0.1}, participants=(slow,), rounds=12, topology="star")
     result = compare([improving, other])
     for text in (" ".join(result.answer), result.caption):
-        assert mentions(text, "Still improving (1 run): topology=ring", "bob", "3 of its 100 steps (1 run): topology=star")
+        assert mentions(
+            text, "Still improving (1 run): topology=ring", "bob", "3 of its 100 steps (1 run): topology=star"
+        )
 
 
 @pytest.mark.slow
@@ -159,7 +160,9 @@ def test_baseline_is_never_averaged_over_different_settings():
 
 
 def test_percentage_does_not_depend_on_the_order_of_a_sum():
-    assert format_percent(np.nextafter(0.8485, 0)) == format_percent(0.8485) == format_percent(float(np.float32(0.8485)))
+    assert (
+        format_percent(np.nextafter(0.8485, 0)) == format_percent(0.8485) == format_percent(float(np.float32(0.8485)))
+    )
 
 
 @pytest.mark.exhaustive

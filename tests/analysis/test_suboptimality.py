@@ -31,7 +31,7 @@ def test_excess_loss_axis_is_logarithmic_and_omits_zero(run):
     (plot,) = suboptimality.plot_suboptimality({"ring": curves(run)})
     (panel,) = plot.figure.axes
     assert panel.get_yscale() == "log"
-    assert panel.get_ylabel() == "excess loss of the averaged model f(x̄) − f*"
+    assert panel.get_ylabel().replace("\n", " ") == "excess loss of the averaged model f(x̄) − f*"
     assert panel.lines[0].get_ydata().tolist() == [1, 1e-10, 1e-20, 1e-30]
 
 
@@ -39,7 +39,7 @@ def test_excess_loss_axis_is_logarithmic_and_omits_zero(run):
 def test_run_summary_reports_final_excess_loss(run):
     run.rounds.loc[4, "suboptimality"] = 3.1e-24
     rows = overview.readable(overview.of_run(run, curves(run))).set_index("")["measured"]
-    assert rows["f(x̄) − f* of the averaged model"] == "3.1e-24"
+    assert rows["f(x̄) − f* of the averaged model"] == "3.10e-24"
     assert "suboptimality" in [plot.name for plot in figures.of_run(run, curves(run))]
 
 

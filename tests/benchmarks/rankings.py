@@ -23,6 +23,7 @@ from torch.nn import functional
 
 import p2pfl
 from p2pfl import plots
+from p2pfl.analysis.report.lead import Lead
 
 PEERS, FEATURES, CLASSES, SEEDS = 6, 6, 3, [0, 1, 2, 3]
 PROBLEMS = ("logistic", "mlp", "quadratic", "linear regression", "mlp regression")
@@ -33,7 +34,7 @@ GRIDS = (
     {"steps": [1, 8]},
     {"compressor": ["none", "top-k:fraction=.2"]},
     {"topology": ["ring", "complete"], "lr": [0.03, 0.2]},
-    {"exact_average": [False, True], "topology": ["complete"]},  # the same models, up to rounding
+    {"engine": ["matrix", "event"]},  # the same models, up to rounding
 )
 ROUNDING = 1e-6  # relative to the score
 
@@ -95,8 +96,10 @@ def draw_supervised(rng: np.random.Generator, kind: str, has_test_set: bool) -> 
     return Problem({"model": build, "clients": clients, **({"test": test} if has_test_set else {})}, score)
 
 
-def score_saved_models(problem: Problem, folder: str) -> float:
-    files = [Path(folder) / "models" / f"{peer}.safetensors" for peer in range(PEERS)]
+def score_saved_models(problem: Problem, settings: dict[str, Any], folder: Path) -> float:
+    """Repeat a run to save its peers' models, which a sweep does not keep, and return their mean score."""
+    p2pfl.simulate(**settings, out=folder, progress=False)
+    files = [folder / "models" / f"{peer}.safetensors" for peer in range(PEERS)]
     return float(np.mean([problem.score(load_file(file)) for file in files]))
 
 
@@ -108,14 +111,15 @@ def check_sweep(number: int, folder: Path) -> Counter[str]:
     problem = draw_quadratic(rng, folder) if kind == "quadratic" else draw_supervised(rng, kind, has_test_set)
     settings = {"topology": "ring", "rounds": int(rng.integers(8, 25)), "steps": 3, "lr": 0.1, "batch_size": 8}
     settings = {name: value for name, value in settings.items() if name not in grid} | problem.settings
-    runs = p2pfl.sweep(settings, grid | {"seed": SEEDS}, out=folder / "sweep", workers=1, progress=False)
+    runs = p2pfl.sweep(settings, grid | {"seed": SEEDS}, out=folder / "sweep", workers=1)
     assert runs["error"].isna().all(), runs["error"].dropna().tolist()
-    runs["score"] = [score_saved_models(problem, run) for run in runs["folder"]]
+    rows = runs[[*grid, "seed"]].to_dict("records")
+    runs["score"] = [score_saved_models(problem, settings | row, folder / str(i)) for i, row in enumerate(rows)]
     overview = plots.compare(folder / "sweep")
     study, counts = overview.study, Counter[str]()
     leads = {lead.group.within: lead for lead in overview.leads}
     for within in study.blocks:
-        panel = runs[(runs[list(study.within)] == within).all(axis=1)] if within else runs
+        panel = runs[(runs[list(study.within)] == list(within)).all(axis=1)]
         scores = panel.pivot_table(index="seed", columns=study.compared, values="score").rename(columns=str)
         outcomes = judge(scores, leads.get(within), overview.answer[-1])
         print(f"{number:3} {kind:18} {study.ranking_metric:16} {study.compared:14} {', '.join(outcomes[1:])}")
@@ -123,7 +127,7 @@ def check_sweep(number: int, folder: Path) -> Counter[str]:
     return counts
 
 
-def judge(scores: pd.DataFrame, lead: Any, headline: str) -> list[str]:
+def judge(scores: pd.DataFrame, lead: Lead | None, headline: str) -> list[str]:
     """Return what holds for the lead in one panel, given the independent scores with shape [seeds, groups]."""
     best = scores.mean().idxmax()
     margins = scores.drop(columns=best).rsub(scores[best], axis=0)

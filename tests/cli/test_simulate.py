@@ -56,7 +56,10 @@ def test_round_metrics_drop_least_important_values_to_fit_width(max_width: int |
 
 def test_round_metrics_show_test_loss_if_there_is_no_accuracy() -> None:
     progress = SimulationProgress("", 2, 10, None, None, 1.59, 0.14, 3.0, 12.0, test_loss=2.614)
-    assert format_round_metrics(progress) == "local training loss 1.590  test loss 2.614  consensus distance 0.14  12 s left"
+    assert (
+        format_round_metrics(progress)
+        == "local training loss 1.590  test loss 2.614  consensus distance 0.14  12 s left"
+    )
     assert format_round_metrics(progress, 40) == "test loss 2.614  12 s left"
 
 

@@ -10,6 +10,8 @@ from p2pfl.bench.playback import heap_mb, synthetic_run
 from p2pfl.page.guard import to_viewer_url
 from p2pfl.page.runs.member_metrics import parse_peer_results
 from p2pfl.page.runs.run_view import RunView
+from p2pfl.page.runs.sweep_view import describe_metric
+from p2pfl.telemetry.run_folder.quantities import QUANTITIES
 from p2pfl.page.server import SingleRunSite, serve_page
 from p2pfl.printable import printable
 from tests.support.browser import UNLABELED_CONTROL, open_tab
@@ -104,7 +106,9 @@ class HostileSite:
             {**finished_run, "curve": [[0, 0.1]], "accuracy": None, "error": text},
             {**finished_run, "curve": [[0, 0.5], [1, 0.6]], "accuracy": 0.6, "label": "ring"},
         ]
-        return {"title": text, "compared": text, "done": 4, "total": 4, "left_s": None, "runs": runs}
+        progress = {"done": 4, "total": 4, "left_s": None}
+        metric = describe_metric("accuracy", QUANTITIES["accuracy"])
+        return {"title": text, "compared": text, "warnings": text, "runs": runs, **progress, **metric}
 
     async def infer(self, run: str, query: Mapping[str, Any]) -> Mapping[str, Any]:
         text = self._text
@@ -126,8 +130,27 @@ def test_untrusted_strings_are_rendered_as_text_in_every_view(browser: "Browser"
         assert "\u202e" not in page.locator("body").inner_text()  # would reverse the adjacent text
         assert_fits_viewport(page)
         if "sweep" in fragment:  # the failed run neither counts as a seed nor shortens the mean
-            assert "80\u00a0% (mean of 2 seeds, 1 failed)" in page.locator(".meaning").inner_text()
+            assert "80\u00a0% (mean of 2 seeds, 1 failed)" in page.locator(".meaning").first.inner_text()
             assert "ring (1 seed)" in page.locator(".charts").inner_text()
+
+
+@pytest.mark.exhaustive
+@pytest.mark.parametrize(
+    ("metric", "rounding", "expected"),
+    [("test_loss", 0, "best setting is star"), ("test_loss", 0.1, "all tie"), ("train_loss", 0, "No setting is best")],
+)
+def test_sweep_names_a_best_setting_only_if_its_models_are_better(
+    browser: "Browser", metric: str, rounding: float, expected: str
+) -> None:
+    class LossSite(HostileSite):
+        def sweep(self, id: str) -> Mapping[str, Any]:
+            run = {"id": "", "state": "finished", "rounding": rounding, "curve": [[0, 1.0], [1, 0.5]]}
+            runs = [{**run, "label": "ring", "loss": 0.52}, {**run, "label": "star", "loss": 0.5}]
+            return {"title": id, "done": 2, "total": 2, "runs": runs, **describe_metric(metric, QUANTITIES[metric])}
+
+    with serve_page(LossSite("")) as address, open_tab(browser) as page:
+        page.goto(address + "#sweeps/sweep")
+        assert expected in page.locator(".meaning").inner_text()
 
 
 @pytest.mark.exhaustive

@@ -25,7 +25,7 @@ from p2pfl.cli.output.printing import print_json, print_line, print_prose, progr
 from p2pfl.cli.output.tables import TableColumn, number_column, print_column_summary, print_table, text_column
 from p2pfl.command_lines import command_line
 from p2pfl.errors import DataError, P2pflError, UsageError
-from p2pfl.printable import pluralize
+from p2pfl.printable import format_percent, pluralize
 from p2pfl.recipe.baseline_notes import describe_unequal_costs
 from p2pfl.recipe.folds import expand_folds
 from p2pfl.recipe.read_options import READ_SETTINGS, read_options
@@ -420,7 +420,7 @@ def _print_worst_cases(console: Console, worst: list[dict[str, Any]]) -> None:
     for entry in worst:
         settings_text = ", ".join(f"{name} {_format_setting_value(value)}" for name, value in entry["where"].items())
         settings_text += f" (not counting {pluralize(entry['failed'], 'failed run')})" if entry["failed"] else ""
-        rows.append((str(entry[key]), f"{entry['accuracy']:.1%}", f"{entry['worst']:.1%}", settings_text))
+        rows.append((str(entry[key]), format_percent(entry["accuracy"]), format_percent(entry["worst"]), settings_text))
     print_table(
         console, (key, number_column("accuracy"), number_column("worst"), text_column("worst-case settings")), rows
     )

@@ -135,7 +135,8 @@ def recorded_final_values(outcome: Outcome, summary: Mapping[str, Any]) -> dict[
     distance, relative_distance = summary.get("consensus_distance"), summary.get("relative_distance")
     if distance is not None and "engine" in summary:  # that of a live run may be hidden by its common model
         values["consensus_distance"] = final_distance(distance, relative_distance)
-    values["excess_loss"] = None
+    if is_quadratic(summary.get("data")):
+        values["excess_loss"] = None
     objective = objective_key(outcome, summary)
     if objective is not None and (loss := values[objective]) is not None:
         # Subtracting f* loses digits, which the suboptimality keeps.
