@@ -36,7 +36,7 @@ def find_baselines(group: RunGroup, varied: Mapping[str, Any], candidates: Seque
     for name in measures.REFERENCES:
         if name not in found and group.runs:
             runs = _matching_runs([run for run in candidates if run.recipe.algorithm == name], group, varied)
-            found[name] = [(run, accuracy) for run in runs if (accuracy := run.outcome.mean("accuracy")) is not None]
+            found[name] = [(run, mean) for run in runs if (mean := run.outcome.mean("accuracy")) is not None]
     return {name: found[name] for name in measures.REFERENCES if found.get(name)}
 
 

@@ -1,6 +1,5 @@
 """Lists what a reader must know beside a ranking: what the runs' own analyses report, and unequal conditions."""
 
-import re
 from collections.abc import Collection, Hashable, Iterable, Mapping, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING
@@ -23,7 +22,6 @@ if TYPE_CHECKING:
 _QUIET_STATES = ("converged", "too short to tell")
 _REPORTED_OTHERWISE = ("rounds", "overfitting", "participation")  # limits that a state or a shortfall already names
 _PARTITION_SETTINGS = (*settings_in_group(DATA), "peers")
-_WEIGHT_DECAY = re.compile(r"weight_decay=([^,]+)")
 _MAX_NAMES = 4
 
 
@@ -89,13 +87,3 @@ def _describe_partition(run: Measured) -> dict[str, object]:
     if run.recipe.algorithm != "pooled" and (counts := sample_counts(run)) is not None:
         facts["counts"] = sorted(counts.to_numpy().tolist())
     return facts
-
-
-def have_same_objective(runs: Iterable[Measured]) -> bool:
-    """Return whether the runs minimize the same loss function, with the same class weights and weight decay."""
-    return len({(run.recipe.loss, run.recipe.class_weight, _weight_decay(run)) for run in runs}) <= 1
-
-
-def _weight_decay(run: Measured) -> str:
-    match = _WEIGHT_DECAY.search(run.recipe.optimizer)
-    return match[1] if match else "0"

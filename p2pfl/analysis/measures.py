@@ -1,7 +1,7 @@
 """Computes the metrics of a run: learning curves, variation across peers, traffic and time to a target."""
 
 import math
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
@@ -189,7 +189,7 @@ def curves(run: Measured) -> "pd.DataFrame":
     curve["peers"] = by_round.size()
     if curve["consensus_distance"].isna().all():
         curve.loc[curve.index[-1], "consensus_distance"] = _distance_of_saved_models(run)
-    curve = curve.join(_network_metrics(run, curve.index, _NETWORK_COLUMNS)).join(latest_metrics(rows))
+    curve = curve.join(_network_metrics(run, curve.index, [*_NETWORK_COLUMNS])).join(latest_metrics(rows))
     if (objective := objective_key(run.outcome, run.summary)) is not None:
         columns = _network_metrics(run, curve.index, [objective, "suboptimality", "relative_distance"])
         curve["excess_loss"] = [round_excess_loss(run.summary["lowest"], *row) for row in columns.to_numpy(dtype=float)]
@@ -217,7 +217,7 @@ def _distance_of_saved_models(run: Measured) -> float:
     return float(distance)
 
 
-def _network_metrics(run: Measured, index: "pd.Index[int]", names: Sequence[str]) -> "pd.DataFrame":
+def _network_metrics(run: Measured, index: "pd.Index[int]", names: list[str]) -> "pd.DataFrame":
     """Return columns of rounds.csv, which has the metrics that need all models of a round.
 
     Metrics that the run did not record, for example because an earlier release wrote it, are NaN.

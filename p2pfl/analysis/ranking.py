@@ -1,13 +1,21 @@
 """Chooses the metric by which groups of runs are ranked, and scores the groups by it."""
 
 import math
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from dataclasses import replace
+
+from msgspec.structs import asdict
 
 from p2pfl.analysis.group import RunGroup, nan_mean
 from p2pfl.errors import UsageError
 from p2pfl.specs import did_you_mean_suffix
-from p2pfl.telemetry.run_folder.quantities import QUANTITIES, Quantity, choose_ranking_metric, quantity_of
+from p2pfl.telemetry.run_folder.quantities import (
+    QUANTITIES,
+    Quantity,
+    choose_ranking_metric,
+    explain_unranked,
+    quantity_of,
+)
 
 _DIRECTIONS = {"max": True, "min": False}  # whether a higher value is better
 _DEFAULT_METRICS = ("accuracy", "excess_loss", "test_loss", "train_objective", "own_accuracy")
@@ -43,6 +51,12 @@ def ranking_of(groups: Sequence[RunGroup], request: str = "", on_own_data: bool 
             f"{key}:max."
         )
     return key, replace(quantity, is_higher_better=is_higher_better)
+
+
+def explain_no_ranking(metric: str, rivals: Iterable[Sequence[RunGroup]]) -> str:
+    """Return why a metric cannot rank some groups, or "" if it can. Each entry of `rivals` has groups that compete."""
+    reasons = (explain_unranked(metric, (asdict(group.first.recipe) for group in groups)) for groups in rivals)
+    return next(filter(None, reasons), "")
 
 
 def group_score(group: RunGroup, metric: str, quantity: Quantity) -> float:

@@ -22,7 +22,7 @@ from p2pfl.analysis.loading.find import RunSearchResult
 from p2pfl.analysis.loading.find import find_runs as find_runs
 from p2pfl.analysis.loading.interface import Measured, is_simulated, repetition_of
 from p2pfl.analysis.missing_records import CSV_COLUMN, describe_missing_records, list_missing_records
-from p2pfl.analysis.ranking import group_score, ranking_of
+from p2pfl.analysis.ranking import explain_no_ranking, group_score, ranking_of
 from p2pfl.analysis.repetitions import observations
 from p2pfl.analysis.settings.methods import METHOD, find_bundle, method_label
 from p2pfl.analysis.settings.numeric_settings import parse_numeric_setting
@@ -188,7 +188,7 @@ class Study:
 
     @cached_property
     def warnings(self) -> str:
-        """The sentences that say what the analysis of each run would report, and which rows are not comparable."""
+        """The sentences that say what the analysis of each run would report, and which rows lack the metric."""
         by_run = {
             id(run): (self._row_name(group), caveats.run_warnings(run, group.curves[key]))
             for group in self.groups
@@ -198,10 +198,6 @@ class Study:
         unscored = [self._row_name(group) for group in self.groups if not group.ended_with(self.ranking_metric)]
         if 0 < len(unscored) < len(self.groups):
             sentences.append(printable(f"No {self.quantity.name}: {format_names(unscored)}."))
-        if self.ranking_metric == "train_objective":
-            blocks = ([group.first for group in groups] for groups in self.blocks.values())
-            if not all(map(caveats.have_same_objective, blocks)):
-                sentences.append("The rows have different objectives, because their loss or weight decay differs.")
         return " ".join(filter(None, sentences))
 
     def _row_name(self, group: RunGroup) -> str:
@@ -330,10 +326,15 @@ class Study:
         """Whether a run has a final test accuracy, to which a target can refer."""
         return any(group.ended_with("accuracy") for group in self.groups)
 
+    @cached_property
+    def unranked_reason(self) -> str:
+        """Why the ranking metric does not say which group has better models, or "" if it does."""
+        return explain_no_ranking(self.ranking_metric, self.blocks.values())
+
     @property
     def can_rank(self) -> bool:
-        """Whether the ranking metric says which group has better models, unlike the loss on local batches."""
-        return self.ranking_metric != LOCAL_LOSS
+        """Whether any group can be called best. See `unranked_reason`."""
+        return not self.unranked_reason
 
     def score(self, group: RunGroup) -> float:
         """Return a group's mean of the ranking metric with a sign that makes higher better, or −∞ if it has none."""
@@ -438,7 +439,7 @@ def study(
         failed: The runs that ended with an error. They are counted so that a group is not judged only by its surviving
             runs.
         best: The name of a setting that varies, such as "lr". Each group keeps only the runs with its best value.
-            Runs that have only the loss on local batches keep all values.
+            If no metric can select that value, as with only the loss on local batches, all values are kept.
         color: The setting to compare, whose values are the lines of a figure. The default is the topology if it varies.
             "auto" prefers the algorithm, the robust rule or the compressor to the topology.
         panel: The setting that changes from one block to the next. Any other settings that vary change more slowly.
@@ -518,7 +519,7 @@ def study(
         if not metric:
             by = selection_metric(groups, by)
             quantity = QUANTITIES[by]
-        if by == LOCAL_LOSS:
+        if explain_no_ranking(by, candidates.values()):
             return study(
                 given_runs, given_failed, color=color, panel=panel, on_own_data=on_own_data, found=found, metric=metric
             )

@@ -86,7 +86,7 @@ class Site(Protocol):
         metric is the key of the compared quantity, whose value is in loss unless it is the accuracy, and quantity is
         its definition. A run's own is its final score on the clients' own test data, and a difference below its
         rounding is a tie. absent has the lines that name the runs without a result, and warnings the sentences on
-        the other runs.
+        the other runs. unranked says why no run can be called best, or is empty.
         """
         ...
 

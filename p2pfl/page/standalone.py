@@ -51,7 +51,7 @@ def embed_study(study: "Study", title: str) -> InteractiveViews:
     sweep = {
         "title": title,
         "compared": ", ".join((study.compared, *study.within)),
-        **describe_metric(study.ranking_metric, study.quantity),
+        **describe_metric(study.ranking_metric, study.quantity, study.unranked_reason),
         "done": run_count,
         "total": run_count,
         "runs": runs,

@@ -104,7 +104,7 @@ def test_local_training_loss_ranks_no_run(tmp_path):
     sweep({"lr": [0.001, 0.5]}, tmp_path, diagnostics=False)
     assert plots.compare(tmp_path, best="lr").table["is_best"].tolist() == [False, False]
     page = SweepView(tmp_path).snapshot()
-    assert (page["metric"], page["quantity"]["can_rank"]) == ("train_loss", False)
+    assert (page["metric"], bool(page["unranked"])) == ("train_loss", True)
 
 
 def test_best_tuning_is_selected_on_the_tuned_models(tmp_path):

@@ -62,6 +62,13 @@ def test_objective_ranks_runs_without_test_data_and_local_loss_ranks_none():
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize("other", [{"weighting": "examples"}, {"optimizer": "sgd:weight_decay=.1"}])
+def test_different_objectives_have_no_leader(other):
+    result = compare([run_with({"train_objective": 0.5}), run_with({"train_objective": 0.6}, **other)])
+    assert mentions(result.answer[-1], "no leader", "different objectives")
+
+
+@pytest.mark.slow
 def test_runs_with_only_the_local_loss_have_no_best_row():
     result = compare([run_with({}, local_loss=lr + seed, lr=lr, seed=seed) for lr in (0.1, 0.2) for seed in (0, 1)])
     assert mentions(result.answer[-1], "no leader", "local training loss")

@@ -11,9 +11,9 @@ from p2pfl.page.guard import to_viewer_url
 from p2pfl.page.runs.member_metrics import parse_peer_results
 from p2pfl.page.runs.run_view import RunView
 from p2pfl.page.runs.sweep_view import describe_metric
-from p2pfl.telemetry.run_folder.quantities import QUANTITIES
 from p2pfl.page.server import SingleRunSite, serve_page
 from p2pfl.printable import printable
+from p2pfl.telemetry.run_folder.quantities import QUANTITIES, explain_unranked
 from tests.support.browser import UNLABELED_CONTROL, open_tab
 from tests.support.messages import mentions
 from tests.support.page_runs import peer_verdict
@@ -146,7 +146,8 @@ def test_sweep_names_a_best_setting_only_if_its_models_are_better(
         def sweep(self, id: str) -> Mapping[str, Any]:
             run = {"id": "", "state": "finished", "rounding": rounding, "curve": [[0, 1.0], [1, 0.5]]}
             runs = [{**run, "label": "ring", "loss": 0.52}, {**run, "label": "star", "loss": 0.5}]
-            return {"title": id, "done": 2, "total": 2, "runs": runs, **describe_metric(metric, QUANTITIES[metric])}
+            definition = describe_metric(metric, QUANTITIES[metric], explain_unranked(metric, []))
+            return {"title": id, "done": 2, "total": 2, "runs": runs, **definition}
 
     with serve_page(LossSite("")) as address, open_tab(browser) as page:
         page.goto(address + "#sweeps/sweep")

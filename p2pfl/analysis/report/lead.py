@@ -67,10 +67,8 @@ def describe_leads(study: Study, leads: Sequence[Lead]) -> str:
     if not any(group.ended_with(study.ranking_metric) for group in study.groups):
         return f"No run has measured the {metric}."
     if not study.can_rank:
-        advice = (
-            "" if study.metric else " To rank the runs, repeat them with test data, or simulate them with diagnostics."
-        )
-        return f"There is no leader, because the {metric} measures each peer only on its own batches.{advice}"
+        advice = "" if study.metric else " To rank the runs, repeat them with test data."
+        return f"There is no leader, because {study.unranked_reason}.{advice}"
     if not leads:
         return f"No group without a failed run has measured the {metric}."
     subject = f"Final {metric}" if study.is_complete else f"Final {metric}, among the runs with a result"

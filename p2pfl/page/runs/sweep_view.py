@@ -26,6 +26,7 @@ from p2pfl.telemetry.run_folder.quantities import (
     QUANTITIES,
     Quantity,
     choose_ranking_metric,
+    explain_unranked,
     is_quadratic,
     recorded_final_values,
     round_excess_loss,
@@ -61,12 +62,13 @@ def is_sweep(folder: Path) -> bool:
     return any(_RUN_FOLDER_NAME.fullmatch(run.name) and RunFolder(run).has_events for run in subfolders(folder)[:3])
 
 
-def describe_metric(key: str, quantity: Quantity) -> dict[str, Any]:
+def describe_metric(key: str, quantity: Quantity, unranked_reason: str = "") -> dict[str, Any]:
     """Return the entries of `server.Site.sweep` that define the metric by which the runs are compared."""
     return {
         "measure": "accuracy" if key == "accuracy" else "loss",
         "metric": key,
-        "quantity": {**asdict(quantity), "can_rank": key != LOCAL_LOSS},
+        "quantity": asdict(quantity),
+        "unranked": unranked_reason,
     }
 
 
@@ -118,12 +120,13 @@ class SweepView:
         rows += [_failed_run_entry(name, row, differing) for name, row in errors.items()]
         rows.sort(key=lambda row: [_sort_key(value) for value in row["settings"].values()])
         statuses = [status for _, status in snapshots.values()]
+        recipes = [status.settings for status in statuses if status.round]
         total = max(plan.runs, len(rows))
         done = sum(row["state"] in ("finished", "stopped") or bool(row["error"]) for row in rows)
         return {
             "title": printable(self.folder.resolve().name),
             "compared": ", ".join(differing),
-            **describe_metric(metric, QUANTITIES[metric]),
+            **describe_metric(metric, QUANTITIES[metric], explain_unranked(metric, recipes)),
             "done": done,
             "total": total,
             "left_s": _estimate_remaining_s(statuses, total),

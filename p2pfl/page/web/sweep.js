@@ -16,7 +16,7 @@ const INITIAL_ROWS = 30; // number of runs listed until the user expands the tab
  * `sweep` is the result of `Site.sweep` in p2pfl/page/server.py. `linked` means that each run has a page to link to.
  */
 export function Sweep({ sweep, linked = true }) {
-  const { title, done, total, left_s, runs, absent = [], warnings, quantity } = sweep;
+  const { title, done, total, left_s, runs, absent = [], warnings, quantity, unranked } = sweep;
   const isComplete = absent.length === 0;
   const measure = {
     key: sweep.measure, // of the final value in a run
@@ -24,7 +24,8 @@ export function Sweep({ sweep, linked = true }) {
     format: quantity.is_percent ? percent : formatNumber,
     isFraction: quantity.is_percent,
     sign: quantity.is_higher_better ? 1 : -1,
-    canRank: quantity.can_rank,
+    canRank: !unranked,
+    unranked,
     isLogarithmic: quantity.is_logarithmic,
   };
   const groups = useMemo(() => groupRunsBySettings(runs, measure), [sweep]);
@@ -113,13 +114,13 @@ function meanCurve(curves) {
 const sampleSize = ({ seeds, failed }) =>
   `${seeds} ${seeds === 1 ? "seed" : "seeds"}${failed ? `, ${failed} failed` : ""}`;
 
-function summarizeSweep(groups, { name, format, canRank }, isComplete) {
+function summarizeSweep(groups, { name, format, unranked }, isComplete) {
   const measured = groups.filter(({ last }) => last !== null);
   if (!measured.length) return "No run has finished with any metrics.";
   const mean = (group) => format(group.last) + (group.runs.length > 1 ? ` (mean of ${sampleSize(group)})` : "");
   const [best, worst] = [measured[0], measured.at(-1)];
   if (best === worst) return `The final mean ${name}${groups.length > 1 ? ` of ${best.label}` : ""} is ${mean(best)}.`;
-  if (!canRank) return `No setting is best, because the ${name} measures each peer only on its own batches.`;
+  if (unranked) return `No setting is best, because ${unranked}.`;
   const tied = measured.filter((group) => Math.abs(group.last - best.last) <= Math.max(group.rounding, best.rounding));
   const result = `with ${/^[aeiou]/.test(name) ? "an" : "a"} ${name} of ${mean(best)}`;
   const subject = isComplete ? "The" : "Among the runs with a result, the";

@@ -5,7 +5,8 @@ The terminal, the tables, the figures and the page all read these definitions. A
 """
 
 import math
-from collections.abc import Collection, Mapping
+import re
+from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass
 from typing import Any
 
@@ -16,6 +17,8 @@ from p2pfl.telemetry.run_folder.outcome import Outcome, is_higher_better
 LOCAL_LOSS = "train_loss"  # never ranks runs, because a peer that averages less fits its own batches better
 FLOAT32_ROUNDING = 1e-6  # relative error of a weight or a score, a few units in the last place
 _FLOAT64_ROUNDING = 1e-14
+_OBJECTIVE_SETTINGS = ("loss", "class_weight", "weighting")  # together with the weight decay, they define f
+_WEIGHT_DECAY = re.compile(r"weight_decay=([^,]+)")
 
 
 @dataclass(frozen=True)
@@ -119,6 +122,20 @@ def choose_ranking_metric(measured: Collection[Collection[str]], on_own_data: bo
         return "excess_loss"
     candidates = ("accuracy", "test_loss", "train_objective")
     return next((key for key in candidates if any(key in keys for keys in measured)), LOCAL_LOSS)
+
+
+def explain_unranked(key: str, recipes: Iterable[Mapping[str, Any]]) -> str:
+    """Return why a quantity cannot tell which of some runs has better models, or "" if it can."""
+    if key == LOCAL_LOSS:
+        return "the local training loss measures each peer only on its own batches"
+    if key == "train_objective" and len(set(map(_objective_of, recipes))) > 1:
+        return "the runs minimize different objectives (loss, class weights, weighting or weight decay)"
+    return ""
+
+
+def _objective_of(recipe: Mapping[str, Any]) -> tuple[str, ...]:
+    decay = _WEIGHT_DECAY.findall(str(recipe.get("optimizer")))
+    return *(str(recipe.get(name)) for name in _OBJECTIVE_SETTINGS), *decay
 
 
 def is_quadratic(data: object) -> bool:
