@@ -8,7 +8,7 @@ from functools import cached_property
 from itertools import combinations
 from typing import TYPE_CHECKING, Any
 
-from p2pfl.analysis import caveats, measures
+from p2pfl.analysis import measures
 from p2pfl.analysis.baselines import IRRELEVANT_TO_BASELINES, Baselines, find_baselines, have_same_settings
 from p2pfl.analysis.best_values import (
     BestValueSelection,
@@ -22,6 +22,7 @@ from p2pfl.analysis.loading.find import RunSearchResult
 from p2pfl.analysis.loading.find import find_runs as find_runs
 from p2pfl.analysis.loading.interface import Measured, is_simulated, repetition_of
 from p2pfl.analysis.missing_records import CSV_COLUMN, describe_missing_records, list_missing_records
+from p2pfl.analysis.partitions import have_same_partitions
 from p2pfl.analysis.ranking import explain_no_ranking, group_score, ranking_of
 from p2pfl.analysis.repetitions import observations
 from p2pfl.analysis.settings.methods import METHOD, find_bundle, method_label
@@ -168,11 +169,11 @@ class Study:
         return any(not group.first.recipe.averages_models for group in self.groups)
 
     def describe_absent(self, with_error: bool = False) -> list[str]:
-        """Return at most three lines on the runs without a final result and on missing records."""
+        """Return at most three lines on the runs without a final result and on missing records. Rankings show them."""
         lines = self.roster.describe(with_error=True) if with_error else [*self._roster_lines]
         failed = [group for group in (*(self.tried or self.groups), *self.empty_groups) if group.failed]
         if failed and not self.roster.entries:  # the caller has passed only the failed runs
-            names = [self._row_name(group) for group in failed]
+            names = [self.row_name(group) for group in failed]
             size = pluralize(sum(group.failed for group in failed), "run")
             lines = [printable(f"Failed ({size}): {format_names(names)}.")]
         if self._cut_short:
@@ -182,25 +183,8 @@ class Study:
             lines = [*lines[:1], " ".join([*lines[1:], text])]
         return [*lines, self.missing_records_note] if self.missing_records_note else lines
 
-    def describe_caveats(self, with_error: bool = False) -> list[str]:
-        """Return the lines that every ranking shows: those of `describe_absent`, and then the `warnings`."""
-        return [*self.describe_absent(with_error), *filter(None, [self.warnings])]
-
-    @cached_property
-    def warnings(self) -> str:
-        """The sentences that say what the analysis of each run would report, and which rows lack the metric."""
-        by_run = {
-            id(run): (self._row_name(group), caveats.run_warnings(run, group.curves[key]))
-            for group in self.groups
-            for key, run in group.runs.items()
-        }
-        sentences = [caveats.describe_warnings(by_run.values())]
-        unscored = [self._row_name(group) for group in self.groups if not group.ended_with(self.ranking_metric)]
-        if 0 < len(unscored) < len(self.groups):
-            sentences.append(printable(f"No {self.quantity.name}: {format_names(unscored)}."))
-        return " ".join(filter(None, sentences))
-
-    def _row_name(self, group: RunGroup) -> str:
+    def row_name(self, group: RunGroup) -> str:
+        """Return the name of a group in a sentence, such as "topology=ring alpha=0.1"."""
         label = f"'{group.label}'" if self.methods else f"{self.compared}={self.display(group.label)}"
         block = (f"{name}={self.display(value)}" for name, value in zip(self.within, group.within, strict=True))
         return " ".join((label, *block))
@@ -208,7 +192,7 @@ class Study:
     @cached_property
     def has_paired_partitions(self) -> bool:
         """Whether the compared runs with one seed also have the same partition of the data."""
-        return all(caveats.have_same_partitions(group.runs for group in groups) for groups in self.blocks.values())
+        return all(have_same_partitions(group.runs for group in groups) for groups in self.blocks.values())
 
     @property
     def pairing(self) -> str:

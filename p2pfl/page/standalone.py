@@ -35,7 +35,7 @@ def embed_run(update: RunViewUpdate) -> InteractiveViews:
     return _embed({"run": update})
 
 
-def embed_study(study: "Study", title: str) -> InteractiveViews:
+def embed_study(study: "Study", title: str, warnings: str = "") -> InteractiveViews:
     """Return the embeddable HTML views that compare the runs of a study, in the layout used for sweeps."""
     runs = [
         _run_entry(
@@ -56,7 +56,7 @@ def embed_study(study: "Study", title: str) -> InteractiveViews:
         "total": run_count,
         "runs": runs,
         "absent": study.describe_absent(),
-        "warnings": study.warnings,
+        "warnings": warnings,
     }
     return _embed({"sweep": sweep})
 

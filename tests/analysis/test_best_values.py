@@ -54,7 +54,7 @@ def test_best_value_at_grid_boundary_warns(runs):
     assert mentions(result.best.notes[1], "outside", "values tried")
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_boundary_warning_names_all_group_settings(runs):
     best_group = study([run for run in runs if run.recipe.lr < 1], best="lr").groups[0]
     group = replace(best_group, label="ring", within=("d2", 16))
@@ -82,7 +82,7 @@ def test_grid_boundary_is_detected_for_any_numeric_setting(setting, at, tried, f
     assert bool(edge) == bool(facts)
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_failed_larger_value_suppresses_boundary_warning(runs):
     completed, failed = [run for run in runs if run.recipe.lr < 1], [run for run in runs if run.recipe.lr > 1]
     assert study(completed, failed, best="lr").best.at_edge == ()

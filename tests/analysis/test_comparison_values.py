@@ -31,6 +31,7 @@ def test_sizes_labels_and_baseline_describe_all_sites_or_none(tmp_path):
     assert summarize(folders[:2])["heterogeneity"] is None
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("measured", [1, 3])
 def test_expected_traffic_covers_the_measured_peers_and_their_changing_neighbors(tmp_path, measured):
     folders = write_live_run(tmp_path, present={"carol": range(4, 6)})
@@ -51,6 +52,7 @@ def test_late_peer_is_a_member_and_has_no_costs_before_it_joins(tmp_path):
     assert overview.summarize_run(run, curve)["predicted"]["consensus_distance"] is None
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("rounds", [(4, 5), (0, 1, 4, 5), (0, 1)], ids=["joins", "restarts", "leaves"])
 def test_time_axis_counts_a_peer_only_from_when_it_took_part(tmp_path, rounds):
     (run,) = find_runs(write_live_run(tmp_path, present={"carol": rounds}))
@@ -83,6 +85,7 @@ def test_compressed_run_has_no_expected_traffic_or_distance(tmp_path):
     assert (summary["predicted"]["contraction"], summary["predicted"]["consensus_distance"]) == (None, None)
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize(
     ("settings", "distance"),
     [({}, 2 / 3 + 200 / 3), ({"share": "body"}, 2 / 3), ({"weighting": "examples", "common_model": True}, None)],
@@ -96,6 +99,7 @@ def test_distance_of_saved_models_excludes_local_layers_and_a_common_model(tmp_p
     assert summarize(folders)["consensus_distance"] == pytest.approx(distance)
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize(("size", "is_sent_whole"), [(5, True), (500, False)])
 def test_expected_traffic_of_an_earlier_release_comes_from_its_model_file(tmp_path, size, is_sent_whole):
     folder = write_live_run(tmp_path, compressor="quantize:bits=8")[0]  # which records no message size

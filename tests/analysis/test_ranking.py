@@ -68,7 +68,7 @@ def test_different_objectives_have_no_leader(other):
     assert mentions(result.answer[-1], "no leader", "different objectives")
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_runs_with_only_the_local_loss_have_no_best_row():
     result = compare([run_with({}, local_loss=lr + seed, lr=lr, seed=seed) for lr in (0.1, 0.2) for seed in (0, 1)])
     assert mentions(result.answer[-1], "no leader", "local training loss")
@@ -77,6 +77,7 @@ def test_runs_with_only_the_local_loss_have_no_best_row():
 
 
 @pytest.mark.slow
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize(("dtype", "is_tie"), [("float32", True), ("float64", False)])
 def test_rounding_is_a_tie_without_a_p_value(dtype, is_tie):
     runs = seeds("loss", (9.1, 9.5, 8.7), topology="ring", dtype=dtype)
@@ -93,7 +94,7 @@ def test_headline_names_the_runner_up_and_the_group_that_prevents_significance()
     assert mentions(compare(runs).answer[-1], "complete leads", "star at 71.5 %", "ring at 53.3 %", "not significant")
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_headline_names_the_leader_of_every_panel():
     runs = [
         run_with({"accuracy": 0.9 if (topology == "star") == (alpha == 6) else 0.5}, topology=topology, alpha=alpha)
@@ -180,7 +181,7 @@ def test_leader_agrees_with_an_evaluation_of_the_saved_models(number, tmp_path):
     assert not any(name.isupper() for name in counts)
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(("decay", "metric"), [(0, "excess_loss"), (0.5, "test_loss")])
 def test_quadratic_of_an_earlier_release_has_an_excess_loss_only_without_weight_decay(decay, metric, tmp_path):
     run = p2pfl.simulate(QUADRATIC, topology="ring", optimizer=f"sgd:weight_decay={decay}", out=tmp_path)
@@ -210,4 +211,4 @@ def test_sweep_analysis_and_page_show_the_same_values(tmp_path, monkeypatch, cap
     page = SweepView(tmp_path).snapshot()
     assert (page["metric"], page["runs"][1]["loss"]) == ("excess_loss", facts["excess_loss"])
     assert page["runs"][1]["curve"][-1][1] == pytest.approx(facts["excess_loss"], rel=1e-3)
-    assert sorted(page["warnings"].split()) == sorted(plots.compare(tmp_path).study.warnings.split())
+    assert sorted(page["warnings"].split()) == sorted(plots.compare(tmp_path).warnings.split())

@@ -72,7 +72,7 @@ def test_algorithms_are_tested_against_best_with_all_pairs_as_family():
     assert r"\textbf{62.3 $\pm$ 2.1}" in overview.to_latex()
 
 
-@pytest.mark.fast
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("options", "facts"),
     [

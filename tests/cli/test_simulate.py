@@ -141,7 +141,7 @@ def test_custom_metrics_are_printed_after_run(run: Run) -> None:
     status, out, _ = run("sweep", *arguments, "--grid", "seed=0 1", "--at-once", "1")
     assert status == 0
     assert re.search(r"consensus distance +half +count$", out, re.MULTILINE)
-    assert re.search(r" 0\.5 ± 0 +4 ± 0$", out, re.MULTILINE)
+    assert re.search(r" 0\.5000 +4\.000$", out, re.MULTILINE)
 
 
 @pytest.mark.slow
@@ -284,7 +284,7 @@ def test_sweep_file_prints_table_and_writes_results(run: Run) -> None:
     assert "4/4 runs" in out
     assert "ring" in out
     assert "±" in out
-    assert re.search(r"^complete .* 0 ± 0$", out, re.MULTILINE)  # an exact average leaves only rounding error
+    assert re.search(r"^complete .* 0$", out, re.MULTILINE)  # an exact average leaves only rounding error
     assert "Results: runs/grid/results.csv" in out
     assert len(pd.read_csv("runs/grid/results.csv")) == 4
     assert "4/4 runs (4 finished earlier)" in run("sweep", "grid.toml", *SMALL, "--at-once", "1")[1]

@@ -75,7 +75,7 @@ def plot_block(study: Study, groups: Sequence[RunGroup], description: str) -> li
             CaptionedFigure(
                 f"ranking{suffix}",
                 f"Final test accuracy for each {study.compared}{caption_suffix}: the mean over peers and the worst "
-                f"peer. {' '.join(study.describe_caveats())}".rstrip(),
+                f"peer. {' '.join(study.describe_absent())}".rstrip(),
                 final_results.plot_ranking(
                     {label: value for label, value in values.items() if value[0] == value[0]}, references, lines
                 ),

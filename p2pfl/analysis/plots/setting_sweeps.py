@@ -97,7 +97,7 @@ def _figures_for_setting(
     caption = (
         f"Final {study.quantity.axis_label} and consensus distance versus {setting}{caption_suffix}.{error_bar_note}"
     )
-    caption = " ".join([caption, *study.describe_caveats()])
+    caption = " ".join([caption, *study.describe_absent()])
     suffix = "".join(f"-{name}-{value}" for name, value in fixed_settings.items()).replace(", ", "-")
     return [
         CaptionedFigure(

@@ -200,14 +200,14 @@ def of_study(
         answer: The lines above those sections, from `SweepOverview.answer`.
     """
     labels = study.labels
-    caveats = study.describe_caveats()
+    absent = study.describe_absent()
     rounds = " or ".join(map(str, sorted({group.first.recipe.rounds for group in study.groups})))
     sizes = describe_sample_sizes(study.groups)
     lead = f"{len(folders)} runs: {_describe_task(study.groups[0].first)}, {rounds} rounds. Means over {sizes}."
     has_accuracy = study.has_accuracy
     target_note = f"{tables.describe_target(target)}." if target is not None and has_accuracy else ""
     time_note = shared_machines_note(study.runs)
-    text = [line for line in (target_note, *caveats, *reference_lines(study), *study_notes(study), time_note) if line]
+    text = [line for line in (target_note, *absent, *reference_lines(study), *study_notes(study), time_note) if line]
     summary_tables = [
         for_display(
             tables.format_comparison(table, labels, tables.main_columns(study)),
@@ -230,7 +230,7 @@ def of_study(
         parts.append(
             ReportSection(
                 "Significance tests over seeds",
-                text=[explanation, *caveats, *(f"{note}." for note in notes)],
+                text=[explanation, *absent, *(f"{note}." for note in notes)],
                 tables=[tests],
             )
         )
@@ -239,10 +239,10 @@ def of_study(
             "Spearman's ρ measures how well the noise floor, which is computed before training, predicts the ranking "
             "of the topologies."
         )
-        parts.append(ReportSection("Predicted versus measured ranking", text=[explanation, *caveats], tables=[ranks]))
+        parts.append(ReportSection("Predicted versus measured ranking", text=[explanation, *absent], tables=[ranks]))
     parts.append(
         ReportSection(
-            "All metrics", caveats, [for_display(tables.format_comparison(table, labels), study.names)], collapsed=True
+            "All metrics", absent, [for_display(tables.format_comparison(table, labels), study.names)], collapsed=True
         )
     )
     seed_note = f"These figures show the first seed of each {study.compared}."

@@ -2,6 +2,7 @@
 
 import math
 from collections.abc import Iterable, Sequence
+from dataclasses import replace
 from typing import TYPE_CHECKING
 
 import numpy as np
@@ -31,6 +32,7 @@ from p2pfl.analysis.plots.groups import LOCAL_LOSS_NOTE, group_line_styles, plot
 from p2pfl.analysis.plots.label_counts import plot_label_counts
 from p2pfl.analysis.plots.labels import add_note
 from p2pfl.analysis.plots.style import CaptionedFigure
+from p2pfl.analysis.report.caveats import study_warnings
 from p2pfl.analysis.settings.display_labels import short_name
 from p2pfl.analysis.study import Study
 from p2pfl.errors import DataError
@@ -44,6 +46,7 @@ if TYPE_CHECKING:
     import pandas as pd
 
 NUMBERS = "results by numeric setting"
+_RANKING_FIGURES = ("ranking", "over-")  # how the names of the figures with final results start
 _MAX_PLOTTED_NODES = 256  # larger networks, matrices and label counts are not plotted
 _MIN_COLOR_RANGE = 20  # minimum range of the accuracy color scale, in percentage points
 _VISIBLE_TRAFFIC_RATIO = 1.2  # traffic ratio above which edge widths differ visibly
@@ -249,6 +252,11 @@ def plot_study(study: Study) -> dict[str, list[CaptionedFigure]]:
         figures[description] = plot_block(study, groups, description)
     if setting_figures := setting_sweeps.plot_numeric_settings(study, group_line_styles(study)):
         figures = {NUMBERS: setting_figures} | figures
+    warnings = study_warnings(study)
+    for plots in figures.values():
+        for index, plot in enumerate(plots):
+            if warnings and plot.name.startswith(_RANKING_FIGURES):
+                plots[index] = replace(plot, caption=f"{plot.caption} {warnings}")
     return {key: _add_caveats(plots, study.missing_records_note, study.runs) for key, plots in figures.items()}
 
 

@@ -20,6 +20,7 @@ from p2pfl.analysis.plots import curves, groups
 from p2pfl.analysis.plots.labels import add_note
 from p2pfl.analysis.plots.style import CaptionedFigure
 from p2pfl.analysis.repetitions import REPETITIONS_NOTE
+from p2pfl.analysis.report.caveats import study_warnings
 from p2pfl.analysis.report.lead import Lead, describe_leads, find_leads
 from p2pfl.analysis.study import Comparison, Study, study
 from p2pfl.printable import pluralize, printable
@@ -84,6 +85,15 @@ class SweepOverview:
         """The leading group of each panel that has a result, and whether its lead is significant."""
         return find_leads(self.study, self._family)
 
+    @cached_property
+    def warnings(self) -> str:
+        """The sentences on what the analysis of each run alone would report, or "" if there is nothing."""
+        return study_warnings(self.study)
+
+    def describe_caveats(self, with_error: bool = False) -> list[str]:
+        """Return the lines that belong beside the ranking: those of `Study.describe_absent`, and the `warnings`."""
+        return [*self.study.describe_absent(with_error), *filter(None, [self.warnings])]
+
     @property
     def answer(self) -> list[str]:
         """At most six lines: how many runs are compared, what is missing or doubtful, and which value leads."""
@@ -98,7 +108,7 @@ class SweepOverview:
         else:
             heading = f"Compared {pluralize(count, 'run')}."
         leaders = printable(describe_leads(self.study, self.leads))
-        return [heading, *self.study.describe_caveats(with_error=True), leaders]
+        return [heading, *self.describe_caveats(with_error=True), leaders]
 
     @cached_property
     def table(self) -> pd.DataFrame:
@@ -205,7 +215,7 @@ class SweepOverview:
     @property
     def caption(self) -> str:
         """The caption of the table."""
-        return " ".join([f"{self.title}.", *self.study.describe_caveats(), self.notes])
+        return " ".join([f"{self.title}.", *self.describe_caveats(), self.notes])
 
     def to_latex(self, width: float | None = None) -> str:
         """Return the table as LaTeX for a space that is `width` mm wide, by default one column of a two-column page."""
@@ -246,7 +256,7 @@ class SweepOverview:
         if any(len(group.runs) > 1 for group in self._cells):
             logarithmic = "" if study.quantity.is_percent else f" s ({curves.ON_LOGARITHMIC_AXES})"
             caption += f" Bands show one standard deviation{logarithmic}."
-        caption = " ".join([caption, *study.describe_caveats()])
+        caption = " ".join([caption, *self.describe_caveats()])
         figure = curves.plot_panels(panels, metric, per_row, self.reachable_target if metric == "accuracy" else None)
         return add_note(CaptionedFigure(self.name, caption, figure), study.missing_records_note)
 

@@ -98,7 +98,7 @@ def compare_runs(
         target = overviews[0].reachable_target
         columns = tables.main_columns(study, brief=True)
         brief = for_display(tables.format_comparison(comparison.groups, comparison.labels, columns))
-        caveats = "".join(f" {line}" for line in study.describe_caveats())
+        caveats = "".join(f" {line}" for line in overviews[0].describe_caveats())
         if study.has_repetitions:
             caveats += f" {REPETITIONS_NOTE}."
         for name, table in (("comparison", brief), ("tests", comparison.tests), ("prediction", comparison.ranks)):
@@ -118,7 +118,7 @@ def compare_runs(
         "absent": found.roster.to_json(),
         "missing_records": missing_records.missing_records_to_json(runs),
         "shared_machines": shared_machines_note(runs) or None,
-        "warnings": overviews[0].study.warnings or None,
+        "warnings": overviews[0].warnings or None,
         "is_complete": study.is_complete,
         "runs": len(runs),
         **exported,
@@ -182,7 +182,10 @@ def _plot_comparison(
             title = "Overview on own test data" if overview.study.on_own_data else "Overview"
             first.append(ReportSection(title, [overview.caption], [overview.formatted], [figure]))
         notes, tests = tables.notes(comparison.comparisons), for_display(comparison.tests, study.names)
-        folders, views = [str(run.folder) for run in runs], standalone.embed_study(study, compose.title(study))
+        folders, views = (
+            [str(run.folder) for run in runs],
+            standalone.embed_study(study, compose.title(study), overviews[0].warnings),
+        )
         results = (study, comparison.groups, tests, notes, comparison.ranks)
         return compose.of_study(*results, blocks, comparison.target, folders, views, first, answer)
 

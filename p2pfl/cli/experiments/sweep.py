@@ -494,7 +494,7 @@ def _print_results(
 
 def _describe_warnings(finished: "pd.DataFrame", groups: list[str]) -> str:
     """Return what the analyses of the single runs would warn about, which belongs beside a ranking."""
-    from p2pfl.analysis.caveats import describe_warnings, folder_warnings
+    from p2pfl.analysis.report.caveats import describe_warnings, folder_warnings
 
     runs = []
     for row in finished.to_dict("records"):

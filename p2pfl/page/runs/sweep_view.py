@@ -323,7 +323,7 @@ def _final_scores(run: _SweepRunReader, status: RunStatus, metric: str) -> dict[
 
 def _describe_warnings(runs: Iterable[tuple[_SweepRunReader, RunStatus]], differing: Sequence[str]) -> str:
     """Return what the analyses of the finished runs would warn about. A large sweep needs several calls for that."""
-    from p2pfl.analysis.caveats import describe_warnings, folder_warnings
+    from p2pfl.analysis.report.caveats import describe_warnings, folder_warnings
 
     deadline = time.monotonic() + _DIAGNOSIS_BUDGET_S
     varied = [key for key in differing if not is_repetition_setting(key)]

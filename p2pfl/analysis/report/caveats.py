@@ -1,27 +1,25 @@
-"""Lists what a reader must know beside a ranking: what the runs' own analyses report, and unequal conditions."""
+"""Collects what the analyses of single runs warn about, so that every ranking of those runs can show it."""
 
-from collections.abc import Collection, Hashable, Iterable, Mapping, Sequence
+from collections.abc import Collection, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING
 
 import msgspec
 
 from p2pfl.analysis.diagnosis import diagnose
-from p2pfl.analysis.loading.interface import Measured, is_simulated, sample_counts
+from p2pfl.analysis.loading.interface import Measured
 from p2pfl.analysis.loading.run import load_run
-from p2pfl.analysis.settings.input_labels import sweep_labels
-from p2pfl.analysis.settings.varying import comparable_settings
 from p2pfl.errors import P2pflError
 from p2pfl.printable import format_names, pluralize, printable
 from p2pfl.protocol.rounds.tally import describe_shortfall
-from p2pfl.recipe.settings import DATA, settings_in_group
 
 if TYPE_CHECKING:
     import pandas as pd
 
+    from p2pfl.analysis.study import Study
+
 _QUIET_STATES = ("converged", "too short to tell")
 _REPORTED_OTHERWISE = ("rounds", "overfitting", "participation")  # limits that a state or a shortfall already names
-_PARTITION_SETTINGS = (*settings_in_group(DATA), "peers")
 _MAX_NAMES = 4
 
 
@@ -67,23 +65,15 @@ def describe_warnings(runs: Collection[tuple[str, Sequence[str]]]) -> str:
     return printable(" ".join(sentences))
 
 
-def have_same_partitions(groups: Iterable[Mapping[Hashable, Measured]]) -> bool:
-    """Return whether the runs with one seed divide the same data among their peers, given each group's runs by seed."""
-    known: dict[tuple[Hashable, str], object] = {}
-    for runs in groups:
-        for seeds, run in runs.items():
-            for name, value in _describe_partition(run).items():
-                if known.setdefault((seeds, name), value) != value:
-                    return False
-    return True
-
-
-def _describe_partition(run: Measured) -> dict[str, object]:
-    """Return what a run has recorded about its partition. The recipe of a live peer describes only its own data."""
-    facts: dict[str, object] = {}
-    if is_simulated(run):
-        settings = comparable_settings(run) | sweep_labels(run)
-        facts |= {name: settings.get(name) for name in _PARTITION_SETTINGS}
-    if run.recipe.algorithm != "pooled" and (counts := sample_counts(run)) is not None:
-        facts["counts"] = sorted(counts.to_numpy().tolist())
-    return facts
+def study_warnings(study: "Study") -> str:
+    """Return the sentences on what the analyses of a study's runs report, and on the rows that lack its metric."""
+    by_run = {  # a baseline may be in several groups
+        id(run): (study.row_name(group), run_warnings(run, group.curves[key]))
+        for group in study.groups
+        for key, run in group.runs.items()
+    }
+    text = describe_warnings(by_run.values())
+    unscored = [study.row_name(group) for group in study.groups if not group.ended_with(study.ranking_metric)]
+    if 0 < len(unscored) < len(study.groups):
+        text += printable(f" No {study.quantity.name}: {format_names(unscored)}.")
+    return text.strip()
