@@ -1,18 +1,17 @@
-"""Checks the diagnosis of `p2pfl analyze` by continuing each run, and by running the command that it suggests.
+"""Checks the diagnosis of `p2pfl analyze` against each run's future, and runs the command that it suggests.
 
-    python -m tests.benchmarks.diagnosis 1000 1100
+    python -m tests.benchmarks.diagnosis 5000 5100
 
-Seeds below 1000 were used to choose the thresholds. The judge shares no code with the diagnosis.
+Seeds below 5000 were used to choose the rules and their thresholds.
 """
 
 import argparse
 import contextlib
 import io
-import json
 import math
 import shlex
+import shutil
 import tempfile
-from dataclasses import dataclass
 from pathlib import Path
 
 import numpy as np
@@ -21,102 +20,58 @@ from typer.testing import CliRunner
 
 import p2pfl
 from p2pfl.cli.app import app
-from tests.benchmarks.diagnosis_runs import draw, write_tables
+from tests.benchmarks import diagnosis_judge as judge
+from tests.benchmarks.diagnosis_judge import ACCURACY_STEP, LOSS_STEP, Run
+from tests.benchmarks.diagnosis_runs import draw, kind_of, write_tables
 
-ACCURACY_STEP = 0.01
-LOSS_STEP = 0.05
-
-
-@dataclass
-class Run:
-    """The files of a simulation."""
-
-    folder: Path
-
-    def __post_init__(self):
-        self.summary = json.loads((self.folder / "summary.json").read_text())
-        self.table = pd.read_csv(self.folder / "rounds.csv")
-        self.has_failed = bool(self.summary["error"])
-        self.keeps_best = bool((self.summary["best"] or {}).get("final"))
-        self.is_quadratic = self.summary["data"].startswith("quadratic")
-        self.losses = self.table["suboptimality" if self.is_quadratic else "test_loss"].dropna()
-        self.accuracies = self.table["test_accuracy"].dropna()
-
-    def saved(self, name: str) -> float:
-        """Return a score of the saved models, or NaN."""
-        if name == "excess loss":
-            return self.summary["mean_model"]["suboptimality"]
-        if name == "training loss":
-            return level(self.table["train_loss"].dropna())
-        return (self.summary[name.removeprefix("test ")] or {"mean": math.nan})["mean"]
+UNDECIDED = "too short to tell"
 
 
-def level(values: pd.Series) -> float:
-    return values.iloc[-max(1, round(len(values) / 5)) :].mean()
-
-
-def later_levels(values: pd.Series, rounds: int) -> np.ndarray:
-    """Return the means of four consecutive parts of the values after a number of rounds."""
-    later = values[values.index >= rounds].to_numpy()
-    return np.array([part.mean() for part in np.array_split(later, min(4, len(later)))] if len(later) else [math.nan])
-
-
-def true_states(run: Run, longer: Run, least_gain: float) -> set[str]:
-    """Return the states that a run three times as long confirms. Gains are counted in points or in 5 % of the loss."""
-    if run.has_failed:
-        return {"diverged"}
-    if longer.has_failed or level(longer.table["train_loss"]) > 2 * longer.table["train_loss"].iloc[0]:
-        return {"diverged"}
-    rounds = run.summary["rounds"]
-    loss_step = LOSS_STEP * max(level(run.losses), 0.02 * run.losses.iloc[0])
-    if run.keeps_best:
-        accuracy_gain = (longer.saved("accuracy") - run.saved("accuracy")) / ACCURACY_STEP
-        loss_gain = (run.saved("loss") - longer.saved("loss")) / loss_step
-    else:
-        accuracy_gain = (later_levels(longer.accuracies, rounds).max() - level(run.accuracies)) / ACCURACY_STEP
-        loss_gain = (level(run.losses) - later_levels(longer.losses, rounds).min()) / loss_step
-    gain = np.nanmax([accuracy_gain, loss_gain])
-    scores = run.accuracies / ACCURACY_STEP if len(run.accuracies) else -run.losses / loss_step
-    was_better = scores.rolling(max(1, round(len(scores) / 5))).mean().max() - level(scores) > 2 and not run.keeps_best
-    has_learned = beats_constant_prediction(longer)
-    states = set()
-    if gain >= least_gain:
-        states.add("still improving")
-    if not has_learned:
-        states.add("not learning")
-    if gain < 1 and has_learned and not was_better:
-        states.add("converged")
-    fits_more = level(longer.table["train_loss"]) < level(run.table["train_loss"])
-    has_worse_loss = level(longer.losses) > max(level(run.losses), (1 + LOSS_STEP) * run.losses.min())
-    if fits_more and has_worse_loss and not accuracy_gain >= 1:
-        states.add("overfitting")
-    return states
-
-
-def beats_constant_prediction(run: Run) -> bool:
-    if run.is_quadratic:
-        return True
-    counts = pd.read_csv(run.folder / "partition.csv").groupby("label")["count"].sum()
-    if not len(run.accuracies):
-        return run.saved("loss") < (1 - LOSS_STEP) * run.summary["trivial_loss"]
-    fractions = counts[counts > 0] / counts.sum()
-    entropy = -(fractions * np.log(fractions)).sum()
-    return run.saved("accuracy") > run.summary["trivial"] + 0.03 or run.saved("loss") < (1 - LOSS_STEP) * entropy
+def is_cached(folder: Path) -> bool:
+    """Return whether a folder has a finished run. Remove an interrupted one."""
+    if not (folder / "summary.json").exists():
+        shutil.rmtree(folder, ignore_errors=True)
+    return folder.exists()
 
 
 def simulate(settings: dict, folder: Path) -> Run:
-    if not (folder / "summary.json").exists():
+    if not is_cached(folder):
         with contextlib.suppress(p2pfl.errors.TrainingError):
             p2pfl.simulate(settings, out=folder, save_models=False, say=lambda text: None)
     return Run(folder)
 
 
+def expected_excess(run: Run, rounds: int) -> pd.DataFrame:
+    path = run.folder.with_name(f"{run.folder.name}-expected-{rounds}.csv")
+    if not path.exists():
+        with np.errstate(all="ignore"):
+            judge.expected_excess(run, rounds).to_csv(path, index=False)
+    return pd.read_csv(path)
+
+
+def find_truth(seed: int, folder: Path) -> tuple[Run, set[str], set[str]]:
+    """Return the run of a seed, its true states, and those that are strictly true."""
+    settings = draw(seed, folder)
+    run = simulate(settings, folder / f"{seed}-short")
+    if run.has_failed:
+        return run, {"diverged"}, {"diverged"}
+    rounds = run.summary["rounds"]
+    if run.is_quadratic:
+        tables = expected_excess(run, rounds), expected_excess(run, 3 * rounds)
+        return run, *(judge.true_quadratic_states(*tables, is_strict=is_strict) for is_strict in (False, True))
+    extension = {name: 3 * rounds for name in ("rounds", "stop_after") if name in settings}
+    longer, constant = simulate(settings | extension, folder / f"{seed}-long"), None
+    if "lr_schedule" in settings:
+        constant = simulate(settings | {"lr_schedule": "constant"}, folder / f"{seed}-lr_schedule=constant")
+    return run, *(judge.true_states(run, longer, constant, is_strict=is_strict) for is_strict in (False, True))
+
+
 def promised_gain(run: Run, limit, folder: Path) -> float | None:
     """Run the suggested command, and return its gain in points or in 5 % of a loss or time. None means no run."""
-    if not (folder / "summary.json").exists():
+    if not is_cached(folder):
         with contextlib.redirect_stderr(io.StringIO()):
             CliRunner().invoke(app, [*shlex.split(limit.command)[1:], "--out", str(folder)])
-    if not (folder / "summary.json").exists():
+    if not is_cached(folder):
         return None
     changed = Run(folder)
     if changed.has_failed or "stay finite" in limit.expectation:
@@ -131,18 +86,13 @@ def promised_gain(run: Run, limit, folder: Path) -> float | None:
 
 
 def check(seed: int, folder: Path) -> dict:
-    settings = draw(seed, folder)
-    run = simulate(settings, folder / f"{seed}-short")
-    longer_settings = settings | {"rounds": 3 * max(1, run.summary["rounds"])}
-    if "stop_after" in settings:
-        longer_settings["stop_after"] = longer_settings["rounds"]
-    longer = run if run.has_failed else simulate(longer_settings, folder / f"{seed}-long")
+    run, states, strict_states = find_truth(seed, folder)
     diagnosis = p2pfl.diagnose(p2pfl.load_run(run.folder))
-    row = {"seed": seed, "state": diagnosis.state, "limit": None, "gain": None}
-    row["right"] = diagnosis.state in true_states(run, longer, least_gain=0.5)
-    row["strictly right"] = diagnosis.state in true_states(run, longer, least_gain=1.0)
-    row["would improve"] = "still improving" in true_states(run, longer, least_gain=0.5)
-    if (limit := diagnosis.limit) is not None:
+    is_decided = diagnosis.state != UNDECIDED
+    row = {"seed": seed, "kind": kind_of(seed), "state": diagnosis.state, "truth": sorted(states)}
+    row |= {"wrong": is_decided and diagnosis.state not in states, "undecided": not is_decided}
+    row |= {"strictly wrong": is_decided and diagnosis.state not in strict_states, "limit": None, "gain": None}
+    if (limit := diagnosis.limit) is not None and limit.settings:
         change = "-".join(f"{name}={value}" for name, value in limit.settings.items())
         row["limit"] = f"{limit.cause} ({', '.join(limit.settings)})"
         row["gain"] = promised_gain(run, limit, folder / f"{seed}-{change.replace(':', '-')}")
@@ -150,9 +100,10 @@ def check(seed: int, folder: Path) -> dict:
 
 
 def report(rows: pd.DataFrame) -> None:
-    print(rows.groupby("state")[["right", "strictly right"]].agg(["sum", "count"]))
-    print(f"\n{rows['right'].sum()} of {len(rows)} states are right, and {rows['strictly right'].sum()} strictly.")
-    print(f"Always answering 'still improving' would be right {rows['would improve'].sum()} times.\n")
+    states = rows.assign(runs=1)[["runs", "wrong", "strictly wrong", "undecided"]]
+    print(states.groupby(rows["state"]).sum(), states.groupby(rows["kind"]).sum(), states.sum().to_dict(), sep="\n\n")
+    always_wrong = sum("still improving" not in truth for truth in rows["truth"])
+    print(f"Always answering 'still improving' would be wrong {always_wrong} times.\n")
     tested = rows.dropna(subset="limit")
     gains = tested["gain"].astype(float)
     counts = pd.DataFrame({"commands": 1, "improved": gains > 0, "clearly": gains >= 0.5, "failed": gains.isna()})
