@@ -62,7 +62,7 @@ def find_truth(seed: int, folder: Path) -> tuple[Run, set[str], set[str]]:
     extension = {name: 3 * rounds for name in ("rounds", "stop_after") if name in settings}
     longer, constant = simulate(settings | extension, folder / f"{seed}-long"), None
     if "lr_schedule" in settings:
-        constant = simulate(settings | {"lr_schedule": "constant"}, folder / f"{seed}-lr_schedule=constant")
+        constant = simulate(settings | extension | {"lr_schedule": "constant"}, folder / f"{seed}-long-constant")
     return run, *(judge.true_states(run, longer, constant, is_strict=is_strict) for is_strict in (False, True))
 
 

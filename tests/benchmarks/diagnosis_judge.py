@@ -95,10 +95,10 @@ def true_states(run: Run, longer: Run, constant: Run | None, *, is_strict: bool)
     """Return the states that the longer run does not contradict.
 
     Args:
-        constant: The same run without its learning rate schedule, if it has one.
+        constant: The longer run without its learning rate schedule, if it has one.
         is_strict: Whether "still improving" needs a whole step instead of half a step, and noise refutes "converged".
     """
-    if run.has_failed or longer.has_failed:
+    if run.has_failed or longer.has_failed or min(level(run.losses), level(longer.losses)) > 4 * run.losses.iloc[0]:
         return {"diverged"}
     step = loss_step(level(run.losses), run.losses.iloc[0])
     if run.keeps_best:
@@ -112,28 +112,31 @@ def true_states(run: Run, longer: Run, constant: Run | None, *, is_strict: bool)
     improves = any(change.best - allowance * change.error >= 1 for change in changes)
     gets_worse = max(main.lost, -main.last) - allowance * main.error > 2
     has_learned = beats_constant_prediction(longer)
-    is_held_back = constant is not None and not constant.has_failed and _lead(constant, run, step) >= 2
+    leads = [0.0] if constant is None or constant.has_failed else _leads(constant, run, step)
+    is_held_back = leads[0] >= 2
 
     states = set()
     if max(change.best for change in changes) >= (1 if is_strict else 0.5):
         states.add("still improving")
-    if not has_learned or (is_held_back and not improves):
+    if not has_learned or (max(leads) >= (2 if is_strict else 1) and not improves):
         states.add("not learning")
     if has_learned and not (improves or gets_worse or is_held_back):
         states.add("converged")
     if loss.last < 0 and loss.lost - loss.last >= 1 and main.best - allowance * main.error < 1:
-        still_fits = level(longer.training_losses) < (1 + LOSS_STEP) * level(run.training_losses)
-        states.add("overfitting" if still_fits else "diverged")  # a private run has no training loss
+        fits_more = level(longer.training_losses) < level(run.training_losses.loc[: run.losses.idxmin()])
+        states.add("overfitting" if fits_more else "diverged")  # a private run has no training loss
     if len(run.training_losses) and level(longer.training_losses) > 2 * longer.training_losses.iloc[0]:
         states.add("diverged")
     return states
 
 
-def _lead(run: Run, other: Run, step: float) -> float:
-    """Return by how many steps a run ends ahead of another, in accuracy or else in loss."""
-    if len(run.accuracies):
-        return (level(run.accuracies) - level(other.accuracies)) / ACCURACY_STEP
-    return (level(other.losses) - level(run.losses)) / step
+def _leads(run: Run, other: Run, step: float) -> list[float]:
+    """Return by how many steps a run's best tenth is ahead of another run's end, in accuracy if it has one, and loss."""
+    count = max(1, len(run.losses) // 10)
+    loss_lead = (level(other.losses) - run.losses.rolling(count).mean().min()) / step
+    if not len(run.accuracies):
+        return [loss_lead]
+    return [(run.accuracies.rolling(count).mean().max() - level(other.accuracies)) / ACCURACY_STEP, loss_lead]
 
 
 def beats_constant_prediction(run: Run) -> bool:
@@ -180,10 +183,11 @@ def true_quadratic_states(short: pd.DataFrame, longer: pd.DataFrame, *, is_stric
     first, later = short["excess"].iloc[0], level(longer["excess"])
     if not later < 10 * first:
         return {"diverged"}
-    now = short["excess"].iloc[-max(1, len(short) // 10) :].mean()
-    if np.allclose(short["excess"], longer["excess"].iloc[: len(short)]):  # center the window on the last round
+    if np.allclose(short["excess"], longer["excess"].iloc[: len(short)]):  # center a window on the last round
         half = len(short) // 5
         now = longer["excess"].iloc[len(short) - 1 - half : len(short) + half].mean()
+    else:  # a schedule that stretches with the run
+        now, later = short["excess"].iloc[-1], longer["excess"].iloc[-1]
     step = loss_step(now, first)
     gain = (now - later) / step
     states = set()
