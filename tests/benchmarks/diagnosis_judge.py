@@ -98,8 +98,12 @@ def true_states(run: Run, longer: Run, constant: Run | None, *, is_strict: bool)
         constant: The longer run without its learning rate schedule, if it has one.
         is_strict: Whether "still improving" needs a whole step instead of half a step, and noise refutes "converged".
     """
-    if run.has_failed or longer.has_failed or min(level(run.losses), level(longer.losses)) > 4 * run.losses.iloc[0]:
+    if run.has_failed or longer.has_failed:
         return {"diverged"}
+    fits_more = level(longer.training_losses) < level(run.training_losses.loc[: run.losses.idxmin()])
+    worsening = "overfitting" if fits_more else "diverged"  # a private run has no training loss
+    if min(level(run.losses), level(longer.losses)) > 4 * run.losses.iloc[0]:
+        return {worsening}
     step = loss_step(level(run.losses), run.losses.iloc[0])
     if run.keeps_best:
         gains = [(longer.saved("accuracy") - run.saved("accuracy")) / ACCURACY_STEP] if len(run.accuracies) else []
@@ -122,9 +126,8 @@ def true_states(run: Run, longer: Run, constant: Run | None, *, is_strict: bool)
         states.add("not learning")
     if has_learned and not (improves or gets_worse or is_held_back):
         states.add("converged")
-    if loss.last < 0 and loss.lost - loss.last >= 1 and main.best - allowance * main.error < 1:
-        fits_more = level(longer.training_losses) < level(run.training_losses.loc[: run.losses.idxmin()])
-        states.add("overfitting" if fits_more else "diverged")  # a private run has no training loss
+    if loss.last < 0.5 and loss.lost - loss.last >= 1 and main.best - allowance * main.error < 1:
+        states.add(worsening)
     if len(run.training_losses) and level(longer.training_losses) > 2 * longer.training_losses.iloc[0]:
         states.add("diverged")
     return states
