@@ -4,7 +4,7 @@ The state predicts what training `HORIZON` times as long would do.
 """
 
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import cached_property
 from math import sqrt
 from typing import Literal, TypeAlias
@@ -27,16 +27,21 @@ _MAX_LOSS_GROWTH = 4.0  # relative to the lowest loss
 _CHANCE_MARGIN = 0.03  # of accuracy
 _DOMINANT_CLASS = 0.7  # with a larger majority class, a good model may be hardly more accurate than a constant
 _MIN_POINTS = 3  # to see a trend
-_MIN_FLAT_POINTS = 5  # to see that there is none
+MIN_FLAT_POINTS = 5  # to see that there is none, or to measure noise
+_MIN_FLOOR_POINTS = 50  # to see that strong noise hides none
 _RECENT_FRACTION = 0.4  # of the values
 
-# These thresholds are in tolerances. They were chosen on the tuning seeds of tests/benchmarks/diagnosis.py.
-_ACCURACY_RISE = 1.0
-_LOSS_RISE = 0.5
-_RISE_DESPITE_OVERFITTING = 3.0
-_STRAIGHT_RISE = 0.05
+# These thresholds were chosen on the tuning seeds of tests/benchmarks/diagnosis.py.
+_RISE_ERRORS = 2.5  # standard errors that make a rise significant
+_DECLINE_ERRORS = 3.0  # more, because the best of many values is partly luck
+_FLOOR_START = 0.25  # the fraction of the values within which a noisy curve must have reached its level
+# The others are in tolerances.
+_IMPROVING_GAIN = 1.5
+_GAIN_DESPITE_DECLINE = 3.0
+_STEADY_GAIN = 1.0  # a gain between this and the improving one does not decide
 _LINEAR_RISE = 0.1  # continued at the same speed, such a rise adds up to half a tolerance
-_OVERFITTING_DECLINE = 0.6
+_OVERFITTING_DECLINE = 0.2
+_DIVERGING_DECLINE = 4.0
 _STEADY_DECLINE = 1.0
 _STEADY_ERROR = 0.7
 
@@ -81,23 +86,34 @@ class Curve:
     @cached_property
     def smoothed_gains(self) -> Floats:
         """The mean of `gains` in each window. Entry i starts at value i."""
-        return np.convolve(self.gains, np.full(self.window, 1 / self.window), mode="valid")
+        return _block_means(self.gains, self.window)
 
     @cached_property
     def noise(self) -> float:
-        """The standard deviation of `gains` around a smooth curve, in the second half of the values."""
-        start = min(len(self.gains) // 2, len(self.gains) - _MIN_POINTS)
-        return float(np.sqrt(np.mean(np.diff(self.gains[start:], 2) ** 2) / 6))
+        """The standard deviation of the recent `gains` around a smooth curve."""
+        return self._scatter(1)
 
-    @property
+    @cached_property
     def error(self) -> float:
-        """The standard error of `smoothed_gains`."""
-        return self.noise / sqrt(self.window)
+        """The standard error of `smoothed_gains`.
+
+        Successive values are correlated, so it comes from the scatter of block means, not of single values.
+        """
+        block = max(1, self.window // 2)
+        return max(self._scatter(block), self.noise / sqrt(self.window))
+
+    def _scatter(self, block: int) -> float:
+        """Return the standard deviation of the means of `block` recent gains. Second differences remove the trend."""
+        if len(self.values) < MIN_FLAT_POINTS:
+            return 0.0
+        means = _block_means(self.gains[-self.window - self.recent_count :], block)
+        bends = means[2 * block :] - 2 * means[block:-block] + means[: -2 * block]
+        return float(np.sqrt(np.mean(bends**2) / 6))
 
     @property
     def decline(self) -> float:
         """How many tolerances the last values are worse than the best ones, beyond what noise explains."""
-        return float(self.smoothed_gains.max() - self.smoothed_gains[-1] - 2 * self.error)
+        return float(self.smoothed_gains.max() - self.smoothed_gains[-1] - _DECLINE_ERRORS * self.error)
 
     @property
     def recent_count(self) -> int:
@@ -110,23 +126,56 @@ class Curve:
         return float(self.smoothed_gains[-1] - self.smoothed_gains[-1 - self.recent_count])
 
     @property
+    def expected_gain(self) -> float:
+        """What a longer run would gain, in tolerances: as much as `rise`, unless the curve has flattened since."""
+        latest = float(self.smoothed_gains[-1] - self.smoothed_gains[-1 - self.window])
+        return min(self.rise, HORIZON * latest) if self.is_rising else 0.0
+
+    @property
+    def is_rising(self) -> bool:
+        """Whether `rise` is more than noise explains."""
+        return self.rise > _RISE_ERRORS * self.error
+
+    @property
     def is_straight(self) -> bool:
         """Whether the values improve at least half as fast as at first, as they do far from a minimum."""
         first, middle, last = (part.mean() for part in np.array_split(self.gains, 3))
-        return bool(last - middle > max((middle - first) / 2, self.noise, _STRAIGHT_RISE))
+        return bool(last - middle > (middle - first) / 2 > 0 and self.is_rising)
 
     @property
-    def is_steady(self) -> bool:
-        """Whether the last values are close enough to each other and to the best ones to show a small change."""
-        return self.error <= _STEADY_ERROR and self.decline <= _STEADY_DECLINE
+    def is_noisy(self) -> bool:
+        """Whether noise could hide a change of one tolerance."""
+        return self.error > _STEADY_ERROR
+
+    @property
+    def has_leveled_off(self) -> bool:
+        """Whether the curve is known to be flat: it is precise, or has stayed within its noise for most of the run."""
+        if self.decline > _STEADY_DECLINE or self.expected_gain > _STEADY_GAIN:
+            return False
+        count = len(self.values)
+        return not self.is_noisy or (count >= _MIN_FLOOR_POINTS and self._settled_index <= _FLOOR_START * count)
 
     @property
     def settled_round(self) -> int:
         """The first round from which the values are within one tolerance of the last ones, apart from noise."""
-        is_near = self.gains >= self.smoothed_gains[-1] - 1
-        stays_near = self.smoothed_gains >= self.smoothed_gains[-1] - 1
-        start = int(np.flatnonzero(~stays_near).max(initial=-1)) + 1
-        return int(self.rounds[start + int(is_near[start:].argmax())])
+        return int(self.rounds[self._settled_index])
+
+    @property
+    def _settled_index(self) -> int:
+        least = self.smoothed_gains[-1] - max(1, _DECLINE_ERRORS * self.error)
+        start = int(np.flatnonzero(self.smoothed_gains < least).max(initial=-1)) + 1
+        return start + int((self.gains[start:] >= least).argmax())
+
+    def until(self, round: int) -> "Curve | None":
+        """Return the part of the curve up to a round, or None if it is empty."""
+        count = int(np.searchsorted(self.rounds, round, side="right"))
+        return replace(self, rounds=self.rounds[:count], values=self.values[:count]) if count else None
+
+
+def _block_means(values: Floats, block: int) -> Floats:
+    """Return the mean of every `block` consecutive values."""
+    sums = np.cumsum(np.concatenate([[0.0], values - values[-1]]))
+    return np.asarray((sums[block:] - sums[:-block]) / block + values[-1])
 
 
 def finite_curve(name: str, rounds: npt.ArrayLike, values: npt.ArrayLike, *, is_accuracy: bool = False) -> Curve | None:
@@ -162,6 +211,13 @@ class LearningCurves:
             finite_curve("training loss", rounds + 1, training_losses),
         )
 
+    def until(self, round: int) -> "LearningCurves":
+        """Return the curves up to a round."""
+        accuracy, loss, training_loss = (
+            None if curve is None else curve.until(round) for curve in (self.accuracy, self.loss, self.training_loss)
+        )
+        return LearningCurves(accuracy, loss, training_loss, self.beats_trivial)
+
     @property
     def usable(self) -> list[Curve]:
         """The held-out curves that are long enough to show a trend, or else the training loss if it is."""
@@ -191,23 +247,20 @@ def find_state(curves: LearningCurves) -> tuple[State, Curve | None]:
         return "diverged", loss
     if not usable:
         return "too short to tell", None
-    overfitted = _overfitted_curve(curves)
+    declined = _declined_state(curves)
     for curve in usable:
-        least_rise = _ACCURACY_RISE if curve.is_accuracy else _LOSS_RISE
-        is_chance = len(curve.values) >= _MIN_FLAT_POINTS and curve.rise < curve.error
-        if curve.rise >= (_RISE_DESPITE_OVERFITTING if overfitted else least_rise) and not is_chance:
+        if curve.expected_gain >= (_GAIN_DESPITE_DECLINE if declined else _IMPROVING_GAIN):
             return "still improving", curve
-    if overfitted:
-        return "overfitting", overfitted
-    may_speed_up = curves.beats_trivial is False  # training often starts on a plateau
-    if usable[-1].is_straight and (may_speed_up or usable[-1].rise >= _LINEAR_RISE):
+    if declined:
+        return declined
+    if usable[-1].is_straight and usable[-1].rise >= _LINEAR_RISE:
         return "still improving", usable[-1]
-    if len(usable[0].values) < _MIN_FLAT_POINTS:
+    if len(usable[0].values) < MIN_FLAT_POINTS:
         return "too short to tell", None
     if not _has_learned(curves):
         return "not learning", usable[0]
     for curve in usable:
-        if not curve.is_steady:
+        if not curve.has_leveled_off:
             return "too short to tell", curve
     return "converged", max(usable, key=lambda curve: curve.settled_round)
 
@@ -224,16 +277,20 @@ def _diverged_loss(curves: LearningCurves) -> Curve | None:
     loss = curves.training_loss or curves.loss
     if loss is None or loss.values.min() < 0:
         return None
-    has_grown = min(loss.level, loss.values[-1]) > max(loss.values[0], _MAX_LOSS_GROWTH * loss.values.min())
+    lowest = _block_means(loss.values, loss.window).min()
+    has_grown = min(loss.level, loss.values[-1]) > max(loss.values[0], _MAX_LOSS_GROWTH * lowest)
     return loss if has_grown else None
 
 
-def _overfitted_curve(curves: LearningCurves) -> Curve | None:
-    """Return the held-out curve if it has become worse than it was, while the training loss has kept falling."""
+def _declined_state(curves: LearningCurves) -> tuple[State, Curve] | None:
+    """Return the state and the held-out curve if that has become worse: overfitting if the training loss fell."""
     held_out, training = curves.loss or curves.accuracy, curves.training_loss
-    if held_out is None or training is None or len(held_out.values) < _MIN_POINTS:
+    if held_out is None or len(held_out.values) < MIN_FLAT_POINTS:
         return None
-    best_round = held_out.rounds[held_out.smoothed_gains.argmax()]
-    start = min(int(np.searchsorted(training.rounds, best_round)), len(training.smoothed_gains) - 1)
-    has_fitted_more = training.smoothed_gains[-1] > training.smoothed_gains[start] + 1
-    return held_out if has_fitted_more and held_out.decline >= _OVERFITTING_DECLINE else None
+    if training is not None:
+        best_round = held_out.rounds[held_out.smoothed_gains.argmax()]
+        start = min(int(np.searchsorted(training.rounds, best_round)), len(training.smoothed_gains) - 1)
+        if training.smoothed_gains[-1] > training.smoothed_gains[start] + 1:
+            return ("overfitting", held_out) if held_out.decline >= _OVERFITTING_DECLINE else None
+    is_worsening = held_out.decline >= _DIVERGING_DECLINE and held_out.rise < -_STEADY_GAIN
+    return ("diverged", held_out) if is_worsening else None

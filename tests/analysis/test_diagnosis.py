@@ -47,6 +47,10 @@ def paste(monkeypatch, capsys, tmp_path):
         ({"lr": 1e-7}, "learning rate", "lr"),
         ({"model": "mlp:hidden=32-16", "lr": 30.0}, "learning rate", "lr"),
         ({}, "rounds", "rounds"),
+        ({"lr_schedule": "steps:every=5", "rounds": 20, "steps": 1}, "learning rate", "lr_schedule"),
+        ({"attack": "gaussian", "peers": 6, "rounds": 20}, "attackers", "robust"),
+        ({"attack": "gaussian", "peers": 6, "rounds": 20, "topology": "ring"}, "attackers", "robust"),
+        ({"topology": "graph:edges=0-1/2-3", "alpha": 0.1, "rounds": 10}, "disagreement", "topology"),
     ],
 )
 def test_suggested_command_raises_the_accuracy(settings, cause, changed, tmp_path, paste):
@@ -57,6 +61,60 @@ def test_suggested_command_raises_the_accuracy(settings, cause, changed, tmp_pat
     assert len(diagnosis.lines) <= 6
     assert diagnose(run) == diagnosis
     assert paste(diagnosis.limit.command)["accuracy"]["mean"] > run.summary["accuracy"]["mean"] + 0.03
+
+
+def diagnose_quadratic(**settings):
+    """Diagnose a problem with curvature 1, on which a step multiplies the distance to the optimum by 1 - lr."""
+    defaults = {"data": "quadratic", "peers": 4, "topology": "complete", "steps": 1, "batch_size": 100, "rounds": 20}
+    return diagnose(p2pfl.simulate(defaults | settings, workers=1))
+
+
+@pytest.mark.sampled(2)
+@pytest.mark.parametrize(
+    ("settings", "state", "change"),
+    [
+        ({"lr": 0.05, "lr_schedule": "steps:every=6,factor=.01"}, "not learning", {"lr_schedule": "constant"}),
+        ({"lr": 1e-5}, "not learning", {"lr": 0.1}),
+        ({"lr": 1e-9}, "not learning", {"lr": 0.1}),
+        ({"lr": 0.08, "lr_schedule": "cosine"}, "still improving", {"rounds": 60}),
+        ({"lr": 0.5, "lr_schedule": "cosine"}, "converged", None),
+        ({"lr": 0.5, "lr_schedule": "steps:every=10"}, "converged", None),
+        ({"lr": 0.3, "batch_size": 1}, "converged", {"lr_schedule": "cosine"}),
+    ],
+)
+def test_state_follows_from_the_schedule_and_the_known_optimum(settings, state, change):
+    diagnosis = diagnose_quadratic(**settings)
+    assert (diagnosis.state, diagnosis.limit and diagnosis.limit.settings) == (state, change)
+
+
+@pytest.mark.exhaustive
+def test_plateau_before_a_scheduled_step_has_not_converged():
+    settings = {"topology": "ring", "peers": 8, "lr": 0.5}  # the peers' drift shrinks with the learning rate
+    assert diagnose_quadratic(**settings).state == "converged"
+    before = diagnose_quadratic(**settings, lr_schedule="steps:every=25")
+    assert before.state == "too short to tell"
+    assert mentions(before.lines[0], "round 26")
+    assert diagnose_quadratic(**settings, lr_schedule="steps:every=25", rounds=60).score < before.score - 0.1
+
+
+@pytest.mark.exhaustive
+def test_custom_schedule_is_not_called_converged():
+    assert diagnose_quadratic(lr_schedule=lambda round: 1.0 if round < 3 else 1e-6).state == "too short to tell"
+
+
+@pytest.mark.exhaustive
+def test_private_run_that_gets_worse_keeps_its_privacy_and_lowers_its_rate(tmp_path, paste):
+    run = simulate(tmp_path / "run", noise=5.0, lr=3.0, batch_size=8, rounds=20)
+    limit = diagnose(run).limit
+    assert (limit.cause, list(limit.settings)) == ("privacy noise", ["lr"])
+    assert paste(limit.command)["loss"]["mean"] < run.summary["loss"]["mean"] / 2
+
+
+@pytest.mark.exhaustive
+def test_run_without_a_test_set_is_judged_on_all_training_data():
+    settings = {"model": "logistic", "peers": 4, "alpha": 0.1, "rounds": 100, "steps": 10}
+    run = p2pfl.simulate(settings, train=p2pfl.load_data("digits").train)
+    assert mentions(diagnose(run).lines[0], "training objective")
 
 
 @pytest.mark.exhaustive
@@ -120,8 +178,10 @@ def test_no_command_is_suggested_where_the_data_file_is_missing(tmp_path, monkey
 
 
 @pytest.mark.exhaustive
-@pytest.mark.parametrize("settings", [{"noise": 1.0, "lr": 0.1, "batch_size": 32}, {"attack": "sign-flip"}])
-def test_private_or_attacked_run_is_not_told_to_train_differently(settings, tmp_path):
+@pytest.mark.parametrize(
+    "settings", [{"noise": 1.0, "lr": 0.1, "batch_size": 32}, {"attack": "sign-flip", "robust": "median"}]
+)
+def test_private_or_defended_run_is_not_told_to_train_differently(settings, tmp_path):
     assert diagnose(simulate(tmp_path, **settings)).limit is None
 
 

@@ -134,7 +134,7 @@ def true_states(run: Run, longer: Run, constant: Run | None, *, is_strict: bool)
 
 
 def _leads(run: Run, other: Run, step: float) -> list[float]:
-    """Return by how many steps a run's best tenth is ahead of another run's end, in accuracy if it has one, and loss."""
+    """Return by how many steps a run's best tenth leads another run's end, in accuracy if it has one, and in loss."""
     count = max(1, len(run.losses) // 10)
     loss_lead = (level(other.losses) - run.losses.rolling(count).mean().min()) / step
     if not len(run.accuracies):

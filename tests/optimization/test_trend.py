@@ -2,6 +2,7 @@
 
 import numpy as np
 import pytest
+from scipy.signal import lfilter
 
 from p2pfl.optimization.trend import LearningCurves, beats_constant, find_state, finite_curve
 
@@ -54,6 +55,7 @@ def test_rising_test_loss_is_divergence_only_if_the_training_loss_rises_too():
     growing = 0.5 * 1.2**ROUNDS
     assert state_of(growing)[0] == "overfitting"
     assert state_of(growing, training_loss=growing)[0] == "diverged"
+    assert state_of(0.5 + 0.01 * ROUNDS, training_loss=np.full(40, 0.5))[0] == "diverged"
 
 
 @pytest.mark.parametrize(
@@ -73,6 +75,14 @@ def test_noise_on_a_plateau_is_rarely_called_progress_or_overfitting():
     noise = np.random.default_rng(0).normal(0, 0.004, (100, 40))
     states = [state_of(0.3 + np.exp(-ROUNDS / 3) + each)[0] for each in noise]
     assert states.count("converged") >= 90
+
+
+def test_correlated_noise_on_a_plateau_is_rarely_called_a_trend():
+    shocks = np.random.default_rng(0).normal(0, 0.04, (60, 300))
+    losses = 1 + 5 * 0.8 ** np.arange(300) + lfilter([1], [1, -0.85], shocks)  # each value keeps 85 % of the last noise
+    states = [find_state(LearningCurves(loss=finite_curve("loss", range(300), loss)))[0] for loss in losses]
+    assert states.count("converged") >= 48
+    assert states.count("converged") + states.count("too short to tell") >= 57
 
 
 def test_model_that_predicts_a_rare_class_beats_a_constant_by_its_loss_alone():

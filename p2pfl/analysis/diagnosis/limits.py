@@ -5,7 +5,7 @@ Each rule returns its candidates only if the data show its cause. `tests/benchma
 
 from collections import defaultdict
 from collections.abc import Iterator, Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from math import sqrt
 from typing import Literal, TypeAlias
 
@@ -13,10 +13,12 @@ import msgspec
 import numpy as np
 
 from p2pfl.analysis import measures
+from p2pfl.analysis.diagnosis.schedule import read_decay
 from p2pfl.analysis.diagnosis.state import Finding, describe_fluctuation, format_value, is_loop
-from p2pfl.analysis.loading.interface import Measured, is_simulated, peers_of
+from p2pfl.analysis.loading.interface import Measured, is_simulated, peers_of, schedule_of
 from p2pfl.errors import UsageError
 from p2pfl.events import Listening, ShareReceived
+from p2pfl.graphs.connectivity import disconnection_warning
 from p2pfl.optimization.named import make_optimizer, optimizer_default_lr
 from p2pfl.optimization.trend import HORIZON, Curve, LearningCurves
 from p2pfl.printable import format_names
@@ -27,7 +29,16 @@ from p2pfl.recipe.settings import SETTINGS
 from p2pfl.specs import is_function_reference, plugins
 from p2pfl.types import Setting
 
-Cause: TypeAlias = Literal["rounds", "disagreement", "learning rate", "overfitting", "participation", "network time"]
+Cause: TypeAlias = Literal[
+    "rounds",
+    "disagreement",
+    "learning rate",
+    "overfitting",
+    "participation",
+    "network time",
+    "attackers",
+    "privacy noise",
+]
 Promise: TypeAlias = Literal["score", "participation", "time"]
 
 _MIN_AVERAGE_GAIN = 2.0  # in tolerances, by which the average of all models must beat them
@@ -43,6 +54,8 @@ _MAX_COMPLETE_PEERS = 256  # a larger complete graph is too expensive for a test
 _SLOW_LOSS_FRACTION = 0.75  # of the first loss, which a slow run has not yet reached
 _STEADY_FRACTION = 0.9  # of the rounds, in which small steps lower the loss
 _PATIENCE = 10
+_MIN_MEDIAN_NEIGHBORS = 3
+_LATE_DECAY = 0.7  # with a higher mean factor, a schedule has hardly acted yet
 
 
 @dataclass(frozen=True)
@@ -102,9 +115,8 @@ class _Evidence:
 def find_limit(run: Measured, curves: LearningCurves, finding: Finding) -> Limit | None:
     """Return the most important limit of a run, without its command, or None if the data do not show one."""
     evidence = _Evidence(run, curves, finding)
-    # An attack or privacy noise explains a poor result, and a repeated private run would spend more of the budget.
     is_disturbed = run.recipe.attack or run.recipe.privacy is not None
-    rules = (_shortfall, _network_time) if is_disturbed else _RULES
+    rules = _RULES_IF_DISTURBED if is_disturbed else _RULES
     candidates = (limit for rule in rules for limit in rule(evidence))
     return next((limit for limit in candidates if evidence.allows(limit.settings)), None)
 
@@ -135,7 +147,9 @@ def _unstable_steps(evidence: _Evidence) -> Iterator[Limit]:
     lower = min(recipe.lr / 10, usual or recipe.lr)
     if evidence.finding.state == "diverged":
         is_high = usual is not None and recipe.lr > usual
-        if is_high or (recipe.compressor == "none" and recipe.algorithm in ("gossip", "fedavg", "alone", "pooled")):
+        is_plain = recipe.compressor == "none" and recipe.algorithm in ("gossip", "fedavg", "alone", "pooled")
+        shows_in_training = evidence.finding.shown_by in (None, evidence.curves.training_loss)
+        if is_high or (is_plain and shows_in_training):
             yield _change_lr(evidence, "The learning rate is too high: training made the loss grow.", lower)
     elif evidence.curves.beats_trivial is False and usual is not None and recipe.lr >= 5 * usual:
         text = f"The learning rate is too high: it is {recipe.lr / usual:.0f} times the usual one for this optimizer."
@@ -166,13 +180,62 @@ def _noisy_steps(evidence: _Evidence) -> Iterator[Limit]:
     if curve is None or curve is evidence.curves.training_loss or len(curve.values) < 10:
         return
     is_full_round = recipe.participation == 1 and not recipe.loss_rate and not recipe.stops_early
-    if curve.noise >= _MIN_NOISE and curve.rise < curve.noise and recipe.lr_schedule == "constant" and is_full_round:
-        is_known = evidence.finding.state == "too short to tell" and evidence.finding.shown_by is curve
+    if (
+        max(curve.noise, curve.error) >= _MIN_NOISE
+        and not curve.is_rising
+        and recipe.lr_schedule == "constant"
+        and is_full_round
+    ):
+        is_known = describe_fluctuation(curve) in evidence.finding.text
         text = "The learning rate is too high for the model to settle."
         text += "" if is_known else f" {describe_fluctuation(curve)}"
         if not is_loop(recipe):
             expectation = evidence.expect("With a learning rate that decays")
             yield Limit("learning rate", text, expectation, {"lr_schedule": "cosine"})
+
+
+def _decayed_steps(evidence: _Evidence) -> Iterator[Limit]:
+    recipe, rounds = evidence.recipe, evidence.run.outcome.rounds
+    if not evidence.finding.is_held_back or (decay := read_decay(recipe, rounds)) is None:
+        return
+    if evidence.finding.state == "still improving" and recipe.lr > (_usual_lr(recipe) or 0):
+        return  # the progress may be due to the decay of a high rate
+    text = (
+        f"The schedule has lowered the learning rate from {recipe.lr:g} to "
+        f"{recipe.lr * decay.next_factor:.2g} while the model was still improving."
+    )
+    change = "With a constant rate"
+    settings: dict[str, Setting] = {"lr_schedule": "constant"}
+    if decay.mean_factor > _LATE_DECAY:
+        settings["rounds"] = HORIZON * rounds
+        change += f" and {HORIZON * rounds} rounds"
+    yield Limit("learning rate", text, evidence.expect(change, evidence.finding.shown_by), settings)
+
+
+def _attackers(evidence: _Evidence) -> Iterator[Limit]:
+    """Yield a robust rule if nothing resists an attack, unless the run improves steadily despite it."""
+    recipe, curve = evidence.recipe, evidence.finding.shown_by
+    is_unharmed = evidence.finding.state == "still improving" and curve is not None and not curve.is_noisy
+    if not recipe.attack or recipe.robust != "mean" or is_unharmed:
+        return
+    text = f"Byzantine peers perform the attack {recipe.attack}, and the others average without a defense."
+    schedule = schedule_of(evidence.run)
+    has_few_neighbors = schedule is None or schedule.at(0).degrees.min() < _MIN_MEDIAN_NEIGHBORS
+    rule = "balance" if has_few_neighbors else "geometric-median"
+    yield Limit("attackers", text, evidence.expect("With a robust aggregation rule"), {"robust": rule})
+
+
+def _privacy_noise(evidence: _Evidence) -> Iterator[Limit]:
+    """Yield a lower rate if a private run gets worse. Less noise would help too, but would weaken the privacy."""
+    if evidence.recipe.privacy is not None and evidence.finding.state == "diverged":
+        text = "The privacy noise outweighs the gradients. It grows with the learning rate."
+        yield replace(_change_lr(evidence, text, evidence.recipe.lr / 3), cause="privacy noise")
+
+
+def _disconnection(evidence: _Evidence) -> Iterator[Limit]:
+    schedule = schedule_of(evidence.run)
+    if schedule is not None and disconnection_warning(schedule, schedule.period or evidence.run.outcome.rounds):
+        yield from _connect_all(evidence, "The topology is disconnected: some peers never receive the others' models.")
 
 
 def _shortfall(evidence: _Evidence) -> Iterator[Limit]:
@@ -203,19 +266,21 @@ def _disagreement(evidence: _Evidence) -> Iterator[Limit]:
     curve = evidence.score_curve
     average = outcome.other_model("average")
     name = "accuracy" if curve and curve.is_accuracy else "loss"
-    if curve is None or not curve.name.startswith("test ") or average is None:
+    if curve is None or not curve.name.startswith(("test ", "excess ")) or average is None:
         return
     if name not in average.scores or name not in outcome.scores or outcome.model is None or outcome.model.kind != "own":
         return
     if recipe.share or recipe.buffers == "local" or not recipe.averages_models:  # the models are meant to differ
         return
-    own, averaged = outcome.scores[name].mean, average.scores[name].mean
+    optimum = evidence.run.summary.get("optimum") or 0.0
+    own, averaged = outcome.scores[name].mean - optimum, max(average.scores[name].mean - optimum, 0.0)
     gain = (averaged - own) * curve.gain_per_unit
     if gain < _MIN_AVERAGE_GAIN or (curve in evidence.curves.usable and gain < curve.rise / 2):
         return
+    unit = "" if curve.is_accuracy else f"{curve.name} "
     text = (
-        f"The peers disagree. Their models reach {format_value(curve, own)}, but the average of those models reaches "
-        f"{format_value(curve, averaged)}."
+        f"The peers disagree. Their models reach {unit}{format_value(curve, own)}, but the average of those models "
+        f"reaches {format_value(curve, averaged)}."
     )
     yield from _connect_all(evidence, text)
     yield Limit("disagreement", text, evidence.expect("If they end with that average"), {"common_model": True})
@@ -321,7 +386,8 @@ def _overfitting(evidence: _Evidence) -> Iterator[Limit]:
 
 def _too_few_rounds(evidence: _Evidence) -> Iterator[Limit]:
     outcome, finding = evidence.run.outcome, evidence.finding
-    if finding.state != "still improving" or finding.shown_by is None or outcome.end == "failed":
+    can_improve = finding.state == "still improving" or finding.awaits_step
+    if not can_improve or finding.shown_by is None or outcome.end == "failed":
         return
     curve = finding.shown_by
     if is_loop(evidence.recipe):
@@ -338,6 +404,8 @@ _RULES = (
     _unstable_steps,
     _shortfall,
     _tiny_steps,
+    _disconnection,
+    _decayed_steps,
     _disagreement,
     _network_time,
     _overfitting,
@@ -345,3 +413,5 @@ _RULES = (
     _local_drift,
     _too_few_rounds,
 )
+# Attackers and privacy noise confound the evidence of the other rules.
+_RULES_IF_DISTURBED = (_shortfall, _tiny_steps, _attackers, _privacy_noise, _disconnection, _network_time)

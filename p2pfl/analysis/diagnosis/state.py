@@ -1,16 +1,29 @@
-"""Finds the state of a run from its tables and its outcome, and describes the evidence."""
+"""Finds the state of a run from its outcome, its recipe and its curves, and describes the evidence."""
 
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING
 
 import msgspec
 
+from p2pfl.analysis.diagnosis.schedule import Decay, has_custom_schedule, read_decay
 from p2pfl.analysis.loading.interface import Measured, is_simulated
 from p2pfl.analysis.loading.join import shared_scores_of
-from p2pfl.optimization.trend import Curve, Floats, LearningCurves, State, beats_constant, find_state, finite_curve
+from p2pfl.analysis.rates import Rate, predicted_rate
+from p2pfl.optimization.trend import (
+    LOSS_TOLERANCE,
+    MIN_FLAT_POINTS,
+    Curve,
+    Floats,
+    LearningCurves,
+    State,
+    beats_constant,
+    find_state,
+    finite_curve,
+)
 from p2pfl.printable import format_names, format_percent, pluralize
 from p2pfl.recipe.recipe import Recipe
 from p2pfl.telemetry.run_folder.outcome import Outcome, is_own_loop
+from p2pfl.telemetry.run_folder.tables import TRAIN_OBJECTIVE
 
 if TYPE_CHECKING:
     import pandas as pd
@@ -18,6 +31,10 @@ if TYPE_CHECKING:
 _REGULAR_FRACTION = 0.8  # of the most scores that any peer has
 _MAX_NAMED_PEERS = 12
 _VISIBLE_GAIN = 0.5  # in tolerances
+_HELD_BACK_GAIN = 3.0  # in tolerances, which a constant rate must promise for the schedule to be at fault
+_LOW_REACH = 0.5
+_HALVING_LR_SUM = 0.35  # ln(2) / 2: at curvature 1, such a sum of learning rates halves the excess loss
+_UNDENIABLE_ERRORS = 6.0  # a trend of this many standard errors counts even against the theory
 _STAGES = {"common": " before the final average", "fine-tuned": " before fine-tuning"}
 _COLUMNS = {"accuracy": "test_accuracy"}  # the names in metrics.csv, where they differ from those in `curves`
 
@@ -30,12 +47,16 @@ class Finding:
         text: The sentences that give both.
         converged_round: The round from which the scores no longer changed, if the run has converged.
         shown_by: The curve that shows the state, or None if the state follows from how the run ended.
+        is_held_back: Whether the model was improving until its schedule lowered the learning rate.
+        awaits_step: Whether the run has ended on a plateau before the first step of its schedule.
     """
 
     state: State
     text: str
     converged_round: int | None = None
     shown_by: Curve | None = None
+    is_held_back: bool = False
+    awaits_step: bool = False
 
 
 def is_loop(recipe: Recipe) -> bool:
@@ -61,17 +82,30 @@ def learning_curves(run: Measured, table: "pd.DataFrame") -> LearningCurves:
         found = finite_curve(name, table["rounds"], values, is_accuracy=column.endswith("accuracy"))
         return None if found is None else replace(found, name=name + _stage_suffix(run.outcome, column, found))
 
-    training_loss = curve("training loss", "train_loss")
-    if run.recipe.data.partition(":")[0] == "quadratic" and table["suboptimality"].notna().any():
-        excess = finite_curve("excess loss", table["rounds"], table["suboptimality"])
-        return LearningCurves(None, excess, training_loss, beats_trivial=True)  # the test loss is mostly a constant
+    if (optimum := run.summary.get("optimum")) is not None:  # a quadratic problem, whose loss is mostly that constant
+        excess = finite_curve("excess loss", table["rounds"], (table["test_loss"] - optimum).clip(lower=0))
+        return LearningCurves(loss=excess, beats_trivial=not _is_untrained(run, table))
     accuracy = curve("test accuracy", "accuracy") or curve("accuracy on own test data", "own_accuracy")
     loss = (
         curve("test loss", "test_loss")
         or curve("loss on own test data", "own_test_loss")
         or curve("validation loss", "validation_loss")
     )
-    return LearningCurves(accuracy, loss, training_loss, _beats_trivial(run))
+    curves = LearningCurves(accuracy, loss, None, _beats_trivial(run))
+    objective = None if curves.usable else curve("training objective", TRAIN_OBJECTIVE)
+    if objective is not None and len(objective.values) >= MIN_FLAT_POINTS:  # local batches hide the disagreement
+        return replace(curves, training_loss=objective)
+    return replace(curves, training_loss=curve("training loss", "train_loss"))
+
+
+def _is_untrained(run: Measured, table: "pd.DataFrame") -> bool:
+    """Return whether all steps together were too short to get halfway to a known optimum, and indeed did not."""
+    gaps, curvature = table["suboptimality"].dropna(), run.summary.get("curvature")
+    if gaps.empty or curvature is None:
+        return False
+    decay = read_decay(run.recipe, run.outcome.rounds)
+    lr_sum = run.recipe.lr * (decay.mean_factor if decay else 1) * table["steps"].iloc[-1]
+    return bool(lr_sum * curvature[1] < _HALVING_LR_SUM and gaps.iloc[-1] > gaps.iloc[0] / 2)
 
 
 def _scores_of_regulars(run: Measured, column: str) -> "pd.DataFrame | None":
@@ -118,7 +152,7 @@ def _beats_trivial(run: Measured) -> bool | None:
 
 
 def find_run_state(run: Measured, curves: LearningCurves) -> Finding:
-    """Return the state of a run's saved model. It is that of the curves, unless the end of the run decides."""
+    """Return the state of a run's saved model. It is that of the curves, unless the run's end or recipe decides."""
     outcome = run.outcome
     if outcome.end == "diverged":
         return Finding("diverged", f"Diverged: {_first_sentence(outcome.reason)}.")
@@ -126,26 +160,85 @@ def find_run_state(run: Measured, curves: LearningCurves) -> Finding:
     saved_round = outcome.rounds if outcome.model is None else outcome.model.round
     has_kept_best = run.recipe.stops_early and saved_round < outcome.rounds
     has_peaked = outcome.end == "converged" or (has_kept_best and state in ("overfitting", "diverged"))
-    if curves.beats_trivial is False and (has_peaked or state == "not learning"):
-        rounds = pluralize(outcome.rounds, "round")
-        text = f"Not learning. After {rounds}, the model is not clearly better than a constant prediction."
-        return Finding("not learning", text)
+    if has_peaked and curves.beats_trivial is False:
+        return _describe_state(run, curves, "not learning", None)
     if has_peaked:
         later = pluralize(outcome.rounds - saved_round, "more round")
         text = f"Converged at round {saved_round}. The peers' total validation loss did not improve in {later}."
         return Finding("converged", text, saved_round)
+    if curves.loss is not None and _has_reached_floor(run, curves.loss):
+        state, curve = "converged", curves.loss
+    finding = _describe_state(run, curves, state, curve)
+    if state == "converged" and has_custom_schedule(run.recipe):
+        text = f"Cannot tell. The scores hardly changed after round {finding.converged_round}"
+        return Finding("too short to tell", f"{text}, but your learning rate schedule may be the reason.")
+    decay = read_decay(run.recipe, outcome.rounds)
+    if decay is None or curve is None or state in ("diverged", "overfitting"):
+        return finding
+    return _correct_for_decay(finding, curves, decay)
+
+
+def _has_reached_floor(run: Measured, excess: Curve) -> bool:
+    """Return whether the theory shows that only noise and drift remain of a quadratic problem's excess loss.
+
+    Noise at such a floor is correlated over many rounds, so the curve alone would often show a trend.
+    """
+    if run.summary.get("optimum") is None or run.recipe.lr_schedule != "constant":
+        return False
+    if len(excess.values) < MIN_FLAT_POINTS or abs(excess.rise) > max(_VISIBLE_GAIN, _UNDENIABLE_ERRORS * excess.error):
+        return False
+    factor = predicted_rate(run, Rate("linear", value=0.0, first=1, last=2))  # the same in every round
+    if factor is None or factor >= 1:
+        return False
+    return bool(max(excess.values[0], excess.level) * factor**run.outcome.rounds <= LOSS_TOLERANCE * excess.level)
+
+
+def _correct_for_decay(finding: Finding, curves: LearningCurves, decay: Decay) -> Finding:
+    """Correct a finding for the schedule. A falling rate flattens any curve, so the earlier rounds decide."""
+    active = curves.until(decay.active_rounds)
+    active_state, curve = find_state(active)
+    if active_state == "still improving" and curve is not None:
+        constant_gain = max(each.expected_gain for each in active.usable)
+        is_fading = decay.reach < _LOW_REACH
+        is_held_back = is_fading and constant_gain >= _HELD_BACK_GAIN
+        change = _describe_curve(active_state, curve)
+        if constant_gain * decay.reach >= _VISIBLE_GAIN:
+            if finding.state == "still improving":
+                return replace(finding, is_held_back=is_held_back)
+            text = f"Still improving until the learning rate decayed. {change}"
+            return Finding("still improving", text, None, curve, is_held_back)
+        if is_held_back:
+            text = f"Not learning any more since the learning rate decayed. {change}"
+            return Finding("not learning", text, None, curve, is_held_back)
+        if is_fading and finding.state == "still improving":
+            return Finding("too short to tell", f"Cannot tell, because the learning rate has decayed. {change}")
+    if decay.first_step is not None and finding.state in ("converged", "too short to tell"):
+        text = f"Too short to tell. The schedule first lowers the learning rate in round {decay.first_step}."
+        return Finding("too short to tell", text, None, finding.shown_by, awaits_step=True)
+    return finding
+
+
+def _describe_state(run: Measured, curves: LearningCurves, state: State, curve: Curve | None) -> Finding:
+    rounds = pluralize(run.outcome.rounds, "round")
+    if state == "not learning" and curves.beats_trivial is False:
+        problem = "not clearly better than a constant prediction"
+        if run.summary.get("optimum") is not None:
+            problem = "still far from the known optimum"
+        return Finding(state, f"Not learning. After {rounds}, the model is {problem}.")
     if curve is None:
         return Finding(state, _describe_lack_of_scores(run, curves))
     if state == "converged":
         round = curve.settled_round
-        text = f"Converged at round {round} of {outcome.rounds}. The {curve.name} hardly changed after that."
-        return Finding(state, text, round, curve)
+        later = f"The {curve.name} hardly changed after that."
+        if curve.is_noisy:
+            later = f"After that, only noise remains. {describe_fluctuation(curve)}"
+        return Finding(state, f"Converged at round {round} of {run.outcome.rounds}. {later}", round, curve)
     if state == "not learning":  # the model may also have been good from the start
         level = format_value(curve, curve.level)
         text = f"Not learning anything new. The {curve.name} has been about {level} since round {curve.rounds[0]:.0f}."
         return Finding(state, text, None, curve)
-    text = f"{state.capitalize()} after {pluralize(outcome.rounds, 'round')}. {_describe_curve(state, curve)}"
-    return Finding(state, text, None, curve)
+    label = "Getting worse" if state == "diverged" else state.capitalize()
+    return Finding(state, f"{label} after {rounds}. {_describe_curve(state, curve)}", None, curve)
 
 
 def _describe_lack_of_scores(run: Measured, curves: LearningCurves) -> str:
