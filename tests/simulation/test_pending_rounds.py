@@ -19,6 +19,10 @@ from p2pfl.simulation.results.simulated_run import SimulatedRun
 TIMES = ["wall_time_s", "train_s", "mix_s"]
 CASES = [
     {},
+    {"evaluate_every": 1},
+    {"evaluate_every": 1, "model": "logistic", "optimizer": "sgd:weight_decay=0.1"},
+    {"evaluate_every": 1, "algorithm": "choco", "compressor": "top-k", "workers": 2},
+    {"evaluate_every": 2, "share": "0.*", "diagnostics": False},
     {"algorithm": "choco", "compressor": "top-k"},
     {"algorithm": "gradient-tracking", "dtype": "float64"},
     {"algorithm": "fedavg", "topology": "complete"},
@@ -47,7 +51,7 @@ def run(out: Path, **settings: Any) -> SimulatedRun:
     inputs = np.random.default_rng(0).normal(size=(200, 11)).astype(np.float32)
     data = inputs, (inputs[:, 0] > 0).astype(np.int64)
     defaults = {"peers": 9, "topology": "ring", "steps": 1, "batch_size": 2, "rounds": 25, "evaluate_every": 10}
-    return p2pfl.simulate(model=build_model, train=data, test=data, out=out, **defaults | settings)
+    return p2pfl.simulate(train=data, test=data, out=out, **{"model": build_model} | defaults | settings)
 
 
 def read_cells(path: Path) -> list[dict[str, Any]]:
@@ -99,9 +103,10 @@ def test_backend_for_small_models_equals_workers(tmp_path: Path, peers: int, top
 def test_stop_takes_effect_in_its_round_and_display_receives_every_round(tmp_path: Path) -> None:
     polls = count(1)
     shown: list[record.SimulationProgress] = []
-    result = run(tmp_path, stopped=lambda: next(polls) >= 14, progress=record.DisplayCallback(shown.append))
+    result = run(tmp_path, evaluate_every=2, stopped=lambda: next(polls) >= 14, progress=record.DisplayCallback(shown.append))
     assert [progress.round for progress in shown] == list(range(1, 15))
     assert [progress.loss for progress in shown] == result.rounds["train_loss"].tolist()
+    assert [progress.accuracy for progress in shown[1:]] == result.rounds["test_accuracy"].ffill()[1:].tolist()
 
 
 @pytest.mark.slow

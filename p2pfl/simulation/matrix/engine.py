@@ -28,6 +28,7 @@ from p2pfl.simulation.matrix.local_backend import SharedRun
 from p2pfl.simulation.matrix.pending_rounds import PendingRounds, are_models_small
 from p2pfl.simulation.matrix.rounds import (
     RoundLoop,
+    mixes_plainly,
     mixes_with_neighbors,
     needs_algorithm_state,
     steps_per_peer,
@@ -175,7 +176,7 @@ class MatrixEngine:
         pending = None
         if isinstance(recorder, SpanRecorder) and are_models_small(models):
             mask = None if shared.parameters.is_full_model else shared.parameters.mask
-            pending = PendingRounds(recorder, models, mask)
+            pending = PendingRounds(recorder, rows, run.mean, mask, keeps_unmixed=mixes_plainly(problem))
         loop = RoundLoop(problem, recorder, backend, layout, adapt, pending)
         result = loop.build_result(loop.run(begin.round))
         if plan.is_spawned:  # every result that the user keeps would otherwise keep a file descriptor open

@@ -18,15 +18,12 @@ from p2pfl.recipe.user_code.objects import collect_custom_functions
 from p2pfl.runtime.processes import can_train_in_fork
 from p2pfl.runtime.shared_memory import SharedArena
 from p2pfl.runtime.worker_pool import Task, TaskMethods, TaskResult, WorkerPool, serve_tasks
-from p2pfl.simulation.matrix.rounds import (
-    EvaluationMetrics,
-    MixReport,
-)
+from p2pfl.simulation.matrix.rounds import MixReport
 from p2pfl.simulation.matrix.rows import ModelRows
 from p2pfl.simulation.matrix.worker_plan import WorkerPlan
 from p2pfl.simulation.matrix.worker_tasks import WorkerTasks
 from p2pfl.simulation.mixing.row_mixing import columns_per_block, mean_and_spread, set_rows_to_average
-from p2pfl.simulation.setup.engine_interface import PeerFloats, StateTensors
+from p2pfl.simulation.setup.engine_interface import EvaluationMetrics, PeerFloats, StateTensors
 from p2pfl.simulation.setup.problem import Problem
 from p2pfl.simulation.setup.round_topologies import is_adaptive
 from p2pfl.simulation.state.learner_state import LearnerStateTable

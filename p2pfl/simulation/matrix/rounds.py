@@ -24,6 +24,7 @@ from p2pfl.simulation.matrix.pending_rounds import PendingRounds, RoundOutcome
 from p2pfl.simulation.matrix.rows import DivergedPeers
 from p2pfl.simulation.mixing.divergence_counts import DivergenceTracker
 from p2pfl.simulation.setup.engine_interface import (
+    EvaluationMetrics,
     ExchangeTraffic,
     FinalState,
     PeerCounts,
@@ -45,16 +46,6 @@ class MixReport(NamedTuple):
     seconds: PeerFloats
     share_bytes: PeerFloats
     diverged: Sequence[DivergedPeers]  # one entry for each part of the backend
-
-
-class EvaluationMetrics(NamedTuple):
-    """The test loss and accuracy of every peer and of the averaged model, with NaN for unavailable values."""
-
-    losses: PeerFloats
-    accuracies: PeerFloats
-    mean_loss: float
-    mean_accuracy: float
-    average: torch.Tensor  # [size]
 
 
 class RoundBackend(Protocol):
@@ -126,6 +117,11 @@ def mixes_with_neighbors(problem: Problem) -> bool:
     return (problem.recipe.averages_models or needs_algorithm_state(problem.recipe)) and problem.peers > 1
 
 
+def mixes_plainly(problem: Problem) -> bool:
+    """Return whether peers only average their models with their neighbors, which keeps the models from before."""
+    return mixes_with_neighbors(problem) and not needs_algorithm_state(problem.recipe)
+
+
 def steps_per_peer(problem: Problem) -> PeerCounts:
     """Return the number of local steps that each peer takes in a round with training."""
     return np.array([problem.steps(peer) for peer in range(problem.peers)], dtype=np.int64)
@@ -167,10 +163,9 @@ class RoundLoop:
         self._shared_bytes = shared.layout.framed_bytes
         self._slice_bytes = _slice_sizes(problem, layout)
         self._has_neighbors = mixes_with_neighbors(problem)
-        self._needs_algorithm_state = needs_algorithm_state(problem.recipe)
-        self._mixes = (
-            self._has_neighbors or self._needs_algorithm_state
-        )  # an algorithm updates even a single peer's model
+        # An algorithm updates even a single peer's model.
+        self._mixes = self._has_neighbors or needs_algorithm_state(problem.recipe)
+        self._mixes_plainly = mixes_plainly(problem)
         self._test_objective = _closed_form_test_loss(problem)
         self._divergence = DivergenceTracker(problem.names, recorder.warn)
 
@@ -215,10 +210,11 @@ class RoundLoop:
         outcome = self._train_and_exchange(round)
         is_last = self._recorder.stopped or round + 1 == recipe.rounds
         is_due = is_last or (round + 1) % recipe.evaluate_every == 0
-        if not is_due and self._pending is not None and self._pending.accepts(outcome):
-            self._pending.add(outcome, self._backend.vectors())
+        is_evaluated = is_due and self._problem.test is not None
+        if not is_last and self._pending is not None and self._pending.accepts(outcome):
+            self._pending.add(outcome, self._evaluate if is_evaluated else None)
         else:
-            report = self._measure(outcome, is_due)
+            report = self._measure(outcome, is_evaluated)
             self._flush()
             self._recorder.report(report)
         return is_last
@@ -245,17 +241,14 @@ class RoundLoop:
             traffic = traffic + exchange.traffic
         return RoundOutcome(round, start_time, steps, losses, train_s, distances, mix_s, traffic)
 
-    def _measure(self, outcome: RoundOutcome, is_due: bool) -> RoundReport:
+    def _measure(self, outcome: RoundOutcome, is_evaluated: bool) -> RoundReport:
         """Measure the models of the round that has just ended, and evaluate them if that is due."""
         backend = self._backend
         peers = self._problem.peers
         traffic = outcome.traffic
-        evaluated = is_due and self._problem.test is not None
-        distance_before = (
-            backend.distance_before_mixing() if evaluated and self._mixes and not self._needs_algorithm_state else None
-        )
+        distance_before = backend.distance_before_mixing() if is_evaluated and self._mixes_plainly else None
         consensus_distance, norm = backend.measure_consensus()
-        evaluation = self._evaluate() if evaluated else None
+        scores = self._evaluate().report_fields() if is_evaluated else {}
         return RoundReport(
             round=outcome.round,
             present=np.ones(peers, dtype=np.bool_),
@@ -274,18 +267,11 @@ class RoundLoop:
             wait_s=np.zeros(peers),
             mix_s=outcome.mix_s,
             simulated_time_s=np.full(peers, np.nan),
-            evaluated=evaluated,
-            test_loss=None if evaluation is None else evaluation.losses,
-            test_accuracy=None if evaluation is None else evaluation.accuracies,
-            mean_accuracy=None
-            if evaluation is None or np.isnan(evaluation.mean_accuracy)
-            else evaluation.mean_accuracy,
-            mean_loss=None if evaluation is None or np.isnan(evaluation.mean_loss) else evaluation.mean_loss,
-            average=None if evaluation is None else evaluation.average,
             distance_before=distance_before,
             models=backend.vectors,
             memory=backend.state_dict,
             training_losses=backend.training_losses,
+            **scores,
         )
 
     def _evaluate(self) -> EvaluationMetrics:

@@ -10,7 +10,7 @@ import numpy.typing as npt
 from p2pfl.averaging.mixing.divergence import may_have_diverged
 from p2pfl.simulation.matrix.local_backend import LocalBackend, SharedRun
 from p2pfl.simulation.matrix.pending_rounds import are_models_small
-from p2pfl.simulation.matrix.rounds import MixReport, mixes_with_neighbors
+from p2pfl.simulation.matrix.rounds import MixReport, mixes_plainly
 from p2pfl.simulation.matrix.rows import PlainRows, row_norms
 from p2pfl.simulation.matrix.worker_plan import WorkerPlan
 from p2pfl.simulation.mixing.row_mixing import sums_of_squares
@@ -21,8 +21,7 @@ _NORM_MARGIN = 1.01  # because the full check for divergence rounds its norms di
 
 def create_backend(run: SharedRun, plan: WorkerPlan, facts: dict[str, Any]) -> LocalBackend:
     """Return the fastest backend for a run on this machine."""
-    is_plain = isinstance(run.rows, PlainRows) and mixes_with_neighbors(run.problem)
-    if is_plain and plan.count == 1 and are_models_small(run.rows.models):
+    if mixes_plainly(run.problem) and plan.count == 1 and are_models_small(run.rows.models):
         return SmallModelBackend(run, plan, facts)
     return LocalBackend(run, plan, facts)
 

@@ -23,11 +23,18 @@ from p2pfl.errors import NetworkError
 from p2pfl.learning.learner import DEFAULT_RNG_LOCK
 from p2pfl.runtime.worker_pool import single_threaded
 from p2pfl.simulation.matrix.engine import MatrixEngine, choose_training_path, restore_learners
-from p2pfl.simulation.matrix.rounds import EvaluationMetrics, MixReport, RoundLoop, needs_algorithm_state
+from p2pfl.simulation.matrix.rounds import MixReport, RoundLoop, needs_algorithm_state
 from p2pfl.simulation.ray.cluster import connect_to_cluster, missing_ray_message
 from p2pfl.simulation.ray.shard import Shard, make_shard_spec
 from p2pfl.simulation.ray.subnetwork import ShardMembers, make_shard_topology, shard_members
-from p2pfl.simulation.setup.engine_interface import FinalState, InitialState, PeerFloats, Recorder, StateTensors
+from p2pfl.simulation.setup.engine_interface import (
+    EvaluationMetrics,
+    FinalState,
+    InitialState,
+    PeerFloats,
+    Recorder,
+    StateTensors,
+)
 from p2pfl.simulation.setup.problem import Problem
 from p2pfl.simulation.setup.round_topologies import with_round_topologies
 from p2pfl.simulation.state.learner_state import LearnerStateTable

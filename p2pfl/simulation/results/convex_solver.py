@@ -72,6 +72,10 @@ class RegressionObjective:
     def _one_hot(self) -> Tensor:
         return torch.cat([self.targets, 1 - self.targets], dim=1) if self.targets.shape[1] == 1 else self.targets
 
+    @cached_property
+    def _true_class_mask(self) -> Tensor:
+        return torch.zeros_like(self._one_hot).masked_fill_(self._one_hot > 0, -torch.inf)
+
     def outputs(self, x: Tensor) -> Tensor:
         """Return the outputs [samples, outputs]. They are stored by column, which halves the time of the next steps."""
         return (x.T @ self.inputs.T).T
@@ -138,10 +142,9 @@ class RegressionObjective:
         if not self.is_classification:
             return (outputs - self.targets).square().mean(dim=1)
         outputs = _class_logits(outputs)
-        margins = outputs - (outputs * self._one_hot).sum(dim=1, keepdim=True)  # 0 for the true class
-        max_margin = margins.amax(dim=1).clamp(min=0)
-        others = ((margins - max_margin[:, None]).exp() * (1 - self._one_hot)).sum(dim=1)
-        return torch.where(max_margin > 0, max_margin + torch.log(others + (-max_margin).exp()), torch.log1p(others))
+        others = (outputs + self._true_class_mask).logsumexp(dim=1)
+        margins = others - (outputs * self._one_hot).sum(dim=1)
+        return torch.logaddexp(margins, margins.new_zeros(()))  # unlike `log_softmax`, precise for a loss near 0
 
     def _gradient(self, x: Tensor, outputs: Tensor) -> Tensor:
         residuals = (
@@ -175,7 +178,7 @@ class RegressionObjective:
         """Return whether every sample is classified correctly, so that scaling up the weights drives the loss to 0."""
         outputs = _class_logits(outputs)
         true_logits = (outputs * self._one_hot).sum(dim=1)
-        return bool((outputs.masked_fill(self._one_hot > 0, -torch.inf).amax(dim=1) < true_logits).all())
+        return bool(((outputs + self._true_class_mask).amax(dim=1) < true_logits).all())
 
 
 class _Hessian:

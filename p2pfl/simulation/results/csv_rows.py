@@ -113,28 +113,53 @@ def span_peer_columns(span: RoundSpan, earlier_steps: PeerCounts) -> dict[str, C
         "train_s": span.train_s,
         "mix_s": span.mix_s,
     }
+    if span.evaluations:
+        columns["test_loss"], columns["test_accuracy"] = _span_scores(span)
     return {"wait_s": 0.0, **{name: _compact_column(cells.ravel()) for name, cells in columns.items()}}
 
 
 def span_round_columns(span: RoundSpan) -> dict[str, npt.NDArray[Any]]:
     """Return `round_metrics` for all rounds of a span as columns, with NaN for None and without the empty columns."""
-    losses = span.train_loss.mean(axis=1)
-    for index in np.flatnonzero(np.isnan(losses)):  # some peers have not trained
-        losses[index] = _aggregate(np.mean, span.train_loss[index])
     with np.errstate(all="ignore"):
         relative_distances = np.where(span.norm > 0, np.sqrt(span.consensus_distance) / span.norm, np.nan)
-    return {
+    columns = {
         "round": np.array(span.rounds),
         "peers": np.full(len(span.rounds), span.steps.shape[1]),
         "steps": span.steps.sum(axis=1),
         "wall_time_s": span.wall_s,
-        "train_loss": losses,
+        "train_loss": _aggregate_rows(np.mean, span.train_loss),
         "consensus_distance": span.consensus_distance,
         "relative_distance": relative_distances,
         "norm": span.norm,
         "bytes_sent": np.sum([traffic.sent for traffic in span.traffic], axis=1),
         "bytes_received": np.sum([traffic.received for traffic in span.traffic], axis=1),
     }
+    if not span.evaluations:
+        return columns
+    losses, accuracies = _span_scores(span)
+    evaluations = span.evaluations.items()
+    return columns | {
+        "test_loss": _aggregate_rows(np.mean, losses),
+        "test_accuracy": _aggregate_rows(np.mean, accuracies),
+        "worst_accuracy": _aggregate_rows(np.min, accuracies),
+        "mean_model_loss": span_column(span, {index: each.mean_loss for index, each in evaluations}),
+        "mean_model_accuracy": span_column(span, {index: each.mean_accuracy for index, each in evaluations}),
+        "distance_before_mixing": span.distance_before,
+    }
+
+
+def span_column(span: RoundSpan, values: Mapping[int, float | None]) -> npt.NDArray[np.float64]:
+    """Return a column with the given values at their indices in the span, and NaN elsewhere."""
+    return np.array([values.get(index) for index in range(len(span.rounds))], dtype=np.float64)
+
+
+def _span_scores(span: RoundSpan) -> tuple[npt.NDArray[np.float64], npt.NDArray[np.float64]]:
+    """Return the test losses and accuracies [rounds, peers], with NaN in rounds without an evaluation."""
+    losses, accuracies = np.full((2, *span.steps.shape), np.nan)
+    for index, evaluation in span.evaluations.items():
+        losses[index] = evaluation.losses
+        accuracies[index] = evaluation.accuracies
+    return losses, accuracies
 
 
 def columns_to_rows(
@@ -150,6 +175,15 @@ def format_round_row(cells: Mapping[str, int | float | None], header: Sequence[s
     """Return the values of a rounds.csv row in header order, without rounding `_FULL_PRECISION_COLUMNS`."""
     values = ((name, cells.get(name)) for name in header)
     return [repr(value) if name in _FULL_PRECISION_COLUMNS and value is not None else value for name, value in values]
+
+
+def format_round_columns(columns: Mapping[str, npt.NDArray[Any]], header: Sequence[str]) -> list[object]:
+    """Return `format_round_row` for several rounds, with one entry per column."""
+    texts = {
+        name: ["" if value != value else repr(value) for value in columns[name].tolist()]
+        for name in _FULL_PRECISION_COLUMNS & columns.keys()
+    }
+    return [texts.get(name, columns.get(name)) for name in header]
 
 
 def metrics_frame(
@@ -234,6 +268,14 @@ def _aggregate(reduce: Any, cells: npt.NDArray[Any] | None) -> float | None:
         return None
     valid = cells[~np.isnan(cells)]
     return _float_or_none(reduce(valid)) if len(valid) else None
+
+
+def _aggregate_rows(reduce: Any, table: npt.NDArray[np.float64]) -> npt.NDArray[np.float64]:
+    """Return `_aggregate` of each row, with NaN for None."""
+    values: npt.NDArray[np.float64] = reduce(table, axis=1)
+    for index in np.flatnonzero(np.isnan(values) & ~np.isnan(table).all(axis=1)):
+        values[index] = _aggregate(reduce, table[index])
+    return values
 
 
 def _relative_distance(squared_distance: float, norm: float) -> float | None:

@@ -2,6 +2,7 @@
 
 from dataclasses import replace
 from functools import cached_property
+from typing import NamedTuple
 
 import numpy as np
 import torch
@@ -18,6 +19,11 @@ from p2pfl.simulation.training.full_gradient import FullGradient
 _MAX_COST_FRACTION = 1 / 8  # maximum samples used to measure gradients, as a fraction of those processed in training
 _MIN_CURVE_POINTS = 32  # measurements of the suboptimality, which together cost less than finding the minimum
 _NEGLIGIBLE_COST = 5_000_000  # samples × parameters up to which a gradient takes about a millisecond
+
+
+class Optimality(NamedTuple):
+    suboptimality: float | None  # None if the minimum is unknown
+    gradient_norm: float
 
 
 class OptimalityMonitor:
@@ -69,28 +75,35 @@ class OptimalityMonitor:
         `is_stopping` indicates that the run was asked to stop after this round.
         """
         average = report.average
-        if average is not None:
-            report = replace(report, average=None)
-        elif self._problem.test is None and self._is_measurable and self._is_due(report, is_stopping):
+        if self._problem.test is None and self._is_measurable and self._is_due(report.round, is_stopping):
             average = _average_model(report)
-        if average is None or not self._is_measurable:
+        if average is None:
             return report
+        report = replace(report, average=None)
+        if (found := self.measure(report.round, average, is_stopping=is_stopping)) is None:
+            return report
+        if (exact := self._problem.objective) is not None and self._decay is not None:
+            report = replace(report, mean_loss=exact.lowest + float(exact.excess(average.cpu().double().numpy())))
+        return replace(report, suboptimality=found.suboptimality, gradient_norm=found.gradient_norm)
+
+    def measure(self, round: int, average: torch.Tensor, *, is_stopping: bool = False) -> Optimality | None:
+        """Return the metrics of the average model [size] of an evaluated round, or None if they are not due."""
+        if not self._is_measurable:
+            return None
         exact = self._problem.objective
         if exact is not None and self._decay is not None:
             x, regularized = average.cpu().double().numpy(), exact.with_decay(self._decay)
-            gap, gradient_norm = float(regularized.excess(x)), float(np.linalg.norm(regularized.gradient(x)))
-            mean_loss = exact.lowest + float(exact.excess(x))
-            return replace(report, mean_loss=mean_loss, suboptimality=gap, gradient_norm=gradient_norm)
+            return Optimality(float(regularized.excess(x)), float(np.linalg.norm(regularized.gradient(x))))
         if not self._is_prepared:
             self._prepare()
-        if not self._is_due(report, is_stopping):
-            return report
+        if not self._is_due(round, is_stopping):
+            return None
         if not isinstance(self._minimum, str):
             minimum, model = self._minimum
             gap, gradient = minimum.gap_and_gradient(model.weights(average))
-            return replace(report, suboptimality=gap, gradient_norm=float(gradient.norm()))
+            return Optimality(gap, float(gradient.norm()))
         assert self._gradient is not None
-        return replace(report, gradient_norm=self._gradient.norm(average, self._decay or 0.0))
+        return Optimality(None, self._gradient.norm(average, self._decay or 0.0))
 
     @cached_property
     def _decay(self) -> float | None:
@@ -112,10 +125,10 @@ class OptimalityMonitor:
             self._gradient = FullGradient(problem)
             self._interval_rounds *= _gradient_interval(problem, self._gradient.num_parameters)
 
-    def _is_due(self, report: RoundReport, is_stopping: bool) -> bool:
+    def _is_due(self, round: int, is_stopping: bool) -> bool:
         if not self._interval_rounds:
             return False
-        completed_rounds = report.round + 1
+        completed_rounds = round + 1
         return is_stopping or completed_rounds == self._rounds or completed_rounds % self._interval_rounds == 0
 
 

@@ -21,11 +21,13 @@ from p2pfl.simulation.results.csv_rows import (
     ColumnValues,
     columns_to_rows,
     format_edge_lines,
+    format_round_columns,
     format_round_row,
     objective_metrics,
     peer_metric_columns,
     prefix_with_round,
     round_metrics,
+    span_column,
     span_peer_columns,
     span_round_columns,
 )
@@ -273,7 +275,7 @@ class SimulationRecorder:
         if self._byzantine_mask is not None:
             report = _mask_byzantine_peers(report, self._byzantine_mask)
         start_time = time.monotonic()
-        if models is not None and self.objective.is_due(report):
+        if models is not None and self.objective.is_due(report.round):
             report = self.objective.add_to(report, models(), self.honest_peers(report))
         report = self.optimality.add_metrics(report, is_stopping=self._stop_requested)
         report = replace(report, models=None, memory=dict, training_losses=no_training_losses)
@@ -298,10 +300,6 @@ class SimulationRecorder:
             present = np.flatnonzero(report.present).tolist()
             if warning := self._snapshots.save_if_selected(report.round + 1, present, models, is_best):
                 self.warn(warning)
-        if self.rounds[-1]["test_loss"] is not None:
-            self._last_test_loss = self.rounds[-1]["test_loss"]
-        if self.rounds[-1]["test_accuracy"] is not None:
-            self._last_accuracy_row = self.rounds[-1]
         self._record_edges(report.round, report.arcs, report.share_bytes)
         if self._writer is not None and self._is_open:
             self._write_round(report, cells, self._writer)
@@ -316,26 +314,55 @@ class SimulationRecorder:
             return False
         if self._snapshots is not None and self._snapshots.is_selected(round + 1):
             return False
+        if (round + 1) % self.problem.recipe.evaluate_every == 0 and self._needs_evaluated_report(round):
+            return False
         return self._progress is None or isinstance(self._progress, DisplayCallback)
+
+    def _needs_evaluated_report(self, round: int) -> bool:
+        """Return whether an evaluation round has measurements that a `RoundSpan` does not provide for."""
+        problem = self.problem
+        if self.own or self.own_tests.columns or self._byzantine_mask is not None:
+            return True
+        return problem.test is None or problem.objective is not None or self.objective.is_due(round)
 
     def report_span(self, span: RoundSpan) -> None:
         count = len(span.rounds)
         cells = span_peer_columns(span, self.steps)
         columns = span_round_columns(span)
         self.steps += span.steps.sum(axis=0)
-        self.last = span.report_at(-1)
+        self.last = span.report_at(count - 1)
+        if span.evaluations:
+            columns |= self._record_evaluations(span)
         self.metrics.append((cells, np.tile(self._names, count)))
         self.rounds += columns_to_rows(columns, header=self.rounds[-1])
         for round, traffic in zip(span.rounds, span.traffic, strict=True):
             self._record_edges(round, traffic.arcs, traffic.share_bytes)
         if self._writer is not None and self._is_open:
             self._write_peer_rows(cells, self._quoted_names * count, self._writer)
-            self._writer.write_columns(ROUNDS_FILE, [columns.get(name) for name in self._header])
+            self._writer.write_columns(ROUNDS_FILE, format_round_columns(columns, self._header))
             self._writer[EDGES_FILE].write("".join([self._edge_lines(*edges) for edges in self.edges[-count:]]))
             self._writer.flush()
         if self._progress is not None:
             for round in span.rounds:
                 self._progress(self._progress_after(round + 1 - self.first_round))
+
+    def _record_evaluations(self, span: RoundSpan) -> dict[str, npt.NDArray[np.float64]]:
+        """Keep the report of a span's last evaluation, and return the span's columns of `Optimality`."""
+        start_time = time.monotonic()
+        found = {
+            index: optimality
+            for index, evaluation in span.evaluations.items()
+            if (optimality := self.optimality.measure(span.rounds[index], evaluation.average)) is not None
+        }
+        self._diagnostics_s += time.monotonic() - start_time
+        index = max(span.evaluations)
+        self.last_evaluated = replace(span.report_at(index), **(found[index]._asdict() if index in found else {}))
+        if index == len(span.rounds) - 1:
+            self.last = self.last_evaluated
+        return {
+            "suboptimality": span_column(span, {index: each.suboptimality for index, each in found.items()}),
+            "gradient_norm": span_column(span, {index: each.gradient_norm for index, each in found.items()}),
+        }
 
     def _record_edges(self, round: int, arcs: npt.NDArray[np.int64], share_bytes: int | PeerCounts) -> None:
         content = arcs.astype(np.int64, copy=False).tobytes()
@@ -506,6 +533,10 @@ class SimulationRecorder:
     def _progress_after(self, recorded_rounds: int) -> SimulationProgress:
         rounds = self.problem.recipe.rounds
         latest = self.rounds[recorded_rounds - 1]
+        if latest["test_loss"] is not None:
+            self._last_test_loss = latest["test_loss"]
+        if latest["test_accuracy"] is not None:
+            self._last_accuracy_row = latest
         evaluated = self._last_accuracy_row or latest
         elapsed = self.elapsed_s
         remaining_rounds = rounds - self.first_round - recorded_rounds

@@ -46,10 +46,10 @@ class ObjectiveMonitor:
         self._warn = warn
         self.note = ""
 
-    def is_due(self, report: RoundReport) -> bool:
+    def is_due(self, round: int) -> bool:
         """Return whether the objective is measured in a round."""
         recipe = self._problem.recipe
-        completed = report.round + 1
+        completed = round + 1
         if completed != recipe.rounds and completed % recipe.evaluate_every:
             return False
         return self.is_measurable and (completed == recipe.rounds or completed % self._interval_rounds == 0)

@@ -2,7 +2,7 @@
 
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import Any, Protocol, TypeAlias, runtime_checkable
+from typing import Any, NamedTuple, Protocol, TypeAlias, runtime_checkable
 
 import numpy as np
 import numpy.typing as npt
@@ -104,9 +104,30 @@ class ExchangeTraffic:
         return ExchangeTraffic(arcs, sizes, other.neighbors, self.sent + other.sent, self.received + other.received)
 
 
+class EvaluationMetrics(NamedTuple):
+    """The test loss and accuracy of every peer and of the averaged model, with NaN for unavailable values."""
+
+    losses: PeerFloats
+    accuracies: PeerFloats
+    mean_loss: float
+    mean_accuracy: float
+    average: torch.Tensor  # [size]
+
+    def report_fields(self) -> dict[str, Any]:
+        """Return the fields that the `RoundReport` of an evaluated round has in addition."""
+        return {
+            "evaluated": True,
+            "test_loss": self.losses,
+            "test_accuracy": self.accuracies,
+            "mean_loss": None if np.isnan(self.mean_loss) else self.mean_loss,
+            "mean_accuracy": None if np.isnan(self.mean_accuracy) else self.mean_accuracy,
+            "average": self.average,
+        }
+
+
 @dataclass(frozen=True)
 class RoundSpan:
-    """The metrics of consecutive rounds with all peers present, without evaluation or simulated time.
+    """The metrics of consecutive rounds with all peers present, without simulated time.
 
     Each field has one entry per round, with the meaning that it has in `RoundReport`.
     """
@@ -115,6 +136,8 @@ class RoundSpan:
     wall_s: npt.NDArray[np.float64]
     consensus_distance: npt.NDArray[np.float64]
     norm: npt.NDArray[np.float64]
+    distance_before: npt.NDArray[np.float64]  # NaN where it was not measured
+    evaluations: Mapping[int, EvaluationMetrics]  # only of the evaluated rounds, by their index in the span
     traffic: Sequence[ExchangeTraffic]
     steps: npt.NDArray[np.int64]  # [rounds, peers], like the following fields
     train_loss: npt.NDArray[np.float64]
@@ -126,6 +149,7 @@ class RoundSpan:
         """Return the report of one of the rounds."""
         traffic = self.traffic[index]
         peers = self.steps.shape[1]
+        evaluation = self.evaluations.get(index)
         return RoundReport(
             round=self.rounds[index],
             present=np.ones(peers, dtype=np.bool_),
@@ -144,6 +168,8 @@ class RoundSpan:
             wait_s=np.zeros(peers),
             mix_s=self.mix_s[index],
             simulated_time_s=np.full(peers, np.nan),
+            distance_before=None if np.isnan(self.distance_before[index]) else float(self.distance_before[index]),
+            **({} if evaluation is None else evaluation.report_fields()),
         )
 
 
@@ -198,7 +224,7 @@ class Recorder(Protocol):
 
 @runtime_checkable
 class SpanRecorder(Protocol):
-    """A `Recorder` that can also receive the rounds between two evaluations together."""
+    """A `Recorder` that can also receive several rounds together."""
 
     def can_defer(self, round: int) -> bool:
         """Return whether a round may be reported after later rounds have run, and without its models."""
