@@ -160,7 +160,7 @@ def test_run_resumed_from_checkpoint_is_reloaded(simulation_copy) -> None:
     _, cursor = feed.view.changes_since()
     truncate_simulation(simulation_copy, 2)
     with (simulation_copy / "metrics.csv").open("ab") as file:
-        file.write(b"".join(b"2,9,%d,1,0.1,,2.5,2.5,0.25,1,1,2,9,9,0.1,0,0.1\n" % peer for peer in range(4)))
+        file.write(b"".join(b"2,9,%d,1,0.1,,2.5,2.5,0.25,1,1,2,9,9,0.1,0,0.1,\n" % peer for peer in range(4)))
     feed.read()
     update, _ = feed.view.changes_since(cursor)
     assert update.whole
