@@ -29,7 +29,7 @@ _DOMINANT_CLASS = 0.7  # with a larger majority class, a good model may be hardl
 _MIN_POINTS = 3  # to see a trend
 MIN_FLAT_POINTS = 5  # to see that there is none, or to measure noise
 _MIN_FLOOR_POINTS = 50  # to see that strong noise hides none
-_RECENT_FRACTION = 0.4  # of the values
+RECENT_FRACTION = 0.4  # of the values
 
 # These thresholds were chosen on the tuning seeds of tests/benchmarks/diagnosis.py.
 _RISE_ERRORS = 2.5  # standard errors that make a rise significant
@@ -118,7 +118,7 @@ class Curve:
     @property
     def recent_count(self) -> int:
         """The number of values over which `rise` is measured."""
-        return max(1, round(_RECENT_FRACTION * len(self.values)))
+        return max(1, round(RECENT_FRACTION * len(self.values)))
 
     @property
     def rise(self) -> float:
@@ -129,7 +129,7 @@ class Curve:
     def expected_gain(self) -> float:
         """What a longer run would gain, in tolerances: as much as `rise`, unless the curve has flattened since."""
         latest = float(self.smoothed_gains[-1] - self.smoothed_gains[-1 - self.window])
-        return min(self.rise, HORIZON * latest) if self.is_rising else 0.0
+        return min(self.rise, latest * self.recent_count / self.window) if self.is_rising else 0.0
 
     @property
     def is_rising(self) -> bool:
@@ -162,9 +162,9 @@ class Curve:
 
     @property
     def _settled_index(self) -> int:
-        least = self.smoothed_gains[-1] - max(1, _DECLINE_ERRORS * self.error)
-        start = int(np.flatnonzero(self.smoothed_gains < least).max(initial=-1)) + 1
-        return start + int((self.gains[start:] >= least).argmax())
+        final, margin = self.smoothed_gains[-1], max(1, _DECLINE_ERRORS * self.error)
+        start = int(np.flatnonzero(np.abs(self.smoothed_gains - final) > margin).max(initial=-1)) + 1
+        return start + int((np.abs(self.gains[start:] - final) <= margin).argmax())
 
     def until(self, round: int) -> "Curve | None":
         """Return the part of the curve up to a round, or None if it is empty."""
@@ -225,6 +225,11 @@ class LearningCurves:
             if curves := [curve for curve in candidates if curve and len(curve.values) >= _MIN_POINTS]:
                 return curves
         return []
+
+    @property
+    def expected_gain(self) -> float:
+        """The highest `Curve.expected_gain` of the usable curves."""
+        return max((curve.expected_gain for curve in self.usable), default=0.0)
 
 
 def beats_constant(

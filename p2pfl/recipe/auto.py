@@ -260,7 +260,7 @@ def suggest_auto(settings: Mapping[str, Any], rounds: Sequence[RoundScores]) -> 
     """Return a hint if a finished run without `auto` has passed its best round or was still improving, or else ""."""
     from p2pfl.optimization.trend import LearningCurves, find_state  # lazy, since --help needs no NumPy
 
-    if settings.get("stop_after") or _is_private(settings):
+    if settings.get("stop_after") or settings.get("attack") or _is_private(settings):
         return ""
     model = str(settings.get("model", ""))
     advice = "Try --rounds auto" if is_function_reference(model) or model == "own" else "Try --model auto"

@@ -98,6 +98,36 @@ def test_plateau_before_a_scheduled_step_has_not_converged():
 
 
 @pytest.mark.exhaustive
+def test_floor_above_the_untrained_model_is_blamed_on_the_learning_rate():
+    settings = {"data": "quadratic:noise=5", "topology": "ring", "peers": 8, "batch_size": 1, "rounds": 40}
+    untrained = diagnose_quadratic(**settings, lr=1e-12).score
+    diagnosis = diagnose_quadratic(**settings, lr=0.5)
+    assert diagnosis.score > untrained
+    assert mentions(diagnosis.lines[0], "worse than the untrained model")
+    assert diagnose_quadratic(**settings, **diagnosis.limit.settings).score < untrained
+
+
+@pytest.mark.exhaustive
+def test_short_run_at_its_noise_floor_has_converged():
+    assert diagnose_quadratic(peers=8, lr=0.3, rounds=13, batch_size=32).state == "converged"
+
+
+@pytest.mark.exhaustive
+@pytest.mark.parametrize(("every", "last_lr"), [(20, None), (10, "0.01")])
+def test_schedule_is_blamed_only_for_the_steps_that_it_has_taken(every, last_lr, tmp_path):
+    settings = {"peers": 8, "topology": "ring", "alpha": 0.3, "steps": 5, "lr_schedule": f"steps:every={every}"}
+    run = simulate(tmp_path / "short", rounds=20, **settings)
+    longer = simulate(tmp_path / "longer", rounds=60, **settings)
+    assert longer.outcome.mean("accuracy") > run.outcome.mean("accuracy") + 0.005
+    diagnosis = diagnose(run)
+    assert diagnosis.state == "still improving"
+    if last_lr is None:
+        assert diagnosis.limit.cause == "rounds"
+    else:
+        assert mentions(diagnosis.limit.evidence, f"from 0.1 to {last_lr} ")
+
+
+@pytest.mark.exhaustive
 def test_custom_schedule_is_not_called_converged():
     assert diagnose_quadratic(lr_schedule=lambda round: 1.0 if round < 3 else 1e-6).state == "too short to tell"
 

@@ -91,3 +91,8 @@ def test_model_that_predicts_a_rare_class_beats_a_constant_by_its_loss_alone():
     assert beats_constant(0.95, 0.12, 0.95, None) is None
     assert beats_constant(0.11, 2.3, 0.1, None) is False
     assert beats_constant(None, 0.2, None, None) is None
+
+
+def test_loss_that_rises_to_its_level_has_not_settled_at_once():
+    loss = finite_curve("loss", range(1, 61), 1 - 0.5 * 0.8 ** np.arange(60))
+    assert loss.settled_round == 12  # the first value within 5 % of 1

@@ -103,7 +103,9 @@ def test_backend_for_small_models_equals_workers(tmp_path: Path, peers: int, top
 def test_stop_takes_effect_in_its_round_and_display_receives_every_round(tmp_path: Path) -> None:
     polls = count(1)
     shown: list[record.SimulationProgress] = []
-    result = run(tmp_path, evaluate_every=2, stopped=lambda: next(polls) >= 14, progress=record.DisplayCallback(shown.append))
+    result = run(
+        tmp_path, evaluate_every=2, stopped=lambda: next(polls) >= 14, progress=record.DisplayCallback(shown.append)
+    )
     assert [progress.round for progress in shown] == list(range(1, 15))
     assert [progress.loss for progress in shown] == result.rounds["train_loss"].tolist()
     assert [progress.accuracy for progress in shown[1:]] == result.rounds["test_accuracy"].ffill()[1:].tolist()

@@ -151,6 +151,9 @@ def _unstable_steps(evidence: _Evidence) -> Iterator[Limit]:
         shows_in_training = evidence.finding.shown_by in (None, evidence.curves.training_loss)
         if is_high or (is_plain and shows_in_training):
             yield _change_lr(evidence, "The learning rate is too high: training made the loss grow.", lower)
+    elif evidence.finding.is_worse_than_start:
+        text = "The learning rate is too high: noise and drift, which grow with it, outweigh the progress."
+        yield _change_lr(evidence, text, lower)
     elif evidence.curves.beats_trivial is False and usual is not None and recipe.lr >= 5 * usual:
         text = f"The learning rate is too high: it is {recipe.lr / usual:.0f} times the usual one for this optimizer."
         if (loss := evidence.curves.training_loss) and loss.values.max() > 10 * loss.level > 0:
@@ -202,7 +205,7 @@ def _decayed_steps(evidence: _Evidence) -> Iterator[Limit]:
         return  # the progress may be due to the decay of a high rate
     text = (
         f"The schedule has lowered the learning rate from {recipe.lr:g} to "
-        f"{recipe.lr * decay.next_factor:.2g} while the model was still improving."
+        f"{recipe.lr * decay.last_factor:.2g} while the model was still improving."
     )
     change = "With a constant rate"
     settings: dict[str, Setting] = {"lr_schedule": "constant"}

@@ -1,5 +1,6 @@
 """Finds the state of a run from its outcome, its recipe and its curves, and describes the evidence."""
 
+import math
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING
 
@@ -8,9 +9,8 @@ import msgspec
 from p2pfl.analysis.diagnosis.schedule import Decay, has_custom_schedule, read_decay
 from p2pfl.analysis.loading.interface import Measured, is_simulated
 from p2pfl.analysis.loading.join import shared_scores_of
-from p2pfl.analysis.rates import Rate, predicted_rate
+from p2pfl.analysis.rates import Rate, global_objective, predicted_rate
 from p2pfl.optimization.trend import (
-    LOSS_TOLERANCE,
     MIN_FLAT_POINTS,
     Curve,
     Floats,
@@ -34,7 +34,7 @@ _VISIBLE_GAIN = 0.5  # in tolerances
 _HELD_BACK_GAIN = 3.0  # in tolerances, which a constant rate must promise for the schedule to be at fault
 _LOW_REACH = 0.5
 _HALVING_LR_SUM = 0.35  # ln(2) / 2: at curvature 1, such a sum of learning rates halves the excess loss
-_UNDENIABLE_ERRORS = 6.0  # a trend of this many standard errors counts even against the theory
+_UNDENIABLE_ERRORS = 6.0  # a worsening by this many standard errors counts even against the theory
 _STAGES = {"common": " before the final average", "fine-tuned": " before fine-tuning"}
 _COLUMNS = {"accuracy": "test_accuracy"}  # the names in metrics.csv, where they differ from those in `curves`
 
@@ -49,6 +49,7 @@ class Finding:
         shown_by: The curve that shows the state, or None if the state follows from how the run ended.
         is_held_back: Whether the model was improving until its schedule lowered the learning rate.
         awaits_step: Whether the run has ended on a plateau before the first step of its schedule.
+        is_worse_than_start: Whether the models have settled farther from a known optimum than they began.
     """
 
     state: State
@@ -57,6 +58,7 @@ class Finding:
     shown_by: Curve | None = None
     is_held_back: bool = False
     awaits_step: bool = False
+    is_worse_than_start: bool = False
 
 
 def is_loop(recipe: Recipe) -> bool:
@@ -169,6 +171,9 @@ def find_run_state(run: Measured, curves: LearningCurves) -> Finding:
     if curves.loss is not None and _has_reached_floor(run, curves.loss):
         state, curve = "converged", curves.loss
     finding = _describe_state(run, curves, state, curve)
+    if state == "converged" and curve is not None and curve.level > (start := _initial_excess(run)):
+        text = f"{finding.text} That is worse than the untrained model, with {format_value(curve, start)}."
+        return replace(finding, text=text, is_worse_than_start=True)
     if state == "converged" and has_custom_schedule(run.recipe):
         text = f"Cannot tell. The scores hardly changed after round {finding.converged_round}"
         return Finding("too short to tell", f"{text}, but your learning rate schedule may be the reason.")
@@ -178,40 +183,50 @@ def find_run_state(run: Measured, curves: LearningCurves) -> Finding:
     return _correct_for_decay(finding, curves, decay)
 
 
+def _initial_excess(run: Measured) -> float:
+    """Return the excess loss of a quadratic problem before training, or infinity if it is unknown."""
+    is_known = run.summary.get("optimum") is not None and run.recipe.model == "point"  # which starts at the origin
+    objective = global_objective(run) if is_known else None
+    return math.inf if objective is None else float(objective.excess(0 * objective.optimum))
+
+
 def _has_reached_floor(run: Measured, excess: Curve) -> bool:
     """Return whether the theory shows that only noise and drift remain of a quadratic problem's excess loss.
 
-    Noise at such a floor is correlated over many rounds, so the curve alone would often show a trend.
+    Noise at such a floor is correlated over many rounds, so the curve alone would often show a trend. Noise and drift
+    only build up, so a curve that has fallen cannot contradict the theory.
     """
     if run.summary.get("optimum") is None or run.recipe.lr_schedule != "constant":
         return False
-    if len(excess.values) < MIN_FLAT_POINTS or abs(excess.rise) > max(_VISIBLE_GAIN, _UNDENIABLE_ERRORS * excess.error):
+    if len(excess.values) < MIN_FLAT_POINTS or -excess.rise > max(_VISIBLE_GAIN, _UNDENIABLE_ERRORS * excess.error):
         return False
     factor = predicted_rate(run, Rate("linear", value=0.0, first=1, last=2))  # the same in every round
     if factor is None or factor >= 1:
         return False
-    return bool(max(excess.values[0], excess.level) * factor**run.outcome.rounds <= LOSS_TOLERANCE * excess.level)
+    remaining = max(excess.values[0], excess.level) * factor**run.outcome.rounds
+    return bool(remaining * abs(excess.gain_per_unit) <= 1)
 
 
 def _correct_for_decay(finding: Finding, curves: LearningCurves, decay: Decay) -> Finding:
     """Correct a finding for the schedule. A falling rate flattens any curve, so the earlier rounds decide."""
     active = curves.until(decay.active_rounds)
     active_state, curve = find_state(active)
-    if active_state == "still improving" and curve is not None:
-        constant_gain = max(each.expected_gain for each in active.usable)
-        is_fading = decay.reach < _LOW_REACH
-        is_held_back = is_fading and constant_gain >= _HELD_BACK_GAIN
-        change = _describe_curve(active_state, curve)
-        if constant_gain * decay.reach >= _VISIBLE_GAIN:
-            if finding.state == "still improving":
-                return replace(finding, is_held_back=is_held_back)
-            text = f"Still improving until the learning rate decayed. {change}"
-            return Finding("still improving", text, None, curve, is_held_back)
-        if is_held_back:
-            text = f"Not learning any more since the learning rate decayed. {change}"
-            return Finding("not learning", text, None, curve, is_held_back)
-        if is_fading and finding.state == "still improving":
-            return Finding("too short to tell", f"Cannot tell, because the learning rate has decayed. {change}")
+    constant_gain = active.expected_gain if active_state == "still improving" else 0.0
+    is_fading = decay.reach < _LOW_REACH
+    has_far_to_go = constant_gain >= _HELD_BACK_GAIN or (constant_gain > 0 and active.usable[-1].is_straight)
+    is_held_back = is_fading and has_far_to_go and decay.last_factor < 1
+    if finding.state == "still improving" and curves.expected_gain * decay.pace >= _VISIBLE_GAIN:
+        return replace(finding, is_held_back=is_held_back)
+    if curve is not None and constant_gain * decay.reach >= _VISIBLE_GAIN:
+        text = f"Still improving until the learning rate decayed. {_describe_curve(active_state, curve)}"
+        return Finding("still improving", text, None, curve, is_held_back)
+    if curve is not None and is_held_back:
+        earlier = _describe_curve(active_state, curve).removeprefix("The ")
+        text = f"Hardly learning any more, because the learning rate has decayed. Before that, the {earlier}"
+        return Finding("not learning", text, None, curve, is_held_back)
+    if is_fading and finding.state == "still improving" and finding.shown_by is not None:
+        change = _describe_curve(finding.state, finding.shown_by)
+        return Finding("too short to tell", f"Cannot tell, because the learning rate has decayed. {change}")
     if decay.first_step is not None and finding.state in ("converged", "too short to tell"):
         text = f"Too short to tell. The schedule first lowers the learning rate in round {decay.first_step}."
         return Finding("too short to tell", text, None, finding.shown_by, awaits_step=True)
