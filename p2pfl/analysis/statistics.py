@@ -144,6 +144,11 @@ def _as_mappings(*results: "Mapping[Any, float] | pd.Series[float]") -> list[Map
                 f"cannot pair the results because an index contains {index[index.duplicated()][0]} more than once. "
                 "Select one round and configuration, and average the repetitions of each seed."
             )
+    if len(indexes) == 2 and not any(indexes[0].names) and indexes[0].intersection(indexes[1]).empty:
+        raise UsageError(
+            "cannot pair the results because their indexes have no value in common. Index both by the seed, for "
+            'example with set_index("seed").'
+        )
     names = [list(index.names) for index in indexes if any(index.names)]
     if names and names[0] != names[-1]:
         raise UsageError(

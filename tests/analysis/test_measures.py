@@ -340,6 +340,8 @@ def test_paired_test_matches_series_by_index() -> None:
         paired(a, b.rename({0: 2}))
     with pytest.raises(UsageError, match=naming("seed", "round")):
         paired(a, b.rename_axis("round"))
+    with pytest.raises(UsageError, match=naming("set_index")):  # two selections of the rows of one table
+        paired(b.iloc[:2], b.iloc[2:])
 
 
 def test_paired_test_needs_more_than_one_seed() -> None:
