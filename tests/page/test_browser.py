@@ -155,6 +155,21 @@ def test_sweep_names_a_best_setting_only_if_its_models_are_better(
 
 
 @pytest.mark.exhaustive
+def test_sweep_names_no_setting_best_for_its_surviving_runs(browser: "Browser") -> None:
+    class DivergingSite(HostileSite):
+        def sweep(self, id: str) -> Mapping[str, Any]:
+            results = [(0.01, 0.9), (0.01, 0.9), (0.1, 0.5), (0.1, 0.6), (3, 0.4), (3, None)]
+            runs = [{"id": "", "state": "finished", "settings": {"lr": lr}, "loss": loss} for lr, loss in results]
+            return {"title": id, "done": 6, "total": 6, "runs": runs, **describe_metric("mae", QUANTITIES["mae"])}
+
+    with serve_page(DivergingSite("")) as address, open_tab(browser) as page:
+        page.goto(address + "#sweeps/sweep")
+        text = page.locator(".meaning").inner_text()
+        assert "best setting is 0.1," in text
+        assert "mean of 2 seeds" in text
+
+
+@pytest.mark.exhaustive
 def test_controls_are_keyboard_accessible_and_labeled(browser: "Browser") -> None:
     with serve_page(SingleRunSite(demo_view())) as address, open_tab(browser, viewport=PHONE_VIEWPORT) as page:
         page.goto(address)

@@ -69,9 +69,10 @@ function groupBy(items, keyOf) {
 }
 
 /**
- * Group the runs that differ only in their seeds, as [{label, runs, seeds, failed, last, rounding, curve}], best first.
+ * Group the runs that differ only in their seeds, best first.
  *
- * `curve` is the mean of `seeds` runs. It omits the `failed` runs, and runs that have not reported a metric yet.
+ * A group is {label, runs, seeds, failed, isIntact, last, rounding, curve}. `last` is the mean of `seeds` runs. It
+ * omits the `failed` runs, and runs without a value. A group is intact unless a run has ended without a value.
  */
 function groupRunsBySettings(runs, { key, sign, canRank }) {
   const labelOf = (run) => {
@@ -83,9 +84,12 @@ function groupRunsBySettings(runs, { key, sign, canRank }) {
     const curves = groupRuns.filter((run) => !run.error && run.curve?.length).map((run) => run.curve);
     const failed = groupRuns.filter((run) => run.error).length;
     const curve = meanCurve(curves);
-    const last = finalMean(groupRuns, key) ?? [...curve.values()].at(-1) ?? null;
+    const scored = groupRuns.filter((run) => run.state !== "finished" || run[key] != null);
+    const counted = scored.filter((run) => !run.error && (run.curve?.length || run[key] != null));
+    const isIntact = !failed && scored.length === groupRuns.length;
+    const last = counted.length ? (finalMean(scored, key) ?? [...curve.values()].at(-1) ?? null) : null;
     const rounding = Math.max(...groupRuns.map((run) => run.rounding ?? 0));
-    return { label, runs: groupRuns, seeds: curves.length, failed, curve, last, rounding };
+    return { label, runs: groupRuns, seeds: counted.length, failed, isIntact, curve, last, rounding };
   });
   const rank = ({ last }) => (last === null ? Infinity : -sign * last);
   return canRank ? groups.sort((a, b) => rank(a) - rank(b)) : groups;
@@ -118,16 +122,24 @@ function summarizeSweep(groups, { name, format, unranked }, isComplete) {
   const measured = groups.filter(({ last }) => last !== null);
   if (!measured.length) return "No run has finished with any metrics.";
   const mean = (group) => format(group.last) + (group.runs.length > 1 ? ` (mean of ${sampleSize(group)})` : "");
-  const [best, worst] = [measured[0], measured.at(-1)];
-  if (best === worst) return `The final mean ${name}${groups.length > 1 ? ` of ${best.label}` : ""} is ${mean(best)}.`;
+  const best = measured.find(({ isIntact }) => isIntact) ?? measured[0]; // as in `eligible_groups` of the analysis
+  if (measured.length === 1) {
+    return `The final mean ${name}${groups.length > 1 ? ` of ${best.label}` : ""} is ${mean(best)}.`;
+  }
   if (unranked) return `No setting is best, because ${unranked}.`;
-  const tied = measured.filter((group) => Math.abs(group.last - best.last) <= Math.max(group.rounding, best.rounding));
+  const isTied = (group) => Math.abs(group.last - best.last) <= Math.max(group.rounding, best.rounding);
+  const tied = measured.filter((group) => isTied(group) && group.isIntact === best.isIntact);
   const result = `with ${/^[aeiou]/.test(name) ? "an" : "a"} ${name} of ${mean(best)}`;
   const subject = isComplete ? "The" : "Among the runs with a result, the";
   if (tied.length === measured.length) return `${subject} settings all tie, ${result}.`;
   const leaders = tied.map(({ label }) => label).join(" and ");
   const verb = tied.length > 1 ? "settings are" : "setting is";
-  return `${subject} best ${verb} ${leaders}, ${result}. The worst is ${worst.label}, with ${mean(worst)}.`;
+  const [first, worst] = [measured[0], measured.at(-1)];
+  const remark =
+    first === best
+      ? `The worst is ${worst.label}, with ${mean(worst)}.`
+      : `${first.label} has ${mean(first)}, but does not count because some of its runs have no result.`;
+  return `${subject} best ${verb} ${leaders}, ${result}. ${remark}`;
 }
 
 function summarizeOwn(groups, { format, sign }, isComplete) {
