@@ -1,13 +1,14 @@
 """Selects the best value of one setting, usually the learning rate, for each group of runs in a study."""
 
 import math
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from dataclasses import dataclass
 from typing import Any
 
 import numpy as np
 
-from p2pfl.analysis.group import RunGroup
+from p2pfl.analysis.group import RunGroup, eligible_groups
+from p2pfl.analysis.ranking import explain_no_ranking
 from p2pfl.analysis.settings.numeric_settings import parse_numeric_setting
 from p2pfl.telemetry.run_folder.quantities import Quantity, quantity_of
 
@@ -45,8 +46,12 @@ class BestValueSelection:
         return summary, f"The best {self.setting} may lie outside the range of values tried: {'; '.join(self.at_edge)}"
 
 
-def selection_metric(groups: Sequence[RunGroup], ranking: str) -> str:
-    """Return the metric for selecting the best value: a validation score if all runs have one, else the result."""
+def selection_metric(rivals: Collection[Sequence[RunGroup]], ranking: str) -> str:
+    """Return the metric for selecting the best value: a validation score if all runs have one, else the result.
+
+    Args:
+        rivals: For each selection, the groups among which it is made.
+    """
     if ranking.startswith("own_"):
         preferred = ["own_validation_accuracy", "own_accuracy", "own_validation_loss"]
     elif ranking == "excess_loss":
@@ -54,18 +59,15 @@ def selection_metric(groups: Sequence[RunGroup], ranking: str) -> str:
     else:
         preferred = ["validation_accuracy", "accuracy", "validation_loss", "test_loss"]
     for column in preferred:
-        if all(len(group.final_values(column)) == len(group.runs) for group in groups):
+        is_measured = all(len(group.final_values(column)) == len(group.runs) for groups in rivals for group in groups)
+        if is_measured and not any(explain_no_ranking(groups, column) for groups in rivals):
             return column
     return ranking
 
 
 def select_best_group(candidates: Sequence[RunGroup], metric: str, quantity: Quantity) -> RunGroup:
-    """Return the group with the best final value of the metric `metric`, averaged over the common seeds.
-
-    Groups with a failed run are considered only if every group has one, because their surviving runs are a biased
-    sample.
-    """
-    eligible = [group for group in candidates if not group.failed] or list(candidates)
+    """Return the eligible group with the best final value of a metric, averaged over the common seeds."""
+    eligible = eligible_groups(candidates, metric)
     common_seeds = set.intersection(*(set(group.runs) for group in eligible))
 
     def score(group: RunGroup) -> float:

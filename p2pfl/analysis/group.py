@@ -168,6 +168,16 @@ class RunGroup:
         return list(predictions.values())
 
 
+def eligible_groups(groups: Sequence[RunGroup], metric: str) -> list[RunGroup]:
+    """Return the groups that may be called best: those that have lost no run, or else all.
+
+    A run is lost if it failed or has no final value of the metric, as after an overflow. The other runs of its group
+    are then a biased sample.
+    """
+    intact = [group for group in groups if not group.failed and len(group.final_values(metric)) == len(group.runs)]
+    return intact or list(groups)
+
+
 def describe_sample_sizes(groups: Sequence[RunGroup]) -> str:
     """Return the caption text for the number of runs per group, such as "3 seeds" or "1 to 3 runs"."""
     drawn = [group for group in groups if group.runs] or groups

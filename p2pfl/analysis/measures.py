@@ -243,6 +243,8 @@ def final_values(run: Measured, curve: "pd.DataFrame") -> dict[str, float]:
         for name, value in curve.ffill().iloc[-1].items()
         if name in QUANTITIES or (name in custom and has_last_models) or name in PRIVACY_BUDGET
     }
+    if is_simulated(run):  # its outcome has these scores, unless they are not finite
+        values |= dict.fromkeys(name for name in (*custom, "mae") if name not in PRIVACY_BUDGET)
     distances = curve["consensus_distance"]
     values["consensus_distance_settled"] = 0.0 if models_are_identical(curve) else steady_state_mean(distances)
     accuracies = final_accuracy(run)

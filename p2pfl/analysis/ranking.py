@@ -1,16 +1,20 @@
 """Chooses the metric by which groups of runs are ranked, and scores the groups by it."""
 
 import math
-from collections.abc import Iterable, Sequence
+from collections.abc import Sequence
 from dataclasses import replace
+from functools import partial
+from typing import Any
 
 from msgspec.structs import asdict
 
 from p2pfl.analysis.group import RunGroup, nan_mean
+from p2pfl.analysis.loading.interface import Measured
 from p2pfl.errors import UsageError
 from p2pfl.specs import did_you_mean_suffix
 from p2pfl.telemetry.run_folder.quantities import (
     QUANTITIES,
+    RANKING_METRICS,
     Quantity,
     choose_ranking_metric,
     explain_unranked,
@@ -18,7 +22,6 @@ from p2pfl.telemetry.run_folder.quantities import (
 )
 
 _DIRECTIONS = {"max": True, "min": False}  # whether a higher value is better
-_DEFAULT_METRICS = ("accuracy", "excess_loss", "test_loss", "train_objective", "own_accuracy")
 
 
 def ranking_of(groups: Sequence[RunGroup], request: str = "", on_own_data: bool = False) -> tuple[str, Quantity]:
@@ -31,8 +34,9 @@ def ranking_of(groups: Sequence[RunGroup], request: str = "", on_own_data: bool 
         UsageError: If no run has recorded the requested metric, or if it is unknown whether higher is better.
     """
     if not request:
-        measured = [[key for key in _DEFAULT_METRICS if group.ended_with(key)] for group in groups]
-        key = choose_ranking_metric([keys for keys in measured if keys], on_own_data)
+        measured = [[key for key in (*RANKING_METRICS, "own_accuracy") if group.ended_with(key)] for group in groups]
+        explain = partial(explain_no_ranking, groups)
+        key = choose_ranking_metric([keys for keys in measured if keys], explain, on_own_data)
         return key, QUANTITIES[key]
     key, _, direction = request.rpartition(":")
     if direction not in _DIRECTIONS:
@@ -53,10 +57,15 @@ def ranking_of(groups: Sequence[RunGroup], request: str = "", on_own_data: bool 
     return key, replace(quantity, is_higher_better=is_higher_better)
 
 
-def explain_no_ranking(metric: str, rivals: Iterable[Sequence[RunGroup]]) -> str:
-    """Return why a metric cannot rank some groups, or "" if it can. Each entry of `rivals` has groups that compete."""
-    reasons = (explain_unranked(metric, (asdict(group.first.recipe) for group in groups)) for groups in rivals)
-    return next(filter(None, reasons), "")
+def explain_no_ranking(groups: Sequence[RunGroup], metric: str) -> str:
+    """Return why a metric cannot rank the groups within their blocks, or "" if it can."""
+    blocks: dict[tuple[Any, ...], list[Measured]] = {}
+    for group in groups:
+        blocks.setdefault(group.within, []).extend(group.runs[key] for key in group.final_values(metric))
+    for runs in blocks.values():
+        if reason := explain_unranked(metric, ((asdict(run.recipe), run.summary) for run in runs)):
+            return reason
+    return ""
 
 
 def group_score(group: RunGroup, metric: str, quantity: Quantity) -> float:

@@ -16,7 +16,7 @@ from p2pfl.analysis.best_values import (
     select_best_group,
     selection_metric,
 )
-from p2pfl.analysis.group import GroupKey, nan_mean
+from p2pfl.analysis.group import GroupKey, eligible_groups, nan_mean
 from p2pfl.analysis.group import RunGroup as RunGroup
 from p2pfl.analysis.loading.find import RunSearchResult
 from p2pfl.analysis.loading.find import find_runs as find_runs
@@ -200,7 +200,7 @@ class Study:
         unit = "seed and fold" if any(group.folds > 1 for group in self.groups) else "seed"
         if self.has_paired_partitions:
             return f"paired by {unit}"
-        return f"on the differences for each {unit} (the runs' data partitions differ)"
+        return f"on the differences for each {unit} (the peers' data differ between the runs)"
 
     @cached_property
     def runs(self) -> list[Measured]:
@@ -295,8 +295,8 @@ class Study:
     def ranking_metric(self) -> str:
         """The name of the requested metric, or else "accuracy", "test_loss" or "train_objective", if measured.
 
-        Quadratics use "excess_loss". With `on_own_data`, it is "own_accuracy" or "own_test_loss". Runs without any of
-        these show "train_loss", by which no group is best.
+        Quadratics use "excess_loss", and regressions with different loss functions "mae". With `on_own_data`, it is
+        "own_accuracy" or "own_test_loss". Runs without any of these show "train_loss", by which no group is best.
         """
         return self._ranking[0]
 
@@ -313,7 +313,7 @@ class Study:
     @cached_property
     def unranked_reason(self) -> str:
         """Why the ranking metric does not say which group has better models, or "" if it does."""
-        return explain_no_ranking(self.ranking_metric, self.blocks.values())
+        return explain_no_ranking(self.groups, self.ranking_metric)
 
     @property
     def can_rank(self) -> bool:
@@ -327,13 +327,12 @@ class Study:
     def best_groups(self, within: tuple[Any, ...]) -> list[RunGroup]:
         """Return the group with the best mean in a block, and then those that tie with it up to rounding.
 
-        Groups with a failed run are considered only if every group has one, because their surviving runs are a biased
-        sample. The list is empty unless the study `can_rank`.
+        Only the `eligible_groups` are considered. The list is empty unless the study `can_rank`.
         """
         groups = self.blocks.get(within, [])
         if not groups or not self.can_rank:
             return []
-        eligible = [group for group in groups if not group.failed] or groups
+        eligible = eligible_groups(groups, self.ranking_metric)
         best, *others = sorted(eligible, key=lambda group: -self.score(group))
         return [best, *(each for each in others if self.score(each) >= self.score(best) - self._rounding(each, best))]
 
@@ -501,9 +500,9 @@ def study(
     if best:
         by, quantity = ranking_of(groups, metric, on_own_data)
         if not metric:
-            by = selection_metric(groups, by)
+            by = selection_metric(candidates.values(), by)
             quantity = QUANTITIES[by]
-        if explain_no_ranking(by, candidates.values()):
+        if any(explain_no_ranking(alternatives, by) for alternatives in candidates.values()):
             return study(
                 given_runs, given_failed, color=color, panel=panel, on_own_data=on_own_data, found=found, metric=metric
             )

@@ -32,6 +32,8 @@ _QUANTITY_KEYS = {
     "jain": "accuracy_jain",
 }
 _CUSTOM_PREFIX = "metric_"
+# These follow all other columns of `comparison_table`, whose positions scripts may rely on.
+_LAST_COLUMNS = ("train_objective", "mean_model_objective", "excess_loss", "consensus_distance_settled")
 
 
 def _format_of(key: str) -> tuple[str, float, int]:
@@ -221,7 +223,8 @@ def comparison_table(study: "Study", target: float | None = None) -> "pd.DataFra
         row = dict.fromkeys(rows[0], math.nan) | {study.compared: group.label} | study.settings_of(group)
         row |= {"seeds": 0, "failed": group.failed if any_failed else math.nan}
         rows.append(row | {"missing": group.missing if any_missing else math.nan})
-    return pd.DataFrame(rows)
+    table = pd.DataFrame(rows)
+    return table[sorted(table.columns, key=lambda name: name.startswith(_LAST_COLUMNS))]
 
 
 def _custom_metric_columns(study: "Study", group: "RunGroup") -> dict[str, float]:
@@ -257,7 +260,7 @@ def main_columns(study: "Study", *, brief: bool = False) -> tuple[str, ...]:
         columns = [*BRIEF]
     else:
         columns = [*REACHED, "suboptimality"] if study.methods else [*REACHED]
-    if study.metric and (ranked := _ranking_column(study)) not in columns:
+    if (ranked := _ranking_column(study)) not in columns:
         columns.insert(columns.index("missing") + 1, ranked)
     return tuple(columns)
 

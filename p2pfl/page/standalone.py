@@ -16,7 +16,7 @@ from p2pfl.analysis.loading.interface import repetition_of
 from p2pfl.analysis.repetitions import aggregate_over_runs
 from p2pfl.analysis.report.html import InteractiveViews
 from p2pfl.page.runs.run_view import RunViewUpdate
-from p2pfl.page.runs.sweep_view import describe_metric
+from p2pfl.page.runs.sweep_view import OWN_METRICS, describe_metric
 
 if TYPE_CHECKING:
     from p2pfl.analysis.study import RunGroup, Study
@@ -24,7 +24,6 @@ if TYPE_CHECKING:
 _WEB_DIR = Path(__file__).with_name("web")
 _ENTRY_SCRIPT = "report.js"
 _STYLES = ("lib/uPlot.min.css", "style.css", "charts.css", "gains.css")
-_OWN_METRICS = {"accuracy": "own_accuracy", "test_loss": "own_test_loss", "train_objective": "own_test_loss"}
 _MAX_POINTS = 200  # per curve
 _IMPORT = re.compile(r'\b(from|import) "\./([\w./-]+)"')
 _URL_SAFE_CHARACTERS = " !$&'()*+,-./:;<=>?@[\\]^_`{|}~\""  # allowed in a data: URL, unlike "%", "#" and line breaks
@@ -78,7 +77,7 @@ def _run_entry(group: "RunGroup", seeds: Hashable, settings: Mapping[str, Any], 
         "round": int(curves["rounds"].iloc[-1]),
         "rounds": int(curves["rounds"].iloc[-1]),
         "accuracy" if metric == "accuracy" else "loss": group.ended_with(metric).get(seeds),
-        "own": group.ended_with(_OWN_METRICS.get(metric, "")).get(seeds),
+        "own": group.ended_with(OWN_METRICS.get(metric, "")).get(seeds),
         "rounding": group.rounding_error(metric),
         "curve": [(round, float(f"{value:.4g}")) for round, value in zip(values.index.tolist(), values, strict=True)],
     }

@@ -6,6 +6,7 @@ from functools import cache
 import msgspec
 import numpy as np
 import pytest
+import torch
 
 import p2pfl
 from p2pfl import plots
@@ -62,10 +63,69 @@ def test_objective_ranks_runs_without_test_data_and_local_loss_ranks_none():
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("other", [{"weighting": "examples"}, {"optimizer": "sgd:weight_decay=.1"}])
-def test_different_objectives_have_no_leader(other):
+@pytest.mark.parametrize(("other", "reason"), [({"weighting": "examples"}, "weighting"), ({"samples": 9}, "samples")])
+def test_different_objectives_have_no_leader(other, reason):
     result = compare([run_with({"train_objective": 0.5}), run_with({"train_objective": 0.6}, **other)])
-    assert mentions(result.answer[-1], "no leader", "different objectives")
+    assert mentions(result.answer[-1], "no leader", reason)
+
+
+def test_different_loss_functions_are_ranked_by_a_common_score():
+    squared, huber = {"loss": 9.1, "mae": 2.4}, {"loss": 2.2, "mae": 2.6}
+    result = study([run_with(squared, loss="mse"), run_with(huber, loss="huber")])
+    assert (result.ranking_metric, [group.label for group in result.best_groups(())]) == ("mae", ["mse"])
+    assert not study([run_with({"loss": 9.1}, loss="mse"), run_with({"loss": 2.2}, loss="huber")]).can_rank
+
+
+@pytest.mark.slow
+def test_best_loss_function_is_not_selected_by_its_own_values():
+    squared = run_with({"loss": 9.1, "validation_loss": 9.0, "mae": 2.4}, loss="mse")
+    huber = run_with({"loss": 2.2, "validation_loss": 2.1, "mae": 2.6}, loss="huber")
+    assert study([squared, huber], best="loss").groups[0].at == "mse"
+
+
+def decaying_sgd(parameters, lr):
+    return torch.optim.SGD(parameters, lr=lr, weight_decay=0.5)
+
+
+@pytest.mark.exhaustive
+@pytest.mark.parametrize(
+    ("optimizer", "metric"),
+    [(decaying_sgd, "test_loss"), ("sgd:weight_decay=.5", "test_loss"), ("adamw:weight_decay=.5", "excess_loss")],
+)
+def test_weight_decay_changes_the_objective_only_if_it_is_a_penalty(optimizer, metric, tmp_path):
+    p2pfl.sweep(QUADRATIC, {"optimizer": ["sgd", optimizer]}, out=tmp_path, workers=1)
+    assert plots.compare(tmp_path).study.ranking_metric == SweepView(tmp_path).snapshot()["metric"] == metric
+    assert plots.compare(tmp_path, metric="train_objective").study.can_rank == (metric == "excess_loss")
+
+
+@pytest.mark.slow
+def test_group_whose_run_has_overflowed_does_not_lead_with_its_other_runs():
+    runs = seeds("train_objective", (0.5, 0.6), lr=0.1)
+    runs += [*seeds("train_objective", [0.4], lr=3.0), run_with({}, lr=3.0, seed=1)]
+    result = compare(runs)
+    assert (result.leads[0].group.label, compare(runs, best="lr").study.groups[0].at) == ("0.1", 0.1)
+    assert mentions(result.notes, "a/b")
+
+
+@pytest.mark.slow
+def test_custom_metric_that_ends_as_nan_has_no_final_value():
+    run = run_with({"accuracy": 0.5}, rounds=2)
+    run = replace(run, metrics=run.metrics.assign(drift=np.where(run.metrics["round"] == 0, 1.0, np.nan)))
+    assert "drift" not in measures.final_values(run, measures.curves(run))
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("metric", ["mae", "consensus_distance_settled"])
+def test_metric_without_a_curve_is_plotted_at_the_last_round(metric):
+    result = compare([run_with({"mae": lr}, lr=lr, rounds=2) for lr in (0.1, 0.2)], metric=metric)
+    points = [line.get_xydata().tolist() for line in result.plot().figure.axes[0].lines if len(line.get_xdata())]
+    assert points == [[[2, mean]] for mean in result.table["mean"]]
+
+
+@pytest.mark.exhaustive
+def test_gradient_norm_of_a_quadratic_is_the_same_on_every_graph(tmp_path):
+    p2pfl.sweep(QUADRATIC | {"rounds": 100}, {"topology": ["ring", "star", "complete"]}, out=tmp_path, workers=1)
+    assert len(plots.compare(tmp_path, metric="gradient_norm").leads[0].ties) == 2
 
 
 @pytest.mark.exhaustive
@@ -133,6 +193,20 @@ def test_ranking_repeats_the_warnings_of_its_runs():
         assert mentions(
             text, "Still improving (1 run): topology=ring", "bob", "3 of its 100 steps (1 run): topology=star"
         )
+
+
+@pytest.mark.exhaustive
+def test_ranking_warns_of_a_plateau_before_a_scheduled_step():
+    settings = {"data": "quadratic", "peers": 4, "steps": 1, "batch_size": 100, "lr": 0.5, "topology": "complete"}
+    run = p2pfl.simulate(settings, rounds=20, lr_schedule="steps:every=25", workers=1)
+    assert p2pfl.diagnose(run).limit.cause == "rounds"
+    assert mentions(compare([run]).warnings, "Too few rounds")
+
+
+@pytest.mark.slow
+def test_columns_of_earlier_releases_keep_their_positions():
+    columns = [*tables.comparison_table(study([run_with({"accuracy": 0.5})]))]
+    assert columns[columns.index("test_loss") :][:3] == ["test_loss", "test_loss_std", "train_loss"]
 
 
 @pytest.mark.slow

@@ -29,8 +29,11 @@ def run_warnings(run: Measured, curve: "pd.DataFrame | None" = None) -> list[str
     warnings = []
     if diagnosis.state not in _QUIET_STATES:
         warnings.append(diagnosis.state.capitalize())
-    if diagnosis.limit is not None and diagnosis.limit.cause not in _REPORTED_OTHERWISE:
-        warnings.append(f"Limited by {diagnosis.limit.cause}")
+    cause = None if diagnosis.limit is None else diagnosis.limit.cause
+    if cause == "rounds" and diagnosis.state in _QUIET_STATES:  # such as a plateau before a scheduled step
+        warnings.append("Too few rounds")
+    elif cause is not None and cause not in _REPORTED_OTHERWISE:
+        warnings.append(f"Limited by {cause}")
     for member in run.outcome.participants:
         if member.shortfall:
             warnings.append(f"Peer {describe_shortfall(member.name, msgspec.structs.asdict(member))}")

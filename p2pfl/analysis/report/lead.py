@@ -6,9 +6,11 @@ from typing import Any
 
 from p2pfl.analysis.formats.numbers import format_p_value, format_quantity
 from p2pfl.analysis.group import RunGroup, nan_mean
+from p2pfl.analysis.loading.interface import is_simulated
 from p2pfl.analysis.plots.groups import value_label
 from p2pfl.analysis.study import Comparison, Study
 from p2pfl.printable import format_names
+from p2pfl.telemetry.run_folder.quantities import LOCAL_LOSS
 
 _LEVEL = 0.05
 _MAX_BLOCKS = 4  # whose leads are described with their scores
@@ -67,10 +69,7 @@ def describe_leads(study: Study, leads: Sequence[Lead]) -> str:
     if not any(group.ended_with(study.ranking_metric) for group in study.groups):
         return f"No run has measured the {metric}."
     if not study.can_rank:
-        advice = "" if study.metric else " To rank the runs, repeat them with test data."
-        return f"There is no leader, because {study.unranked_reason}.{advice}"
-    if not leads:
-        return f"No group without a failed run has measured the {metric}."
+        return f"There is no leader, because {study.unranked_reason}. {_ranking_advice(study)}".rstrip()
     subject = f"Final {metric}" if study.is_complete else f"Final {metric}, among the runs with a result"
     if len(study.cells) == 1:
         return f"{subject}: {_describe_lead(study, leads[0])}. {_describe_certainty(study, leads[0])}".rstrip()
@@ -81,6 +80,16 @@ def describe_leads(study: Study, leads: Sequence[Lead]) -> str:
         block = study.describe(lead.group.within, for_display=True)
         parts.append(f"with {block}, {_describe_lead(study, lead)}{_certainty(lead)}")
     return f"{subject}: {'; '.join(parts)}."
+
+
+def _ranking_advice(study: Study) -> str:
+    if study.metric:
+        return ""
+    if study.ranking_metric in ("test_loss", "own_test_loss"):
+        return "To rank the runs, record a custom metric and pass it as --metric."
+    if study.ranking_metric == LOCAL_LOSS and all(map(is_simulated, study.runs)):
+        return "To record the training objective, repeat the runs in a new folder, without --no-diagnostics."
+    return "To rank the runs, repeat them with test data."
 
 
 def _list_leaders(study: Study, leads: Sequence[Lead]) -> str:
@@ -137,7 +146,7 @@ def _describe_certainty(study: Study, lead: Lead) -> str:
         return ""
     if study.score(lead.runner_up) >= study.score(lead.group):
         other = f"{_name(study, lead.runner_up)} at {_score(study, lead.runner_up)}"
-        return f"The mean of {other} is better, but does not count because some of its runs failed."
+        return f"The mean of {other} is better, but does not count because some of its runs have no result."
     subject = "The lead"
     if lead.rival is not lead.runner_up:
         subject = f"Its lead over {_name(study, lead.rival)} at {_score(study, lead.rival)}"

@@ -182,9 +182,11 @@ class SweepOverview:
             notes = [f"Mean ± standard deviation over {unit}s"]
         else:
             notes = [f"No result has more than one {unit}"]
-        if any(group.failed or group.missing for group in self._cells):
-            notes.append("a/b: only a of b runs finished, and means and tests cover those")
-        if any(group.failed and group.runs for group in self._cells):
+        results = self.table["runs"]
+        lost = [group.failed + len(group.runs) for group in self._cells] - results
+        if lost.any() or any(group.missing for group in self._cells):
+            notes.append("a/b: only a of b runs have a result, and means and tests cover those")
+        if ((lost > 0) & (results > 0)).any():
             notes.append("That can favor a row with a failed run, so it counts as best only if every row has one")
         summaries = [run.summary for group in self._cells for run in group.runs.values()]
         if any(summary.get("tuned") for summary in summaries):
@@ -241,18 +243,18 @@ class SweepOverview:
             look["markerfacecolor"] = "white"  # separates overlapping lines in grayscale
         for within, cells in study.cells.items():
             labeled = {groups.legend_label(study, group, with_size=True): group for group in cells}
-            means = {
-                label: group.mean
-                for label, group in labeled.items()
-                if group.ended_with(metric) and metric in group.mean
-            }
-            stds = {label: labeled[label].std for label in means}
+            means, stds = {}, {}
+            for label, group in labeled.items():
+                if group.ended_with(metric):
+                    means[label], stds[label] = _curve_or_final_value(group, metric)
             lines = {label: styles[g.label] if g.runs else {"linestyle": "none"} for label, g in labeled.items()}
             baselines = study.block_baselines(within) if metric == "accuracy" else {}
             panels.append(curves.CurvePanel(self._panel_title(within), means, stds, baselines, lines))
         per_row = len({within[-1:] for within in study.cells})
-        caption = f"Mean {self.study.quantity.name} versus rounds, by {self._settings}."
+        caption = f"Mean {study.quantity.name.removeprefix('mean ')} versus rounds, by {self._settings}."
         caption += f" Lines show the mean over {describe_sample_sizes(self._cells)}."
+        if any(group.ended_with(metric) and not _has_curve(group, metric) for group in self._cells):
+            caption += " A single point is a final value that has no curve."
         if any(len(group.runs) > 1 for group in self._cells):
             logarithmic = "" if study.quantity.is_percent else f" s ({curves.ON_LOGARITHMIC_AXES})"
             caption += f" Bands show one standard deviation{logarithmic}."
@@ -321,3 +323,16 @@ class SweepOverview:
     def _has_unpaired_runs(self, group: RunGroup, row: Mapping[Any, Any]) -> bool:
         """Return whether a group's row of `table` has a test that covers only some of its runs."""
         return not math.isnan(row["holm_p"]) and bool(row["pairs"] < len(group.ended_with(self.study.ranking_metric)))
+
+
+def _has_curve(group: RunGroup, metric: str) -> bool:
+    return metric in group.mean and bool(group.mean[metric].notna().any())
+
+
+def _curve_or_final_value(group: RunGroup, metric: str) -> tuple[pd.DataFrame, pd.DataFrame]:
+    """Return the mean and the standard deviation of a metric by round, or only in the last if it has no curve."""
+    if _has_curve(group, metric):
+        return group.mean, group.std
+    values = pd.Series(group.final_observations(metric), dtype=float)
+    last = group.mean.iloc[-1:]
+    return last.assign(**{metric: values.mean()}), last.assign(**{metric: values.std()})

@@ -78,6 +78,8 @@ def compare_runs(
     if not (color or panel or study.methods or study.has_swept_baselines):
         study = build()  # the names of the other files depend on the default grouping
     answer = [*overviews[0].answer, *(own.answer[-1] for own in overviews[1:])]
+    if best and study.best is None:
+        answer.append(f"Every value of {best} is shown, because the runs have no comparable score to select one by.")
     completion = found.roster.describe_completion()
     if study.missing_records_note:
         completion = [*completion, missing_records.ADVICE]

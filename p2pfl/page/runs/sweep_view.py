@@ -8,6 +8,7 @@ from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import asdict
+from functools import partial
 from pathlib import Path
 from statistics import fmean
 from typing import Any
@@ -45,9 +46,14 @@ _MAX_LABEL_LENGTH = 60
 _COLUMNS = {  # the column of rounds.csv and metrics.csv for each metric that the page can show
     "accuracy": "test_accuracy",
     "test_loss": "test_loss",
+    "mae": "mae",
     "train_objective": "train_objective",
     "excess_loss": "excess_loss",  # computed from the other columns
     LOCAL_LOSS: "train_loss",
+}
+OWN_METRICS = {  # the score on the clients' own test data that is shown beside each metric
+    "accuracy": "own_accuracy",
+    **dict.fromkeys(("test_loss", "train_objective", LOCAL_LOSS), "own_test_loss"),
 }
 _IGNORED_SETTINGS = ("workers", "device")  # settings that do not affect results
 
@@ -120,13 +126,12 @@ class SweepView:
         rows += [_failed_run_entry(name, row, differing) for name, row in errors.items()]
         rows.sort(key=lambda row: [_sort_key(value) for value in row["settings"].values()])
         statuses = [status for _, status in snapshots.values()]
-        recipes = [status.settings for status in statuses if status.round]
         total = max(plan.runs, len(rows))
         done = sum(row["state"] in ("finished", "stopped") or bool(row["error"]) for row in rows)
         return {
             "title": printable(self.folder.resolve().name),
             "compared": ", ".join(differing),
-            **describe_metric(metric, QUANTITIES[metric], explain_unranked(metric, recipes)),
+            **describe_metric(metric, QUANTITIES[metric], _explain_unranked(snapshots.values(), metric)),
             "done": done,
             "total": total,
             "left_s": _estimate_remaining_s(statuses, total),
@@ -307,7 +312,13 @@ def _choose_metric(runs: Sequence[tuple[_SweepRunReader, RunStatus]]) -> str:
     measured = [{key for key, value in _latest_values(*run).items() if value is not None} for run in runs]
     scored = [keys for keys in measured if keys & {*_COLUMNS} - {LOCAL_LOSS}]
     has_result = any(status.state == "finished" for _, status in runs)
-    return choose_ranking_metric(scored) if scored or has_result else "accuracy"
+    return choose_ranking_metric(scored, partial(_explain_unranked, runs)) if scored or has_result else "accuracy"
+
+
+def _explain_unranked(runs: Iterable[tuple[_SweepRunReader, RunStatus]], metric: str) -> str:
+    """Return why a metric cannot rank the runs that have ended with a value of it, or "" if it can."""
+    ended = [status for run, status in runs if status.summary and _latest_values(run, status).get(metric) is not None]
+    return explain_unranked(metric, [(status.settings, status.summary) for status in ended])
 
 
 def _final_scores(run: _SweepRunReader, status: RunStatus, metric: str) -> dict[str, float | None]:
@@ -316,7 +327,7 @@ def _final_scores(run: _SweepRunReader, status: RunStatus, metric: str) -> dict[
     return {
         "accuracy": values["accuracy"],
         "loss": values.get("test_loss" if metric == "accuracy" else metric),
-        "own": values.get("own_accuracy" if metric == "accuracy" else "own_test_loss"),
+        "own": values.get(OWN_METRICS.get(metric, "")),
         "rounding": rounding_error(metric, values, status.summary, status.settings.get("dtype")),
     }
 

@@ -24,6 +24,7 @@ from p2pfl.telemetry.run_folder.summary import (
     main_score_entry,
     score_entry,
 )
+from p2pfl.telemetry.run_folder.tables import TRAIN_OBJECTIVE
 from p2pfl.telemetry.version import installed_version
 from p2pfl.types import AUTO
 from p2pfl.vectors.layout import ModelLayout
@@ -117,6 +118,8 @@ def build_summary(
         "folder": str(record.folder) if record.folder is not None else None,
         "outcome": outcome.to_dict(),
     }
+    if TRAIN_OBJECTIVE in outcome.scores:
+        summary["objective_decay"] = record.objective.decay
     if previous.get("references"):
         summary["references"] = previous["references"]
     if context.unused_settings:

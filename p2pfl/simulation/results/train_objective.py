@@ -98,12 +98,12 @@ class ObjectiveMonitor:
     def _penalties(self, vectors: torch.Tensor) -> PeerFloats:
         """Return ½ λ ‖x‖² over the trainable parameters of each model."""
         penalties = np.zeros(len(vectors))
-        if self._decay:
+        if self.decay:
             views: Mapping[str, torch.Tensor] = self._layout.views(vectors)
             for name, parameter in self._module.named_parameters():
                 if parameter.requires_grad:
                     penalties += views[name].reshape(len(vectors), -1).double().square().sum(dim=1).numpy()
-        return self._decay / 2 * penalties
+        return self.decay / 2 * penalties
 
     @cached_property
     def _interval_rounds(self) -> int:
@@ -134,13 +134,14 @@ class ObjectiveMonitor:
         return parameters / _MULTIPLICATIONS_PER_S + cost.seconds / max(1, cost.samples) / _STEP_COST
 
     @cached_property
-    def _decay(self) -> float:
+    def decay(self) -> float:
+        """The weight decay λ that the objective includes."""
         return objective_decay(self._problem) or 0.0
 
     @cached_property
     def _closed_form(self) -> Objective | None:
         exact = self._problem.objective
-        return None if exact is None else exact.with_decay(self._decay)
+        return None if exact is None else exact.with_decay(self.decay)
 
     @cached_property
     def _module(self) -> torch.nn.Module:

@@ -5,8 +5,7 @@ The terminal, the tables, the figures and the page all read these definitions. A
 """
 
 import math
-import re
-from collections.abc import Collection, Iterable, Mapping
+from collections.abc import Callable, Collection, Iterable, Mapping
 from dataclasses import dataclass
 from typing import Any
 
@@ -15,10 +14,25 @@ from p2pfl.telemetry.run_folder.final_scores import final_scores
 from p2pfl.telemetry.run_folder.outcome import Outcome, is_higher_better
 
 LOCAL_LOSS = "train_loss"  # never ranks runs, because a peer that averages less fits its own batches better
+# In order of preference. The excess loss comes first, because f* would hide small differences in the loss.
+RANKING_METRICS = ("excess_loss", "accuracy", "test_loss", "mae", "train_objective")
 FLOAT32_ROUNDING = 1e-6  # relative error of a weight or a score, a few units in the last place
 _FLOAT64_ROUNDING = 1e-14
-_OBJECTIVE_SETTINGS = ("loss", "class_weight", "weighting")  # together with the weight decay, they define f
-_WEIGHT_DECAY = re.compile(r"weight_decay=([^,]+)")
+_OBJECTIVE = ("loss", "class_weight", "weighting", "objective_decay")
+_DEFINED_BY = {  # the settings that change what a quantity measures
+    **dict.fromkeys(("test_loss", "own_test_loss"), ("loss",)),
+    **dict.fromkeys(("validation_loss", "own_validation_loss"), ("loss", "class_weight")),
+    **dict.fromkeys(("excess_loss", "suboptimality", "gradient_norm"), _OBJECTIVE),
+    **dict.fromkeys(("train_objective", "mean_model_objective"), (*_OBJECTIVE, "samples", "validation")),
+}
+_SETTING_NAMES = {
+    "loss": "loss function",
+    "class_weight": "class weights",
+    "weighting": "weighting",
+    "objective_decay": "weight decay",
+    "samples": "training samples",
+    "validation": "training samples",
+}
 
 
 @dataclass(frozen=True)
@@ -110,32 +124,43 @@ def quantity_of(key: str) -> Quantity:
     return QUANTITIES.get(key) or Quantity(key, key, is_higher_better(key), is_logarithmic=None)
 
 
-def choose_ranking_metric(measured: Collection[Collection[str]], on_own_data: bool = False) -> str:
+def choose_ranking_metric(
+    measured: Collection[Collection[str]], explain: Callable[[str], str], on_own_data: bool = False
+) -> str:
     """Return the key of the quantity by which runs are compared, given the keys that each of them has measured.
 
-    It is a score of the peers' own models: on test data, or else the global training objective. If the runs have
-    neither, it is `LOCAL_LOSS`.
+    It is a score of the peers' own models: on test data, or else the global training objective. A score that means
+    the same in all runs is preferred. If the runs have no such score at all, it is `LOCAL_LOSS`.
+
+    Args:
+        explain: A function that returns the `explain_unranked` of a key for these runs.
     """
     if on_own_data:
         return "own_accuracy" if any("own_accuracy" in keys for keys in measured) else "own_test_loss"
-    if measured and all("excess_loss" in keys for keys in measured):  # f* would hide small differences in the loss
-        return "excess_loss"
-    candidates = ("accuracy", "test_loss", "train_objective")
-    return next((key for key in candidates if any(key in keys for keys in measured)), LOCAL_LOSS)
+    candidates = [key for key in RANKING_METRICS if any(key in keys for keys in measured)]
+    if "excess_loss" in candidates and not all("excess_loss" in keys for keys in measured):
+        candidates.remove("excess_loss")
+    comparable = [key for key in candidates if not explain(key)]
+    return next(iter(comparable or candidates), LOCAL_LOSS)
 
 
-def explain_unranked(key: str, recipes: Iterable[Mapping[str, Any]]) -> str:
-    """Return why a quantity cannot tell which of some runs has better models, or "" if it can."""
+def explain_unranked(key: str, runs: Iterable[tuple[Mapping[str, Any], Mapping[str, Any]]]) -> str:
+    """Return why a quantity cannot tell which of some runs has better models, or "" if it can.
+
+    Args:
+        runs: The settings and the summary of each run that has measured the quantity.
+    """
     if key == LOCAL_LOSS:
         return "the local training loss measures each peer only on its own batches"
-    if key == "train_objective" and len(set(map(_objective_of, recipes))) > 1:
-        return "the runs minimize different objectives (loss, class weights, weighting or weight decay)"
+    if key not in _DEFINED_BY:
+        return ""
+    definitions = [{**settings, "objective_decay": summary.get("objective_decay", 0.0)} for settings, summary in runs]
+    for setting in _DEFINED_BY[key]:
+        if len({definition.get(setting) for definition in definitions}) > 1:
+            return (
+                f"the runs differ in their {_SETTING_NAMES[setting]}, so the {QUANTITIES[key].name} is not comparable"
+            )
     return ""
-
-
-def _objective_of(recipe: Mapping[str, Any]) -> tuple[str, ...]:
-    decay = _WEIGHT_DECAY.findall(str(recipe.get("optimizer")))
-    return *(str(recipe.get(name)) for name in _OBJECTIVE_SETTINGS), *decay
 
 
 def is_quadratic(data: object) -> bool:
@@ -207,9 +232,14 @@ def rounding_error(key: str, values: Mapping[str, float | None], summary: Mappin
     value = abs(values.get(key) or 0.0)
     if not math.isfinite(value):
         return 0.0
+    lowest = abs(summary.get("lowest") or 0.0)
+    if key == "relative_distance":
+        return epsilon * (1 + value)
+    if key == "gradient_norm":  # the peers' gradients cancel near the minimum, but their errors do not
+        return epsilon * (math.sqrt(lowest) + value)
     if key not in ("excess_loss", "suboptimality"):
         return epsilon * value
-    loss = abs(summary.get("lowest") or 0.0) + value
+    loss = lowest + value
     error = epsilon * math.sqrt(value * loss) + epsilon**2 * loss  # of rounded weights near a quadratic's minimum
     if key == "suboptimality":
         return error

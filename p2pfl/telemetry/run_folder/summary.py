@@ -137,6 +137,7 @@ class SimulationSummary(RunSummary):
     optimum: float | None
     lowest: float | None  # minimum of the objective, if it is convex
     lowest_unknown: str | None  # the reason why the minimum is unknown
+    objective_decay: NotRequired[float]  # the weight decay that the measured training objective includes
     revision: int  # increases when a release corrects results, so that sweeps repeat the affected runs
     curvature: Sequence[float] | None  # smallest and largest eigenvalue of the Hessian at the minimum
     steps: int
