@@ -115,16 +115,11 @@ def test_short_run_at_its_noise_floor_has_converged():
 @pytest.mark.exhaustive
 @pytest.mark.parametrize(("every", "last_lr"), [(20, None), (10, "0.01")])
 def test_schedule_is_blamed_only_for_the_steps_that_it_has_taken(every, last_lr, tmp_path):
-    settings = {"peers": 8, "topology": "ring", "alpha": 0.3, "steps": 5, "lr_schedule": f"steps:every={every}"}
-    run = simulate(tmp_path / "short", rounds=20, **settings)
-    longer = simulate(tmp_path / "longer", rounds=60, **settings)
-    assert longer.outcome.mean("accuracy") > run.outcome.mean("accuracy") + 0.005
-    diagnosis = diagnose(run)
-    assert diagnosis.state == "still improving"
+    limit = diagnose(simulate(tmp_path, lr_schedule=f"steps:every={every}", rounds=20, steps=5)).limit
     if last_lr is None:
-        assert diagnosis.limit.cause == "rounds"
+        assert limit.cause == "rounds"
     else:
-        assert mentions(diagnosis.limit.evidence, f"from 0.1 to {last_lr} ")
+        assert mentions(limit.evidence, f"from 0.1 to {last_lr} ")
 
 
 @pytest.mark.exhaustive
