@@ -92,11 +92,11 @@ def title(run: Measured) -> str:
     recipe = run.recipe
     alpha = f", alpha {recipe.alpha:g}" if recipe.alpha else ""
     averaging = f", {recipe.averaging_summary}" if recipe.averages_models and recipe.averaging_summary else ""
+    attack = f", attack {recipe.attack}" if recipe.attack else ""
     measured = _count_measured_peers(run)
     coverage = f" (metrics from {measured} of the peers)" if measured < peers_of(run) else ""
-    return (
-        f"{pluralize(peers_of(run), 'peer')} on {topology_label(run)}{averaging}{alpha}, seed {recipe.seed}{coverage}"
-    )
+    network = f"{pluralize(peers_of(run), 'peer')} on {topology_label(run)}"
+    return f"{network}{averaging}{attack}{alpha}, seed {recipe.seed}{coverage}"
 
 
 def format_summary(facts: dict[str, Any]) -> "pd.DataFrame":

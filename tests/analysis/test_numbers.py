@@ -10,6 +10,7 @@ def test_value_is_rounded_to_precision_of_its_spread():
     assert format_cell(1.07, 0.0503, -3) == "1.07 ± 0.05"
     assert format_cell(123.4, 0.3, -3) == "123 ± 0.30"
     assert format_cell(0.0736, 1.31e-9, -3) == "0.0736 ± 1.3e-09"
+    assert format_cell(5.95, 1.1e-15, -3) == "5.95"
     assert format_cell(2.26e-14, 2e-15, -3) == "2.26e-14 ± 2.0e-15"
 
 

@@ -1,8 +1,8 @@
 """Checks the diagnosis of `p2pfl analyze` against each run's future, and runs the command that it suggests.
 
-    python -m tests.benchmarks.diagnosis 5000 5100
+    python -m tests.benchmarks.diagnosis 6000 6100
 
-Seeds below 5000 were used to choose the rules and their thresholds.
+Seeds below 6000 were used to choose the rules and their thresholds.
 """
 
 import argparse

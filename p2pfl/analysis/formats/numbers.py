@@ -6,6 +6,7 @@ import re
 from p2pfl.printable import to_percent
 from p2pfl.telemetry.run_folder.quantities import Quantity
 
+_ROUNDING = 1e-12  # equal values can have such a relative standard deviation
 _POWER = re.compile(r"(?<=\d)e([-+]\d+)(?!\w)")
 _TO_SUPERSCRIPT = str.maketrans("-0123456789", "⁻⁰¹²³⁴⁵⁶⁷⁸⁹")
 
@@ -29,7 +30,7 @@ def format_cell(value: float, spread: float, digits: int) -> str:
         return "∞"
     if digits >= 0:
         value_text, spread_text = f"{value:.{digits}f}", "" if math.isnan(spread) else f"{spread:.{digits}f}"
-    elif math.isnan(spread) or spread == 0:
+    elif math.isnan(spread) or spread <= _ROUNDING * abs(value):
         return format_significant(value, -digits)
     else:  # drop digits that the spread makes meaningless
         decimals = max(0, min(_decimal_places(value, -digits), _decimal_places(spread, 2)))

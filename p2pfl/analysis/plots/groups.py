@@ -70,17 +70,18 @@ def plot_block(study: Study, groups: Sequence[RunGroup], description: str) -> li
                 curves.plot_curves(means, "accuracy", costs, stds, references, lines),
             )
         )
-        values = {label: _final_accuracy_stats(group) for label, group in groups_by_label.items()}
-        figures.append(
-            CaptionedFigure(
-                f"ranking{suffix}",
-                f"Final test accuracy for each {study.compared}{caption_suffix}: the mean over peers and the worst "
-                f"peer. {' '.join(study.describe_absent())}".rstrip(),
-                final_results.plot_ranking(
-                    {label: value for label, value in values.items() if value[0] == value[0]}, references, lines
-                ),
+        if study.ranking_metric == "accuracy" or not study.metric:  # otherwise, only the overview ranks
+            values = {label: _final_accuracy_stats(group) for label, group in groups_by_label.items()}
+            figures.append(
+                CaptionedFigure(
+                    f"ranking{suffix}",
+                    f"Final test accuracy for each {study.compared}{caption_suffix}: the mean over peers and the worst "
+                    f"peer. {' '.join(study.describe_absent())}".rstrip(),
+                    final_results.plot_ranking(
+                        {label: value for label, value in values.items() if value[0] == value[0]}, references, lines
+                    ),
+                )
             )
-        )
     elif any(mean["test_loss"].notna().any() for mean in means.values()):
         caption = (
             f"Test loss, averaged over peers, versus {x_axes.describe_x_axes(costs)}{caption_suffix}.{cost_note}{bands}"

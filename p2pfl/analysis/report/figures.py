@@ -185,6 +185,8 @@ def _plot_network(run: Measured, subject: str) -> CaptionedFigure:
         caption += " This is the graph of all members. It was rebuilt whenever a peer joined or left."
     if accuracy.count():
         caption += " Node color shows each peer's test accuracy."
+        if run.recipe.attack and is_simulated(run):
+            caption += " Attackers have no color."
     is_traffic_known = bool(volume) and (is_simulated(run) or run.metrics["peer"].nunique() == len(names))
     # In a live run, no two edges carry exactly the same traffic.
     is_traffic_uneven = is_traffic_known and max(volume.values()) > _VISIBLE_TRAFFIC_RATIO * min(volume.values())

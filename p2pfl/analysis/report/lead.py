@@ -156,7 +156,7 @@ def _describe_certainty(study: Study, lead: Lead) -> str:
             return f"{subject} cannot be tested, because the difference is the same for all seeds."
         return f"{subject} cannot be tested with fewer than two seeds in common."
     p = format_p_value(lead.p)
-    p = f"p {p}" if p.startswith("<") else f"p = {p}"
+    p = f"Holm p {p}" if p.startswith("<") else f"Holm p = {p}"
     if not lead.is_significant:
         return f"{subject} is not significant ({p})."
     if len(study.blocks[lead.group.within]) > 2:

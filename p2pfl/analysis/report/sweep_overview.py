@@ -150,7 +150,9 @@ class SweepOverview:
                 row["p, Holm" if self._has_several_seeds else "difference"] = self._format_comparison(group, cell)
             if (target := self.reachable_target) is not None:
                 rounds = format_cell(cell["median_rounds"], math.nan, 1)
-                row[f"rounds to {100 * target:g} %"] = f"{rounds} ({cell['reached']}/{started})" if started else "–"
+                row[f"median rounds to {100 * target:g} %"] = (
+                    f"{rounds} ({cell['reached']}/{started})" if started else "–"
+                )
             rows.append(row)
         return pd.DataFrame(rows)
 
