@@ -25,6 +25,7 @@ from tests.support.slack import SLACK
 SUSPEND_S = 20.0
 BUSY_S = 12.0  # twice the failure detection time (`p2pfl bench faults` uses a minute)
 CHURN_S = 20
+ADDRESS_TASKS = ("PathFinder._compare_until_closed", "follow_fastest_address")  # a direct link has one of each
 DEAD_WITHIN_S = 6.0 * SLACK
 REJOIN_WITHIN_S = 10.0 * SLACK
 SETTINGS: dict[str, Any] = {"rounds": 0, "steps": 4, "step_s": 0.2, "max_wait_s": 8.0}
@@ -199,6 +200,7 @@ def resource_usage(live: Live, peer: LiveProcess, members: Sequence[LiveProcess]
         links, incoming = tasks["ControlLinks._read_loop"], min(tasks["RequestHandler.start"], descriptors.connections)
         assert 0 < links < 16
         connection_tasks = 3 * links + incoming  # a link has a reader, a writer, and the dial or the request handler
+        connection_tasks += sum(min(tasks[name], links) for name in ADDRESS_TASKS)
         samples.append((memory_mb, descriptors.others, tasks.total() - connection_tasks))
         Event().wait(0.05 * number)
     memory, descriptor_counts, tasks = zip(*samples, strict=True)

@@ -84,7 +84,8 @@ async def follow_fastest_address(link: SignalLink, announced: Sequence[str], tim
             alternatives = addresses_on_other_interfaces(await resolve_host(current), addresses, link.interface)
             link.chosen_address = await times.find_faster(current, alternatives) or link.chosen_address
         try:
-            await asyncio.wait_for(link.download_failed.wait(), pause_s)
+            async with asyncio.timeout(pause_s):
+                await link.download_failed.wait()
             pause_s = _MIN_PAUSE_S
         except TimeoutError:
             pause_s = min(_PAUSE_FACTOR * pause_s, _MAX_PAUSE_S)
