@@ -152,4 +152,5 @@ def test_workers_start_once_and_end_with_run(run, samples, diverges, tmp_path):
     started = {int(path.name) for path in tmp_path.iterdir()}
     assert started.isdisjoint(child.pid for child in multiprocessing.active_children())
     has_stream_per_peer = (run, samples) == (run_simulation, Stream)
-    assert diverges or len(started) == (3 if has_stream_per_peer else 2)
+    # Each of the two peers then has a worker, and so does the pass over all samples for the training objective.
+    assert diverges or len(started) == (4 if has_stream_per_peer else 2)

@@ -4,6 +4,7 @@ import time
 from collections.abc import Mapping, Sequence
 from contextlib import nullcontext
 from functools import cache, partial
+from itertools import groupby
 
 import numpy as np
 import torch
@@ -44,6 +45,8 @@ class WorkerTasks:
         """
         dtype, device = rows.models.dtype, rows.models.device
         self._rows, self._row_by_peer = rows, row_by_peer or {peer: peer for peer in range(problem.peers)}
+        self._is_shard = row_by_peer is not None
+        self._peers = problem.peers
         self._uses_generator = path == "learners"  # learners are built lazily and draw random numbers
         self.trainer = make_trainer(path, problem, dtype, device, learner_state, is_verified)
         self._evaluator = _create_evaluator(problem, dtype, device)
@@ -76,13 +79,26 @@ class WorkerTasks:
     def evaluate(self, begin: int, end: int) -> TaskResult:
         """Evaluate the models in rows `begin` to `end`, and record their test losses and accuracies."""
         models, metrics = self._rows.models, self._rows.metrics
-        if isinstance(self._evaluator, DenseEvaluator):
+        if not isinstance(self._evaluator, DenseEvaluator):
+            for row in range(begin, end):
+                metrics["test_loss"][row], metrics["test_accuracy"][row] = self.evaluate_model(models[row], row)
+        elif self._is_shard:
+            self._evaluate_in_full_blocks(self._evaluator, range(begin, end))
+        else:
             rows = slice(begin, end)
             metrics["test_loss"][rows], metrics["test_accuracy"][rows] = self._evaluator.evaluate(models[rows])
-            return ()
-        for row in range(begin, end):
-            metrics["test_loss"][row], metrics["test_accuracy"][row] = self.evaluate_model(models[row], row)
         return ()
+
+    def _evaluate_in_full_blocks(self, evaluator: DenseEvaluator, shard_rows: range) -> None:
+        """Evaluate a shard's models with zeros in place of the other shards' models, so that they round alike."""
+        models, metrics, size = self._rows.models, self._rows.metrics, evaluator.block_size
+        for number, group in groupby(shard_rows, key=lambda row: self._peer_by_row[row] // size):
+            rows = list(group)
+            places = [self._peer_by_row[row] % size for row in rows]
+            block = models.new_zeros(min(size, self._peers - number * size), models.shape[1])
+            block[places] = models[rows]
+            losses, accuracies = evaluator.evaluate(block)
+            metrics["test_loss"][rows], metrics["test_accuracy"][rows] = losses[places], accuracies[places]
 
     def training_losses(self, begin: int, end: int) -> TaskResult:
         """Return the losses on all training data of the models in rows `begin` to `end`, or NaN if that fails."""

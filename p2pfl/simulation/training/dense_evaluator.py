@@ -129,7 +129,7 @@ def create_dense_evaluator(
     if problem.recipe.model_layout(module).size != sum(parameter.numel() for parameter in module.parameters()):
         return None
     if weights is None:
-        weights = torch.full((len(examples),), 1 / len(examples), dtype=torch.float64)
+        weights = torch.full((len(examples),), 1 / len(examples), dtype=torch.float64, device="cpu")
     evaluator = DenseEvaluator(layers, examples, weights, dtype, device)
     inputs, targets = examples.batch(torch.arange(min(_TRIAL_SAMPLES, len(examples))))
     step = problem.batch_loss(module.eval())
