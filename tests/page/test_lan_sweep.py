@@ -80,12 +80,15 @@ def test_curves_are_means_over_peers_and_follow_a_repeated_attempt(lab):
 def test_browser_shows_a_run_while_it_trains_and_is_repeated(browser, lab, tmp_path):
     from playwright.sync_api import expect
 
-    project = tmp_path / "project"
-    project.mkdir()
-    (project / "gated.py").write_text(_GATED_MODEL)
+    # The peers of one machine take turns to compute, so holding one back could keep another from ending its round.
+    ungated, project = tmp_path / "ungated", tmp_path / "project"
+    for folder in (ungated, project):
+        folder.mkdir()
+        (folder / "gated.py").write_text(_GATED_MODEL)
+        (folder / "steps").write_text("99")
     allow_steps = (project / "steps").write_text
     allow_steps("4")
-    lab.add("a", max_peers=2, project=str(project))
+    lab.add("a", max_peers=2, project=str(ungated))
     lab.add("b", project=str(project))
     settings = {"peers": 3, "model": f"{project}/gated.py:net", "steps": 1, "rounds": 8, "alpha": 0.3}
     site = PendingRunSite(tmp_path / "live", "sweep")
