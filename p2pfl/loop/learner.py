@@ -88,8 +88,9 @@ class LoopLearner:
 
     @property
     def layout(self) -> ModelLayout:
+        layout = self.weights.plain_layout
         # A run's result would hold a copy of the frozen parameters, which may be most of the model.
-        return replace(self.weights.layout, whole=None) if self._is_closed.is_set() else self.weights.layout
+        return replace(layout, whole=None) if self._is_closed.is_set() else layout
 
     @property
     def quantized_digest(self) -> str:

@@ -4,6 +4,7 @@ from collections.abc import Collection, Iterable, Iterator
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from copy import deepcopy
 from dataclasses import replace
+from functools import partial
 from itertools import chain
 from threading import RLock
 from typing import Any
@@ -31,6 +32,7 @@ from p2pfl.vectors.layout import (
     submodule,
 )
 from p2pfl.vectors.quantized import is_quantized, quantized_state
+from p2pfl.vectors.wrappers import find_wrapped, plain_name, wrapped_paths
 
 SHARDED_REASON = "No process has the whole model, so none can average it. Use DistributedDataParallel."
 _SHARDED_CLASSES = {"FullyShardedDataParallel", "FSDPModule", "DeepSpeedEngine"}
@@ -53,9 +55,9 @@ def as_module(model: nn.Module | Iterable[nn.Module]) -> nn.Module:
         raise ModelError(f"the model uses {min(kinds)}, which p2pfl.gossip does not support. {SHARDED_REASON}")
     if lazy := lazy_tensor_names(model):
         raise ModelError(f"the lazy tensor {lazy[0]!r} has no shape yet. Run one batch through the model first.")
-    if isinstance(model, nn.DataParallel | nn.parallel.DistributedDataParallel):
-        return as_module(model.module)
-    inner = getattr(model, "_orig_mod", None)  # torch.compile
+    if child := find_wrapped(model):
+        return as_module(getattr(model, child))
+    inner = getattr(model, "_orig_mod", None)  # Accelerate compiles the layers of a copy, which refers to the model
     return model if inner is None else as_module(inner)
 
 
@@ -87,9 +89,18 @@ class LoopWeights:
         frozen = {name: value if is_thread_safe(value.device) else value.cpu() for name, value in layout.frozen.items()}
         self.trained = replace(_without(layout, local), rest=frozen, whole=layout.whole and self.complete)
         self.layout = self.trained
-        self.quantized_digest = frozen_parameters_digest(quantized_state(model))
+        rename = partial(plain_name, paths=wrapped_paths(model))
+        self._plain_complete = self.complete.renamed(rename)
+        self._plain_trained = self.trained.renamed(rename)
+        quantized = {rename(name): tensor for name, tensor in quantized_state(model).items()}
+        self.quantized_digest = frozen_parameters_digest(quantized)
         self._snapshot: UnsharedTensorSnapshot | None = None
         self._loans: WeakSet[Loan] = WeakSet()
+
+    @property
+    def plain_layout(self) -> ModelLayout:
+        """`layout` with the names that other peers see, which do not show the wrappers around the model's layers."""
+        return self._plain_complete if self.layout is self.complete else self._plain_trained
 
     def read(self, out: Vector) -> None:
         """Copy the model's weights into a vector."""

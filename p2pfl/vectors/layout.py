@@ -8,7 +8,7 @@ module `wire` converts the tensors whose dtype is smaller than the vector's.
 from __future__ import annotations
 
 import hashlib
-from collections.abc import Collection, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterator, Mapping
 from dataclasses import dataclass, field, replace
 from functools import cached_property
 from math import prod
@@ -20,6 +20,7 @@ from p2pfl.lazy_torch import Tensor, torch
 from p2pfl.types import Buffers
 from p2pfl.vectors import framing
 from p2pfl.vectors.quantized import is_quantized
+from p2pfl.vectors.wrappers import registered_tensors, saved_tensors
 
 Vector: TypeAlias = Tensor  # one-dimensional, contiguous, on the CPU, and never modified once passed on
 FloatName: TypeAlias = Literal["float32", "float64"]
@@ -59,6 +60,16 @@ class ModelLayout:
         buffers = [name for name, _ in self.tensors[len(self.tensors) - self.buffers :] if name in names]
         narrow = tuple(entry for entry in self.narrow if entry[0] in names)
         return ModelLayout(tensors, self.dtype, buffers=len(buffers), narrow=narrow)
+
+    def renamed(self, rename: Callable[[str], str]) -> ModelLayout:
+        """Return the layout of the same vector, with other names for its tensors."""
+        return replace(
+            self,
+            tensors=tuple((rename(name), shape) for name, shape in self.tensors),
+            rest={rename(name): rename(held) if isinstance(held, str) else held for name, held in self.rest.items()},
+            whole=self.whole and self.whole.renamed(rename),
+            narrow=tuple((rename(name), dtype) for name, dtype in self.narrow),
+        )
 
     def widened(self) -> ModelLayout:
         """Return the layout in which every tensor is sent in the vector's dtype."""
@@ -290,16 +301,14 @@ def persistent_float_buffers(model: torch.nn.Module) -> dict[str, Tensor]:
 
 
 def dense_state_names(model: torch.nn.Module) -> set[str]:
-    """Return the keys of a module's `state_dict`, without sparse buffers, which are neither sent nor saved."""
-    state = model.state_dict(keep_vars=True)
-    return {name for name, value in state.items() if getattr(value, "layout", torch.strided) == torch.strided}
+    """Return the names of a module's `saved_tensors`, without sparse buffers, which are neither sent nor saved."""
+    return {name for name, tensor in saved_tensors(model).items() if tensor.layout == torch.strided}
 
 
 def _remaining_state(model: torch.nn.Module, in_vector: Mapping[str, Tensor]) -> dict[str, Tensor | str]:
     """Return the module's `state_dict` entries that are not stored in its flat vector (see `ModelLayout.rest`)."""
     names = {id(tensor): name for name, tensor in (*model.named_parameters(), *in_vector.items())}
-    parameters = model.named_parameters(remove_duplicate=False)
-    all_tensors = {**dict(parameters), **dict(model.named_buffers(remove_duplicate=False))}
+    all_tensors = registered_tensors(model)
     if all_tensors.keys() == in_vector.keys():
         return {}
     saved = dense_state_names(model) - in_vector.keys()

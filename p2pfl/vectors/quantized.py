@@ -10,6 +10,7 @@ from collections.abc import Iterator
 from typing import Any
 
 from p2pfl.lazy_torch import Tensor, torch
+from p2pfl.vectors.wrappers import read_state, registered_tensors, state_keys
 
 
 def is_quantized(tensor: Tensor) -> bool:
@@ -22,15 +23,15 @@ def is_quantized(tensor: Tensor) -> bool:
 
 def quantized_state(model: torch.nn.Module) -> dict[str, Tensor]:
     """Return the quantized weights, and the `state_dict` entries of their layers that averaging cannot make equal."""
-    state = {name: value for name, value in model.state_dict(keep_vars=True).items() if isinstance(value, Tensor)}
-    registered = dict(model.named_parameters(remove_duplicate=False))
-    weights = {name for name, tensor in registered.items() if is_quantized(tensor)}
-    buffers = dict(model.named_buffers(remove_duplicate=False))
-    for name, buffer in buffers.items():  # GPTQ and AWQ keep their weights in buffers
+    state = {name: value for name, value in read_state(model).items() if isinstance(value, Tensor)}
+    keys = state_keys(registered_tensors(model), state)
+    names = {name for name, tensor in model.named_parameters(remove_duplicate=False) if is_quantized(tensor)}
+    for name, buffer in model.named_buffers(remove_duplicate=False):  # GPTQ and AWQ keep their weights in buffers
         if name.endswith("weight") and buffer.ndim > 1 and is_quantized(buffer):
-            weights.add(name)
+            names.add(name)
+    weights = {keys.get(name, name) for name in names}
     layers = tuple(name[: name.rfind(".") + 1] for name in weights)
-    scales = {name for name in state.keys() - registered.keys() - buffers.keys() if name.startswith(layers)}
+    scales = {name for name in state.keys() - set(keys.values()) if name.startswith(layers)}
     found: dict[str, Tensor] = {}
     for name in sorted((weights | scales) & state.keys()):
         found.update(_plain_tensors(name, state[name]))

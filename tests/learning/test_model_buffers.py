@@ -20,6 +20,7 @@ from p2pfl.simulation.setup.engine_interface import Engine, InitialState
 from p2pfl.vectors.layout import module_layout, module_to_vector, persistent_float_buffers
 from tests.support.event_runs import EventRecorder, make_dataset, problem, run, run_live
 from tests.support.messages import mentions, naming
+from tests.support.wrappers import Delegating, DelegatingWithoutArguments
 
 # Parameters: 4 × 6 + 6, BatchNorm's 6 + 6, and 6 × 2 + 2. Statistics: BatchNorm's mean and variance.
 PARAMETERS, STATISTICS = slice(0, 56), slice(56, 68)
@@ -38,6 +39,26 @@ def test_statistics_follow_parameters_in_vector() -> None:
     assert (layout.buffers, layout.size) == (2, 68)
     assert module_to_vector(batch_norm_model(), layout)[STATISTICS].tolist() == [0.0] * 6 + [1.0] * 6
     assert set(persistent_float_buffers(batch_norm_model())) == {"1.running_mean", "1.running_var"}
+
+
+@pytest.mark.parametrize("wrap", [Delegating, DelegatingWithoutArguments])
+def test_saved_buffers_are_found_inside_a_wrapper(wrap: type[nn.Module]) -> None:
+    model = batch_norm_model()
+    model.register_buffer("cache", torch.zeros(6), persistent=False)
+    layout = module_layout(wrap(model), "mix")
+    assert [name for name, _ in layout.tensors[-3:]] == ["inner.3.bias", "inner.1.running_mean", "inner.1.running_var"]
+    assert list(layout.rest) == ["inner.1.num_batches_tracked"]
+
+
+@pytest.mark.slow
+def test_wrapped_model_mixes_its_statistics_and_loads_the_file_of_a_plain_one(tmp_path: Path) -> None:
+    plain, _ = run(problem(batch_norm_model, buffers="mix"))
+    case = problem(lambda: Delegating(batch_norm_model()), buffers="mix")
+    assert torch.equal(run(case)[0].vectors, plain.vectors)
+    for saved in (batch_norm_model(), Delegating(batch_norm_model())):
+        case.save_model(tmp_path / "model.safetensors", plain.vectors[0], module_layout(saved, "mix"), round=1)
+        loaded = load_model(tmp_path / "model.safetensors", Delegating(batch_norm_model()))
+        assert torch.equal(module_to_vector(loaded, module_layout(loaded, "mix")), plain.vectors[0])
 
 
 def test_batch_norm_is_rejected_by_default_with_both_options() -> None:

@@ -11,6 +11,7 @@ import torch
 from torch import nn
 
 from p2pfl.vectors.layout import ModelLayout, Vector, submodule
+from p2pfl.vectors.wrappers import saved_tensors
 
 
 def complete_layout(shared: ModelLayout, model_layout: ModelLayout) -> ModelLayout:
@@ -109,7 +110,7 @@ def frozen_buffers(model: nn.Module, shared: ModelLayout, model_layout: ModelLay
     """
     sent = dict(shared.tensors)
     in_vector = dict(model_layout.tensors)
-    saved = model.state_dict(keep_vars=True)
+    saved = saved_tensors(model)
     local = {id(saved[name]) for name in in_vector if name not in sent and name in saved}
     found = {}
     for name, buffer in model.named_buffers():

@@ -25,6 +25,7 @@ from p2pfl.vectors.layout import (
     module_layout,
     persistent_float_buffers,
 )
+from p2pfl.vectors.wrappers import find_wrapped, registered_tensors
 
 _MAX_MODEL_NAME_LENGTH = 256
 
@@ -51,16 +52,19 @@ def load_model(path: str | Path, model: nn.Module | None = None) -> nn.Module:
 
 
 def _named_as_in_file(path: Path, model: nn.Module) -> nn.Module:
-    """Return a module with the model's tensors, whose names have the prefix of `torch.compile` if the file's do."""
-    inner: nn.Module = getattr(model, "_orig_mod", model)
+    """Return a module with the model's tensors, whose names have a wrapper's prefix only if the file's do."""
     with open_tensor_file(path) as file:
-        was_compiled = any(name.startswith("_orig_mod.") for name in file.spans)
-    return nn.ModuleDict({"_orig_mod": inner}) if was_compiled else inner
+        prefixes = {name.partition(".")[0] for name in file.spans}
+    while (child := find_wrapped(model)) and child not in prefixes:
+        model = getattr(model, child)
+    if "_orig_mod" in prefixes:  # torch.compile
+        return nn.ModuleDict({"_orig_mod": getattr(model, "_orig_mod", model)})
+    return model
 
 
 def _size_lazy_layers(path: Path, model: nn.Module) -> None:
     """Give the tensors of lazy layers the shapes that they have in the file."""
-    tensors = model.state_dict(keep_vars=True)
+    tensors = registered_tensors(model)
     with open_tensor_file(path) as file:
         for name in lazy_tensor_names(model):
             if name not in file.spans:

@@ -10,6 +10,7 @@ from torch import nn
 from p2pfl.errors import ModelError
 from p2pfl.vectors.layout import find_tensor
 from p2pfl.vectors.state import State, pack_state, unpack_state
+from p2pfl.vectors.wrappers import saved_tensors
 
 Optimizer: TypeAlias = torch.optim.Optimizer
 Schedule: TypeAlias = torch.optim.lr_scheduler.LRScheduler
@@ -107,7 +108,7 @@ def restore_state(
             for each in sharing_state:
                 each.state = optimizer.state
         _restore_builtin_state(saved.get(BUILTIN_STATE_KEY, {}), builtin_state)
-        persistent = model.state_dict(keep_vars=True) if saved.get("buffers") else {}
+        persistent = saved_tensors(model) if saved.get("buffers") else {}
         for name, buffer in saved.get("buffers", {}).items():
             current = find_tensor(model, name)
             if name in persistent or getattr(current, "shape", None) == buffer.shape:  # a cache may have another size

@@ -17,6 +17,7 @@ from p2pfl.runtime.worker_pool import single_threaded
 from p2pfl.simulation.setup.problem import Problem
 from p2pfl.simulation.training.python_state import StateSnapshot
 from p2pfl.specs import plugins
+from p2pfl.vectors.wrappers import saved_tensors
 
 _TRIAL_SAMPLES = 8
 
@@ -76,7 +77,7 @@ def _run_training_code(problem: Problem, module: nn.Module) -> None:
 
 def _exchanged_tensors(module: nn.Module) -> dict[str, torch.Tensor]:
     """Return the parameters and buffers that evaluation receives, which include all integer buffers."""
-    saved = module.state_dict().keys()
+    saved = saved_tensors(module)
     buffers = {name: each for name, each in module.named_buffers() if name in saved or not each.is_floating_point()}
     return {**dict(module.named_parameters()), **buffers}
 
