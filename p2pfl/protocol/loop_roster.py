@@ -56,6 +56,7 @@ class LoopNotice(msgspec.Struct, frozen=True, omit_defaults=True):
         epoch: The loop's epoch, or None if it does not adapt to the other loops' epochs.
         rate: The learning rate that the loop's script has set, as a fraction of its peak.
         rate_round: The position at which the loop had that rate, or 0 if it has published none.
+        step_limit: The optimizer steps after which the finished loop has broken off a prepared epoch, or 0.
     """
 
     script: ShortText = ""
@@ -72,6 +73,7 @@ class LoopNotice(msgspec.Struct, frozen=True, omit_defaults=True):
     epoch: EpochNotice | None = None
     rate: Annotated[float, msgspec.Meta(ge=0, le=1)] = 1.0
     rate_round: Count = 0
+    step_limit: Count = 0
 
 
 @dataclass

@@ -7,28 +7,16 @@ from itertools import cycle, islice
 import pytest
 import torch
 from torch.optim import lr_scheduler
-from torch.utils.data import DataLoader, SubsetRandomSampler, TensorDataset
+from torch.utils.data import BatchSampler, DataLoader, DistributedSampler, SubsetRandomSampler
 
 import p2pfl
 from p2pfl.errors import UsageError
 from p2pfl.loop.epochs.loader import RepeatedLoader, count_examples
 from tests.support.loops import TIMEOUT_S, Loops, results, start
 from tests.support.messages import line_mentions, mentions, naming
-from tests.support.target_sites import LR, assert_balanced, distinct_sites
+from tests.support.target_sites import LR, assert_balanced, distinct_sites, run_sites
 
 pytestmark = pytest.mark.system
-
-
-def run_sites(script, sizes, sites=None, **options):
-    """Start `script(site, peer, loader)` inside the block of each site, and return the sites and their futures."""
-    loops = Loops(**{"min_peers": len(sizes), "quorum_wait": 0, "every": 5, **options})
-    sites = sites or distinct_sites(len(sizes))
-
-    def run(site, size):
-        with p2pfl.gossip(site.model, site.optimizer, **loops.options(site.name)) as peer:
-            return script(site, peer, DataLoader(TensorDataset(torch.zeros(size))))
-
-    return sites, [start(run, site, size) for site, size in zip(sites, sizes, strict=True)]
 
 
 def train_epochs(site, peer, loader, epochs=4, after_step=lambda: None):
@@ -52,6 +40,25 @@ def test_loader_repeats_whole_passes_and_shares_its_attributes():
     assert len(rows) == len(loader) == 7
     assert sorted(rows[:3]) == sorted(rows[3:6]) == [3, 4, 5]
     assert (loader.sampler, original.collate_fn, count_examples(loader)) == (original.sampler, sum, 3)
+
+
+@pytest.mark.fast
+@pytest.mark.parametrize("is_batched", [False, True])
+def test_distributed_sampler_shuffles_each_repetition_alike_on_all_ranks(is_batched):
+    def passes(rank, epoch):
+        sampler = DistributedSampler(range(24), num_replicas=2, rank=rank)
+        settings = {"batch_sampler": BatchSampler(sampler, 1, False)} if is_batched else {"sampler": sampler}
+        sampler.set_epoch(epoch)
+        rows = []
+        for row in RepeatedLoader(DataLoader(range(24), **settings), 36):
+            rows.append(int(row))
+            assert sampler.epoch == epoch
+        assert rows[:12] == list(sampler)
+        return [tuple(rows[first : first + 12]) for first in (0, 12, 24)]
+
+    first, second = (passes(rank, 0) + passes(rank, 1) for rank in range(2))
+    assert len(set(first)) == 6
+    assert all(sorted(own + other) == list(range(24)) for own, other in zip(first, second, strict=True))
 
 
 @pytest.mark.fast
@@ -137,7 +144,7 @@ def test_other_ways_to_iterate_still_average(batches):
     assert_balanced(sites)
 
 
-def test_step_after_the_last_batch_is_averaged_too():
+def test_step_after_the_last_batch_leaves_shared_weights():
     def script(site, peer, loader):
         train_epochs(site, peer, loader, epochs=1)
         site.step()

@@ -3,8 +3,10 @@
 import pytest
 import torch
 from torch import nn
+from torch.utils.data import DataLoader, TensorDataset
 
-from tests.support.loops import Site, have_same_weights
+import p2pfl
+from tests.support.loops import Loops, Site, have_same_weights, start
 
 LR = 0.1
 
@@ -22,6 +24,18 @@ class TargetSite(Site):
 
 def distinct_sites(count):
     return [TargetSite(number, target) for number, target in enumerate(torch.eye(count))]
+
+
+def run_sites(script, sizes, sites=None, **options):
+    """Start `script(site, peer, loader)` inside the block of each site, and return the sites and their futures."""
+    loops = Loops(**{"min_peers": len(sizes), "quorum_wait": 0, "every": 5, **options})
+    sites = sites or distinct_sites(len(sizes))
+
+    def run(site, size):
+        with p2pfl.gossip(site.model, site.optimizer, **loops.options(site.name)) as peer:
+            return script(site, peer, DataLoader(TensorDataset(torch.zeros(size))))
+
+    return sites, [start(run, site, size) for site, size in zip(sites, sizes, strict=True)]
 
 
 def assert_balanced(sites, tolerance=0.02):

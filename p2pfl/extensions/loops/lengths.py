@@ -1,6 +1,7 @@
 """Reports to every loop of a run that their lengths differ much, as soon as their notices show it."""
 
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
+from math import ceil
 
 from p2pfl.events import Told, Warned
 from p2pfl.printable import format_names
@@ -12,6 +13,9 @@ _DECAYED_RATE = 0.5
 _MAX_NAMES = 12
 _PREPARE_ADVICE = "To give all loops one length, add `loader = peer.prepare(loader)` inside the block at every site."
 _EPOCHS_ADVICE = "Train for the same number of epochs at every site, and keep the best epoch instead of stopping early."
+_LIMIT_ADVICE = "Give all sites the same step limit, and keep the best epoch instead of stopping early."
+_NEW_LENGTH_ADVICE = "Compute the step limit from the new len(loader), after `loader = peer.prepare(loader)`."
+_REPETITION_NOTE = "If a step limit has ended the loop, note that prepare() has changed len(loader)."
 _STEPS_ADVICE = "Give all trainers the same `every` and the same number of steps."
 
 
@@ -21,16 +25,33 @@ class LengthMonitor:
     def __init__(self, me: PeerId) -> None:
         self._me = me
         self._has_reported = False
+        self._has_reported_own_limit = False
 
-    def describe(self, notices: Mapping[str, LoopNotice]) -> list[Told | Warned]:
-        """Return the messages that are due, given the notices of all loops by name."""
-        if self._has_reported or any(notice.may_prepare for notice in notices.values()):
+    def describe(self, notices: Mapping[str, LoopNotice], own: LoopNotice) -> list[Told | Warned]:
+        """Return the messages that are due, given the notices of all loops by name, which include `own`."""
+        if any(notice.may_prepare for notice in notices.values()):
             return []
-        message = self._describe_unprepared(notices) or self._describe_late(notices) or self._describe_short(notices)
+        longest = max(map(_known_length, notices.values()), default=0.0)
+        message: Told | Warned | None = None
+        if not self._has_reported_own_limit and _has_old_limit(own, longest):  # only this site can correct it
+            self._has_reported_own_limit = True
+            message = self._describe_old_limit("this site", own)
+        elif not self._has_reported:
+            message = self._describe_unprepared(notices) or self._describe_late(notices)
+            message = message or self._describe_short(notices, longest)
         if message is None:
             return []
         self._has_reported = True
         return [message]
+
+    def _describe_old_limit(self, name: str, notice: LoopNotice) -> Warned:
+        assert notice.epoch is not None
+        text = (
+            f"{name} has stopped in mid-epoch after {notice.step_limit} steps, so the common model may be poor on its "
+            f"data. That limit fits its {notice.epoch.batches} batches, but a prepared epoch has "
+            f"{notice.epoch.length}. {_NEW_LENGTH_ADVICE}"
+        )
+        return Warned(peer=self._me, text=text)
 
     def _describe_unprepared(self, notices: Mapping[str, LoopNotice]) -> Warned | None:
         is_prepared = any(notice.epoch and not notice.epoch.is_trainer for notice in notices.values())
@@ -52,14 +73,16 @@ class LengthMonitor:
         )
         return Warned(peer=self._me, text=text)
 
-    def _describe_short(self, notices: Mapping[str, LoopNotice]) -> Told | Warned | None:
-        longest = max(map(_known_length, notices.values()), default=0.0)
+    def _describe_short(self, notices: Mapping[str, LoopNotice], longest: float) -> Told | Warned | None:
+        for name in sorted(notices):
+            if _has_old_limit(notices[name], longest):
+                return self._describe_old_limit(name, notices[name])
         short = {name: notice for name, notice in notices.items() if _is_short(notice, longest)}
         if not short:
             return None
         text = (
             f"the training of {format_names(sorted(short), _MAX_NAMES)} ends before that of other sites, so the "
-            f"common model may be poor on that data. {_choose_advice(notices)}"
+            f"common model may be poor on that data. {_choose_advice(notices, short.values())}"
         )
         is_harmless = all(notice.is_finished and not notice.is_distinct for notice in short.values())
         return Told(peer=self._me, text=text) if is_harmless else Warned(peer=self._me, text=text)
@@ -79,9 +102,27 @@ def _is_short(notice: LoopNotice, longest: float) -> bool:
     return longest > length + 1 and (has_faded or longest > _SIMILAR_RATIO * length)
 
 
-def _choose_advice(notices: Mapping[str, LoopNotice]) -> str:
+def _repeats_prepared_data(notice: LoopNotice) -> bool:
+    return notice.epoch is not None and not notice.epoch.is_trainer and notice.epoch.length > notice.epoch.batches
+
+
+def _has_old_limit(notice: LoopNotice, longest: float) -> bool:
+    """Return whether a loop has stopped before the others, after as many steps as some passes over its data have."""
+    if notice.epoch is None or not _repeats_prepared_data(notice):
+        return False
+    if notice.first_round or longest <= _known_length(notice) + 1:
+        return False
+    steps_per_pass = max(1.0, notice.epoch.batches / max(1, notice.epoch.accumulation))
+    roundings = (int(steps_per_pass), ceil(steps_per_pass))
+    # A script may notice its limit one step late.
+    return any(notice.step_limit >= steps and notice.step_limit % steps <= 1 for steps in roundings)
+
+
+def _choose_advice(notices: Mapping[str, LoopNotice], short: Collection[LoopNotice]) -> str:
     if all(notice.epoch for notice in notices.values()):
-        return _EPOCHS_ADVICE
+        if all(notice.step_limit for notice in short):
+            return _LIMIT_ADVICE
+        return f"{_EPOCHS_ADVICE} {_REPETITION_NOTE}" if any(map(_repeats_prepared_data, short)) else _EPOCHS_ADVICE
     if all(notice.planned for notice in notices.values()):
         return _STEPS_ADVICE
     return _PREPARE_ADVICE

@@ -87,7 +87,7 @@ class LoopExchange(ProtocolExtension):
             self.waiting_reason = ""
         if has_news and self._context is not None:
             self._effects += map(Emit, self._arrivals.describe_changes(own, self._current_notices()))
-            self._effects += map(Emit, self._lengths.describe(self._notices_by_name()))
+            self._effects += map(Emit, self._lengths.describe(self._notices_by_name(), own))
         if has_news and not components.table.is_large:  # a finished loop waits for a notice in every round
             self._effects += components.gossip.flush()
         effects = effects + self._effects

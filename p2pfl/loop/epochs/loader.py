@@ -1,11 +1,14 @@
 """Wraps a data loader so that an epoch has a given number of batches."""
 
 from collections.abc import Callable, Iterator
+from itertools import chain, count, islice
 from typing import Any
 
 from p2pfl.errors import UsageError
 
 EpochObserver = Callable[[Iterator[Any], int], Iterator[Any]]  # takes an epoch's batches and their number
+_EPOCH_STRIDE = 100_003  # between the repetitions of an epoch, so that none has the order of a later epoch
+_EPOCH_RANGE = 1 << 31  # NumPy takes only small seeds
 
 
 class RepeatedLoader:
@@ -38,20 +41,45 @@ class RepeatedLoader:
     def _repeat(self) -> Iterator[Any]:
         loader = self.__wrapped__
         is_accelerated = hasattr(loader, "gradient_state")  # Accelerate steps the optimizer at the end of its loader
-        count = 0
-        while True:
-            count_before = count
-            for batch in loader:
-                count += 1
+        position = 0
+        for repetition in count():
+            start = position
+            for batch in _reshuffled(loader, repetition) if repetition else loader:
+                position += 1
                 if is_accelerated:
-                    loader.end_of_dataloader = count == self._length
+                    loader.end_of_dataloader = position == self._length
                 yield batch
-                if count == self._length:
+                if position == self._length:
                     if is_accelerated:
                         loader.end()
                     return
-            if count == count_before:
+            if position == start:
                 raise UsageError("the training loader has yielded no batch. Pass a loader that can be iterated again.")
+
+
+def _reshuffled(loader: Any, repetition: int) -> Iterator[Any]:
+    """Start another pass. A distributed sampler shuffles by its epoch, so it draws its order with another one."""
+    sampler = _find_distributed_sampler(loader)
+    if sampler is None:
+        return iter(loader)
+    epoch = sampler.epoch
+    sampler.set_epoch((epoch + repetition * _EPOCH_STRIDE) % _EPOCH_RANGE)
+    try:
+        batches = iter(loader)
+        return chain(list(islice(batches, 1)), batches)
+    finally:
+        sampler.set_epoch(epoch)
+
+
+def _find_distributed_sampler(owner: Any) -> Any:
+    """Return the `DistributedSampler`, or a sampler like it, that a loader or a batch sampler draws from, or None."""
+    for name in ("batch_sampler", "sampler"):
+        sampler = getattr(owner, name, None)
+        if all(hasattr(sampler, attribute) for attribute in ("rank", "epoch", "set_epoch")):
+            return sampler
+        if sampler is not None and sampler is not owner and (inner := _find_distributed_sampler(sampler)) is not None:
+            return inner
+    return None
 
 
 def count_batches(loader: Any) -> int:

@@ -11,7 +11,7 @@ from p2pfl.loop.epochs.agreement import EpochAgreement
 from p2pfl.loop.epochs.guards import PRIVACY_REASON, check_one_cycle, is_private
 from p2pfl.loop.epochs.loader import RepeatedLoader, count_batches, count_examples
 from p2pfl.loop.epochs.rates import RateFollower
-from p2pfl.loop.epochs.rounds import EpochRounds
+from p2pfl.loop.epochs.rounds import EpochRounds, LoopActions
 from p2pfl.loop.member import LoopMember
 from p2pfl.loop.optimizers.watcher import OptimizerWatcher
 from p2pfl.loop.pace import Pace
@@ -44,8 +44,8 @@ class EpochPreparation:
         self.rounds: EpochRounds | None = None
         self.rates = RateFollower(model, member, tell)
 
-    def prepare_loop(self, loader: Any, every: int | None, average: Callable[[], None]) -> RepeatedLoader:
-        """Return a loader of the agreed length that calls `average`. See `LoopPeer.prepare`."""
+    def prepare_loop(self, loader: Any, every: int | None, actions: LoopActions) -> RepeatedLoader:
+        """Return a loader of the agreed length that averages. See `LoopPeer.prepare`."""
         if isinstance(loader, RepeatedLoader):  # of an earlier epoch or block
             loader = loader.__wrapped__
         batches = count_batches(loader)
@@ -55,7 +55,7 @@ class EpochPreparation:
                 "stream, remove prepare(), and take the same number of steps at every site."
             )
         if self.rounds is None:
-            self.rounds = EpochRounds(self._agree(loader, every), self._member, average)
+            self.rounds = EpochRounds(self._agree(loader, every), self._member, actions)
         elif loader is not self._loader and not self.rounds.has_trained:
             raise UsageError("prepare() takes only one training loader. Use validation and other loaders as they are.")
         self._loader = loader

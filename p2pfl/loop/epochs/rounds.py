@@ -4,23 +4,35 @@ import threading
 from collections import Counter
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
-from math import sqrt
+from math import inf, sqrt
 from typing import Any
 
 from p2pfl.loop.epochs.agreement import EpochAgreement
 from p2pfl.loop.member import LoopMember
 
 _MAX_GAIN = 2.0  # a larger factor can overshoot the optimum by more than the update has gained
+_MAX_STRETCH = 4  # a pass with more than this many times its len() may be endless
+
+
+@dataclass(frozen=True)
+class LoopActions:
+    """What `EpochRounds` asks of the loop's peer. For `postpone`, see `LateSteps`."""
+
+    average: Callable[[], None]
+    postpone: Callable[[], None]
+    warn: Callable[[str], None]
 
 
 @dataclass
 class _Pass:
     """One iteration over a prepared loader. It is an epoch if the loop takes steps in it."""
 
-    length: int
+    declared: int  # the loader's len()
+    length: int  # the expected number of batches
     thread: int
     position: int = 0  # the number of the current batch, from 1
     stepped_at: int = 0  # the position of the latest step
+    total_steps: int = 0  # of the loop, up to that step
     rounds: int = 0
     has_ended: bool = False
 
@@ -36,12 +48,17 @@ class EpochRounds:
         is_used: Whether the loop has iterated over the loader.
     """
 
-    def __init__(self, agreement: EpochAgreement, member: LoopMember, average: Callable[[], None]) -> None:
+    def __init__(self, agreement: EpochAgreement, member: LoopMember, actions: LoopActions) -> None:
         self.agreement = agreement
         self._member = member
-        self._average = average
+        self._average = actions.average
+        self._postpone = actions.postpone
+        self._warn = actions.warn
         self._current: _Pass | None = None
-        self._just_ended: _Pass | None = None  # until the next step or pass
+        self._just_completed: _Pass | None = None  # until the next step or pass
+        self._unfinished: _Pass | None = None  # the first pass with steps since the end of an epoch
+        self._observed_lengths: dict[int, int] = {}  # by len(), which is only an estimate for a stream
+        self._steps = 0  # the batches after which the loop has stepped
         self._gaps: Counter[int] = Counter()  # the batches between two steps; 0 for a further step on one batch
         self._least_accumulation = 0  # of all loops, once it is known
         self._epochs = 0
@@ -66,42 +83,86 @@ class EpochRounds:
         """Whether the calling thread iterates over the loader. A thread that only prefetches must not average."""
         return self._current is not None and self._current.thread == threading.get_ident()
 
-    def follow(self, batches: Iterator[Any], length: int) -> Iterator[Any]:
-        """Yield the batches of one pass, and average between them."""
-        epoch = _Pass(length, threading.get_ident())
-        self._just_ended = None
+    @property
+    def patience(self) -> float:
+        """The rounds' worth of steps after which the loop must average without waiting for the loader."""
+        epoch = self._current
+        if epoch is None or not self.is_in_epoch:
+            return 1
+        if epoch.length < epoch.position <= _MAX_STRETCH * epoch.declared:
+            return inf
+        return 2 * max(1, epoch.length / epoch.declared)  # the loop may break off its epochs early
+
+    @property
+    def step_limit(self) -> int:
+        """The steps after which the loop has broken off an epoch, or 0 if it has completed one since."""
+        return 0 if self._unfinished is None else self._unfinished.total_steps
+
+    def follow(self, batches: Iterator[Any], declared: int) -> Iterator[Any]:
+        """Yield the batches of one pass, and average between them. `declared` is the loader's len()."""
+        length = self._observed_lengths.get(declared, declared)
+        epoch = _Pass(declared, length, threading.get_ident())
+        self._just_completed = None
         self.is_used = True
         try:
             for batch in batches:
                 epoch.position += 1
                 self._current = epoch
+                if epoch.position == _MAX_STRETCH * declared + 1 and epoch.stepped_at:
+                    self._warn(
+                        f"the training loader has a len() of {declared}, but has yielded {epoch.position} batches, so "
+                        "this site's epochs differ from the others'. Correct the length, or end the stream after it."
+                    )
                 yield batch
                 if epoch.stepped_at == epoch.position < length and self._is_round_complete(epoch):
                     epoch.rounds += 1
                     self._average()
+            epoch.length = epoch.position
+            if epoch.stepped_at and epoch.length <= _MAX_STRETCH * declared:
+                self._observed_lengths[declared] = epoch.length
             if epoch.stepped_at and not self.averaged_epoch:
                 self._end_epoch(epoch)
-            self._just_ended = epoch if epoch.has_ended else None
         finally:
+            if epoch.position >= epoch.length > 0:
+                self._just_completed = epoch
             if self._current is epoch:
                 self._current = None
 
-    def record_step(self) -> None:
-        """Record a step of any optimizer, and end the epoch if it is the last one."""
+    def record_step(self, *, is_within_iteration: bool) -> None:
+        """Record a step of any optimizer, and end the epoch if it is the last one.
+
+        Args:
+            is_within_iteration: Whether the step of another optimizer follows.
+        """
         self.has_trained = True
         self.averaged_epoch = 0
-        ended = self._just_ended
-        self._just_ended = None
-        if ended is not None and ended.thread == threading.get_ident():  # a step for leftover or prefetched batches
-            self._end_epoch(ended)
-        epoch = self._current
-        if epoch is None or not self.is_in_epoch:
+        if self._current is not None and self.is_in_epoch:
+            self._record_step_in_pass(self._current)
+        elif self._just_completed is not None and not is_within_iteration:
+            self._record_step_after_pass(self._just_completed)
+
+    def _record_step_after_pass(self, epoch: _Pass) -> None:
+        """Record a step for leftover or prefetched batches."""
+        self._just_completed = None
+        if epoch.thread != threading.get_ident():
             return
+        if not epoch.stepped_at:  # the loop accumulates the gradients of the whole epoch
+            self._gaps[epoch.length] += 1
+        self._steps += 1
+        self._end_epoch(epoch)
+
+    def _record_step_in_pass(self, epoch: _Pass) -> None:
         is_last_batch = epoch.position == epoch.length
         gap = epoch.position - epoch.stepped_at
         if epoch.stepped_at and not (is_last_batch and gap):  # the last step may have fewer batches
             self._gaps[gap] += 1
+        if gap:
+            self._steps += 1
         epoch.stepped_at = epoch.position
+        epoch.total_steps = self._steps
+        if epoch.has_ended:  # the pass is longer than expected
+            return
+        self._unfinished = self._unfinished or epoch
         has_one_step_per_batch = epoch.length > 1 and 0 not in self._gaps
         if is_last_batch and has_one_step_per_batch:  # the loop may never ask for another batch
             self._end_epoch(epoch)
@@ -121,13 +182,20 @@ class EpochRounds:
         return self.agreement.count_rounds(self._least_accumulation or 1)
 
     def _end_epoch(self, epoch: _Pass) -> None:
+        """Give the model the epoch's last average, also if the loop has stepped again since."""
+        if epoch.has_ended:
+            self._postpone()
+        else:
+            self._average_remaining_rounds(epoch)
+            epoch.has_ended = True
+            self._epochs += 1
+        self._unfinished = None
+        self.averaged_epoch = self._epochs
+
+    def _average_remaining_rounds(self, epoch: _Pass) -> None:
         rounds = max(1, self._count_rounds() - epoch.rounds)  # a loop with very few steps catches up
         if self._member.state.has_overlap:  # each round sends the training of the previous one
             rounds += 1
         for _ in range(rounds):
             self._average()
         epoch.rounds += rounds
-        if not epoch.has_ended:
-            epoch.has_ended = True
-            self._epochs += 1
-        self.averaged_epoch = self._epochs

@@ -4,6 +4,7 @@ import socket
 import weakref
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
+from functools import cache
 from pathlib import Path
 from typing import Any, Self, TypeVar, cast
 
@@ -16,7 +17,9 @@ from p2pfl.events import Sink
 from p2pfl.live.peer import Peer
 from p2pfl.live.result import Result
 from p2pfl.loop.blocks import completed_runs, describe_block, exclusive_block
+from p2pfl.loop.epochs.late_steps import LateSteps
 from p2pfl.loop.epochs.preparation import EpochPreparation
+from p2pfl.loop.epochs.rounds import LoopActions
 from p2pfl.loop.final_scores import held_out_names, with_logged_values
 from p2pfl.loop.learner import LoopLearner
 from p2pfl.loop.logged_values import LoggedValues
@@ -144,6 +147,7 @@ class LoopPeer:
         )
         self._member = create_member(setup, self._group)
         self._epochs = EpochPreparation(self._model, self.optimizers, self._member, self.pace, self.tell)
+        self._late_steps = LateSteps(self._learner, self.pace)
         self._saved_files = SavedFiles(self._model, self._epochs.averaged_epoch)
         self._run_name = options.get("run_name", "")
         self._completed_runs = completed_runs(self._peer.network, self._run_name, name)
@@ -209,6 +213,8 @@ class LoopPeer:
                     "the script has changed the weights after its last epoch, and the end of the block averages them "
                     "once more. To keep this site's best epoch as it is, load it after the block."
                 )
+            if self._epochs.rounds is not None:
+                self._roster.publish(step_limit=self._epochs.rounds.step_limit)
             self._member.finish(self.pace)
         if self._member.is_agreed:
             rounds = self._epochs.rounds
@@ -246,7 +252,8 @@ class LoopPeer:
                 steps of an existing `OneCycleLR`.
         """
         self._check_started("prepare")
-        return cast(_Loader, self._epochs.prepare_loop(loader, self._every, self.average))
+        actions = LoopActions(self.average, self._late_steps.postpone, cache(self.warn))
+        return cast(_Loader, self._epochs.prepare_loop(loader, self._every, actions))
 
     def average(self) -> None:
         """Average the model with the neighbors' models now, and wait until that is done.
@@ -259,7 +266,8 @@ class LoopPeer:
         rounds = self._epochs.rounds
         with self._leaving_on_error():
             self._end_round()
-            self._member.average(max(1, self.pace.steps), self.pace.gain if rounds is None else rounds.gain)
+            steps = self.pace.steps + self._late_steps.pop_count()
+            self._member.average(max(1, steps), self.pace.gain if rounds is None else rounds.gain)
         self.averages += 1
         self._start_round()
 
@@ -293,11 +301,11 @@ class LoopPeer:
 
     def _after_step(self, steps: int) -> None:
         self.pace.steps += steps
-        due = self.pace.due
+        due: float = self.pace.due
         if (rounds := self._epochs.rounds) is not None:
-            rounds.record_step()
-            if rounds.is_in_epoch:  # the loader averages, unless the loop breaks off its epochs early
-                due *= 2
+            self._late_steps.apply()
+            rounds.record_step(is_within_iteration=self.optimizers.is_within_iteration)
+            due *= rounds.patience
         if self.pace.steps >= due and not self.optimizers.is_within_iteration:
             self.average()
 
