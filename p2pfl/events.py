@@ -317,6 +317,7 @@ class ScoreShared(_Event, frozen=True):
         alone: The metric of the model trained on the member's data only, or None.
         outcome: The outcome of the member's verdict on training together, or empty.
         is_final: Whether this is the member's last score.
+        is_earlier: Whether a last score was measured on other weights than the final ones, which happens in a loop.
     """
 
     other: PeerId
@@ -326,6 +327,7 @@ class ScoreShared(_Event, frozen=True):
     alone: Annotated[float, msgspec.Meta(ge=0, le=1e30)] | None = None
     outcome: Literal["", "better", "worse", "no clear difference", "too few rows"] = ""
     is_final: bool = False
+    is_earlier: bool = False
 
 
 class Warned(_Event, frozen=True):

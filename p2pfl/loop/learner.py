@@ -7,7 +7,7 @@ it waits, the peer may read the trained weights in place. See `vectors.borrowed`
 
 import threading
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from concurrent.futures import Future
 from contextlib import suppress
 from dataclasses import replace
@@ -20,12 +20,13 @@ from torch import nn
 
 from p2pfl.learning.learner import Evaluation, Training, TrainingFinished
 from p2pfl.loop.drift import DriftMeter, parameter_count
+from p2pfl.loop.final_scores import held_out_names
 from p2pfl.loop.logged_values import LoggedValues
 from p2pfl.loop.optimizers.copies import Replacement
 from p2pfl.loop.optimizers.watcher import OptimizerWatcher
 from p2pfl.loop.settings import complete_settings
 from p2pfl.loop.weights import LoopWeights
-from p2pfl.protocol.loop_roster import LoopNotice, LoopRoster
+from p2pfl.protocol.loop_roster import LoggedScores, LoopNotice, LoopRoster
 from p2pfl.protocol.messages import Settings
 from p2pfl.recipe.recipe import NetworkRecipe
 from p2pfl.vectors.borrowed import BorrowedVector
@@ -239,6 +240,7 @@ class LoopLearner:
             self._anchor = None  # frees its buffer for this round
         self.weights.check_unshared()
         values, seconds = self.logged.pop_means(), time.perf_counter() - self._resumed_at
+        self.record_scores(values, self.round + 1)
         loss, test_loss, accuracy = (values.pop(name, None) for name in ("loss", "test_loss", "test_accuracy"))
         self._evaluation = Evaluation(test_loss, accuracy, values)
         self._replies.put(Training(steps, steps, loss, seconds))
@@ -246,6 +248,11 @@ class LoopLearner:
             self.wait_for_round(deadline)
         finally:
             self.weights.end_loans()
+
+    def record_scores(self, values: Mapping[str, float], round: int, *, is_of_average: bool = False) -> None:
+        """Keep the held-out scores among logged values, for `share_scores`."""
+        if scores := {name: values[name] for name in held_out_names(values)}:
+            self.roster.scores = LoggedScores(scores, round, is_of_average)
 
     def has_changed_weights(self) -> bool:
         """Return whether the model differs from the one with which the round has started, or was never averaged."""

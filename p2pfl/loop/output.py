@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from p2pfl.errors import FolderInUse, ModelError, UsageError
-from p2pfl.events import Listening, PeerGone, RunEvent, Started, StateChanged, Told
+from p2pfl.events import Listening, PeerGone, PeerJoined, RunEvent, ScoreShared, Started, StateChanged, Told
 from p2pfl.live.peer import Peer
 from p2pfl.live.result import Result
 from p2pfl.live.summary import write_summary
@@ -18,7 +18,9 @@ from p2pfl.setting_references import LOOP
 from p2pfl.storage.run_lock import lock_run_folder
 from p2pfl.telemetry.peer_warnings import WarningSelector
 from p2pfl.telemetry.run_folder.folder import RunFolder
+from p2pfl.telemetry.run_folder.outcome import format_score
 from p2pfl.telemetry.run_folder.writer import RunFolderSink
+from p2pfl.types import PeerId
 
 if TYPE_CHECKING:
     from p2pfl.page.peer_site import PeerSite
@@ -38,6 +40,8 @@ class LoopOutput:
         self._network = ""
         self._last_warning = ""
         self._is_training = False
+        self._names: dict[PeerId, str] = {}
+        self._final_scores: dict[PeerId, ScoreShared] = {}
         self._files: RunFolderSink | None = None
         self._page: PeerSite | None = None
 
@@ -76,13 +80,18 @@ class LoopOutput:
                 self.tell(f"{name} has left")
             case StateChanged(state=state):
                 self._is_training = state not in ("finished", "left")
+            case PeerJoined(other=other, name=name):
+                self._names.setdefault(other, name)
+            case ScoreShared(is_final=True) if event.together is not None:
+                self._final_scores[event.other] = event
             case Told(text=text):
                 self.tell(text)
             case _ if warning:
                 self.warn(warning)
 
     def _report_start(self, event: Started) -> None:
-        self._name = dict(zip(event.ids, event.members, strict=False)).get(event.peer, self._name)
+        self._names.update(zip(event.ids, event.members, strict=False))
+        self._name = self._names.get(event.peer, self._name)
         self.tell(f"round {event.round + 1} starts with {format_names(event.members, _MAX_NAMES)}")
 
     def tell(self, text: str) -> None:
@@ -96,6 +105,16 @@ class LoopOutput:
         self._last_warning = text
         if not self._is_silent:
             logging.getLogger("p2pfl").warning("%s", printable(f"p2pfl {self._name}: warning: {LOOP.render(text)}"))
+
+    def show_shared_scores(self) -> None:
+        """Print the last score of each member that has shared one."""
+        entries = []
+        for peer, score in self._final_scores.items():
+            origin = f" in round {score.round}" if score.is_earlier else ""
+            value = format_score(score.metric, score.together)
+            entries.append(f"{self._names.get(peer, peer)} ({score.metric} {value}{origin})")
+        if entries:
+            self.tell(f"scores on each site's own data: {format_names(sorted(entries), _MAX_NAMES)}")
 
     def show_result(self, peer: Peer, result: Result, *, encrypted: bool) -> None:
         """Write summary.json, and mark the run as ended on the page."""

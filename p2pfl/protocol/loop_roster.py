@@ -1,6 +1,6 @@
 """Defines what a user's loop and its peer's protocol know about the loops of a run."""
 
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from typing import Annotated, TypeAlias
 
@@ -76,6 +76,20 @@ class LoopNotice(msgspec.Struct, frozen=True, omit_defaults=True):
     step_limit: Count = 0
 
 
+@dataclass(frozen=True)
+class LoggedScores:
+    """The scores on held-out data that a loop has logged in one round, by name.
+
+    Attributes:
+        round: The number of rounds that the loop had trained or begun.
+        is_of_average: Whether the model had the average of that round.
+    """
+
+    values: Mapping[str, float]
+    round: int
+    is_of_average: bool = False
+
+
 @dataclass
 class LoopRoster:
     """The state that the loop's thread and the protocol share. Each field has one writer, and is replaced as a whole.
@@ -86,6 +100,7 @@ class LoopRoster:
         completed_runs: The runs of this process's earlier blocks, which this block must not join.
         examples: The number of the loop's training samples, or 0 if it is unknown.
         idle_rounds: The finished loop's last rounds, in which it has hardly trained or has held the model back.
+        scores: The latest scores that the loop has logged, or None.
         wake_loop: Called when `others` has changed.
         wake_peer: Makes the protocol read `own`. It may be called from any thread.
         others: The notices of the other present members of the current round. Earlier releases publish none.
@@ -100,6 +115,7 @@ class LoopRoster:
     completed_runs: tuple[str, ...] = ()
     examples: int = 0
     idle_rounds: int = 0
+    scores: LoggedScores | None = None
     wake_loop: Callable[[], None] = lambda: None
     wake_peer: Callable[[], None] = lambda: None
     others: tuple[LoopNotice, ...] = ()

@@ -41,7 +41,7 @@ def collect_shared_scores(logs: Iterable[Iterable[RunEvent]], members: Collectio
                     final.clear()  # the run was resumed, so the saved models are newer
                 case ScoreShared(other=other) if names.get(other) in members and _is_usable(event):
                     shared.history.setdefault(names[other], []).append(event)
-                    if event.is_final:
+                    if event.is_final and not event.is_earlier:
                         final[names[other]] = event
         shared.final.update(final)
     return shared

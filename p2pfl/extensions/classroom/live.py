@@ -19,10 +19,16 @@ from p2pfl.live.extension import LiveExtension
 from p2pfl.live.final_model import final_result
 from p2pfl.live.result import Result, mark_stopped
 from p2pfl.live.state.config import PeerConfig
+from p2pfl.protocol.loop_roster import LoopRoster
 from p2pfl.protocol.peer.core import PeerCore
 from p2pfl.runtime.tasks import run_with_graceful_stop
 from p2pfl.storage.models.checkpoint import CheckpointContents
 from p2pfl.types import PeerId
+
+_NO_LOOP_SCORE = (
+    "share_scores has found no score. It shares values from before the end of the block or the trainer's last step, "
+    "whose names start with test, val or eval."
+)
 
 
 class Classroom(LiveExtension):
@@ -84,6 +90,12 @@ class Classroom(LiveExtension):
         from p2pfl.extensions.verdict.live import VerdictExtension
 
         run, verdict = self.run, self.run.extensions["verdict"]
+        roster = getattr(run.config.training.model, "roster", None)
+        if isinstance(roster, LoopRoster):
+            score = scores.to_loop_score(roster, core.is_ready_to_leave)
+            if score.is_final and not score.metric:
+                run.warn(_NO_LOOP_SCORE)
+            return score
         last, is_final = run.history[-1] if run.history else None, core.is_ready_to_leave
         if last is None or not is_final:
             return scores.to_score(last, None, is_final)

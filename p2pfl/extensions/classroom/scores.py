@@ -5,8 +5,9 @@ the members stay after the last round until no peer is waiting.
 """
 
 import asyncio
+import re
 import time
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import suppress
 
 import msgspec
@@ -17,6 +18,7 @@ from p2pfl.events import RoundFinished, ScoreShared, Told
 from p2pfl.extensions.classroom.protocol import SCORES, WAITING
 from p2pfl.learning.verdict.record import Verdict
 from p2pfl.live.driver.driver import PeerDriver
+from p2pfl.protocol.loop_roster import LoopRoster
 from p2pfl.protocol.participant import PostNotice, Stop
 from p2pfl.protocol.peer.core import PeerCore
 from p2pfl.types import PeerId
@@ -26,6 +28,7 @@ MAX_ALONE_S = 60.0  # time allowed for training alone while the other members wa
 _MAX_STAY_S = MAX_ALONE_S + 30.0
 _MIN_STAY_S = 1.0  # time for a waiting peer's notice to arrive, in a very short run
 _POLL_INTERVAL_S = 0.25
+_MAX_METRIC_CHARS = 24  # see `ScoreShared`
 _NOTICES_PER_S = 4.0  # the provisional scores that all members together post, in a network of any size
 
 
@@ -37,6 +40,23 @@ def to_score(last: RoundFinished | None, verdict: Verdict | None, is_final: bool
         outcome = verdict.versus_alone.outcome if verdict.versus_alone else ""
         return replace(score, metric=verdict.metric, outcome=outcome, **values)
     metrics = {"accuracy": last.test_accuracy, "test loss": last.test_loss} if last else {}
+    return _with_first_usable(score, metrics)
+
+
+def to_loop_score(roster: LoopRoster, is_final: bool) -> ScoreShared:
+    """Return the test accuracy, the test loss or else the first other score that a user's loop has logged last."""
+    logged = roster.scores
+    if logged is None:
+        return replace(NO_SCORE, is_final=is_final)
+    has_trained_on = roster.own.trained > logged.round or roster.trained_by_others(logged.round) != 0
+    is_of_common_model = logged.is_of_average and roster.is_complete and not has_trained_on
+    score = replace(NO_SCORE, round=logged.round, is_final=is_final, is_earlier=is_final and not is_of_common_model)
+    others = {re.sub(r"\W", "_", name)[:_MAX_METRIC_CHARS]: value for name, value in logged.values.items()}
+    usual = {"accuracy": logged.values.get("test_accuracy"), "test loss": logged.values.get("test_loss")}
+    return _with_first_usable(score, usual | others)
+
+
+def _with_first_usable(score: ScoreShared, metrics: Mapping[str, float | None]) -> ScoreShared:
     # Members reject a value outside the range of `ScoreShared`, such as NaN, and stop waiting for the final score.
     usable = ((metric, value) for metric, value in metrics.items() if value is not None and 0 <= value <= 1e30)
     return next((replace(score, metric=metric, together=value) for metric, value in usable), score)

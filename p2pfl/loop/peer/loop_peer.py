@@ -344,7 +344,9 @@ class LoopPeer:
             self._member.show_result()
 
     def log(self, **values: Any) -> None:
-        """Record numbers or one-element tensors for the page and the run folder. They stay on this machine.
+        """Record numbers or one-element tensors for the page and the run folder.
+
+        They stay on this machine, unless `share_scores=True` sends the members a score from inside the block.
 
         Each round reports the means of the values that were logged since the previous average. `loss` is the training
         loss. `test_loss` and `test_accuracy`, a fraction from 0 to 1, are scores on held-out data. Other names become

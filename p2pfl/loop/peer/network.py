@@ -120,12 +120,14 @@ class NetworkMember(LoopMember):
 
     def finish(self, pace: Pace) -> None:
         self._is_last_average_unchanged = not pace.steps
+        self._learner.record_scores(self._learner.logged.means(), self._learner.round, is_of_average=not pace.steps)
         try:
             self._wait_for_result(pace)
         except KeyboardInterrupt:  # lets the script save its model; a second Ctrl-C still raises
             self._output.tell("the script continues after the block. Press Ctrl-C again to stop it.")
             self._disconnect("Ctrl-C ended the wait", "interrupted")
         self._adopt_result()
+        self._output.show_shared_scores()
 
     def _wait_for_result(self, pace: Pace) -> None:
         wait_s = self._setup.result_wait_s
