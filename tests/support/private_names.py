@@ -32,6 +32,7 @@ EFFECTS = {
     "_inject_new_class _inject_property": "workers that are not forked refuse parametrized layers",
     "_iterator _shutdown_workers": "after an error, loader workers live as long as its traceback",
     "_orig_mod": "the tensor names of a compiled model keep their prefix",
+    "_Options _devices _timeout": "ranks on several machines need a routable host name or GLOO_SOCKET_IFNAME",
     "_dynamo _disable_dynamo": "a slower start",
     # NumPy
     "_bit_generator": "private training refuses a model or dataset that has its own RandomState",

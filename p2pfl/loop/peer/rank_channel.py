@@ -9,17 +9,22 @@ import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from datetime import timedelta
+from math import inf
 from typing import Any
 
+import msgspec
 import torch
 from torch import Tensor, distributed, nn
 from torch.nn.parallel import DistributedDataParallel
 
 from p2pfl.errors import NetworkError, UsageError
 from p2pfl.loop.instances import find_instance
+from p2pfl.loop.peer.rank_address import INTERFACE_VARIABLE, RankLocation, choose_address, locate_rank
+from p2pfl.private_names import find_private
 
 _ENTRY_WAIT_S = 60.0  # of rank 0 for the others
 _LEADER_ENTRY_WAIT_S = 1800.0  # rank 0 often works alone before the training; PyTorch's default timeout
+_CONNECT_WAIT_S = 60.0
 _NO_TIMEOUT = timedelta(days=20)  # the waits of rank 0 have their own deadlines
 _POLL_S = 0.2
 _FAILURE_KEY = "failure"
@@ -45,9 +50,21 @@ class RankChannel:
         self._ignores_interrupt = False
 
     def open(self) -> None:
-        """Connect the ranks, or raise `UsageError` if some do not enter the block."""
+        """Connect the ranks.
+
+        Raises:
+            UsageError: If some ranks do not enter the block.
+            NetworkError: If the ranks cannot reach each other.
+        """
         block = self._store.add(f"blocks of {self._rank}", 1)
         self._store = _with_prefix(str(block), self._store)
+        self._store.set(f"location of {self._rank}", msgspec.json.encode(locate_rank(self._store)))
+        self._wait_for_entry()
+        entries = [self._store.get(f"location of {rank}") for rank in range(self._size)]
+        locations = [msgspec.json.decode(entry, type=RankLocation) for entry in entries]
+        self._connect(choose_address(locations[self._rank], locations))
+
+    def _wait_for_entry(self) -> None:
         self._store.add("entered", 1)
         wait_s = _LEADER_ENTRY_WAIT_S if self._rank else _ENTRY_WAIT_S
         deadline = time.monotonic() + wait_s
@@ -61,7 +78,21 @@ class RankChannel:
             time.sleep(_POLL_S)  # a blocking wait would ignore Ctrl-C
         if failure := self._read_failure():
             raise NetworkError(failure)
-        self._gloo = distributed.ProcessGroupGloo(self._store, self._rank, self._size, _NO_TIMEOUT)
+
+    def _connect(self, address: str) -> None:
+        groups = []
+        store = self._store.clone()  # a client serves one thread at a time, and Gloo may wait in it
+
+        def connect() -> None:
+            groups.append(_create_gloo(store, self._rank, self._size, address))
+
+        if not self._run_in_thread(connect, time.monotonic() + _CONNECT_WAIT_S):
+            raise NetworkError(
+                "the ranks of this site cannot connect to each other for p2pfl. On every machine, set "
+                f"{INTERFACE_VARIABLE} to the interface that leads to the others, as in {INTERFACE_VARIABLE}=eth0, and "
+                "let the firewall accept their connections."
+            )
+        self._gloo = groups[0]
 
     def are_equal(self, *values: int) -> bool:
         """Wait for all ranks, and return whether they have passed the same values."""
@@ -100,26 +131,34 @@ class RankChannel:
         self._gloo = None
 
     def _run(self, start: Callable[[Any], Any]) -> None:
-        """Run a collective in a thread, because PyTorch ignores Ctrl-C while it waits for one."""
+        def run() -> None:
+            gloo = self._gloo  # only this thread holds it, because a traceback would keep its connections open
+            if gloo is None:
+                raise RuntimeError("the channel is closed")
+            start(gloo).wait()
+
+        if not self._run_in_thread(run):
+            raise NetworkError(self._read_failure() or "another rank of this site has left the block. See its output.")
+
+    def _run_in_thread(self, work: Callable[[], object], deadline: float = inf) -> bool:
+        """Return whether a call of Gloo has succeeded. It runs in a thread, because PyTorch ignores Ctrl-C in it."""
         has_succeeded = threading.Event()
         has_ended = threading.Event()
 
-        def run(gloo: Any) -> None:
+        def run() -> None:
             with suppress(RuntimeError):
-                start(gloo).wait()
+                work()
                 has_succeeded.set()
             has_ended.set()
 
-        if self._gloo is not None:
-            thread = threading.Thread(target=run, args=(self._gloo,), name="p2pfl-ranks", daemon=True)
-            thread.start()
-            self._wait(has_ended)
-            thread.join(_POLL_S)  # PyTorch aborts if the thread frees a tensor while the interpreter exits
-        if not has_succeeded.is_set():
-            raise NetworkError(self._read_failure() or "another rank of this site has left the block. See its output.")
+        thread = threading.Thread(target=run, name="p2pfl-ranks", daemon=True)
+        thread.start()
+        self._wait(has_ended, deadline)
+        thread.join(_POLL_S)  # PyTorch aborts if the thread frees a tensor while the interpreter exits
+        return has_succeeded.is_set()
 
-    def _wait(self, has_ended: threading.Event) -> None:
-        while True:
+    def _wait(self, has_ended: threading.Event, deadline: float) -> None:
+        while time.monotonic() < deadline:
             try:
                 if has_ended.wait(_POLL_S) or self._read_failure():
                     return
@@ -133,6 +172,17 @@ class RankChannel:
             if self._store.check([_FAILURE_KEY]):
                 return str(self._store.get(_FAILURE_KEY), "utf-8")
         return ""
+
+
+def _create_gloo(store: Any, rank: int, size: int, address: str) -> Any:
+    gloo: Any = distributed.ProcessGroupGloo
+    create_options = find_private(gloo, "_Options")
+    if not address or create_options is None:
+        return gloo(store, rank, size, _NO_TIMEOUT)
+    options = create_options()
+    options._devices = [gloo.create_device(hostname=address)]
+    options._timeout = _NO_TIMEOUT
+    return gloo(store, rank, size, options)
 
 
 def _with_prefix(prefix: str, store: Any) -> Any:
