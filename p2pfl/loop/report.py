@@ -11,8 +11,8 @@ from p2pfl.loop.saved_files import SavedFiles
 from p2pfl.printable import format_names, pluralize
 
 _OWN_DATA_NOTE = (
-    "the model has learned from all sites. Tested only on this site's own mix of data, it may score below a model "
-    "trained here alone. To specialize a copy, train it for one epoch at a tenth of the initial learning rate."
+    "tested only on this site's own mix of data, the common model may score below a model trained here alone. To "
+    "specialize a copy, train it for one epoch at a tenth of the initial learning rate."
 )
 _SAVE_ADVICE = (
     "save the model itself, once the block or the trainer has ended. An earlier file or copy, such as the best weights "
@@ -46,14 +46,14 @@ def report_common_model(result: Result, output: LoopOutput) -> None:
             f"the common model lacks this loop's last {pluralize(unused, 'round')}, because the other loops had ended."
         )
     if similar := outcome["finished_early"]:
-        output.tell(
-            f"the last rounds lack the data of {format_names(similar, _MAX_NAMES)}, which finished early after updates "
-            "that resembled the others'."
-        )
+        output.tell(f"the last rounds lack the data of {format_names(similar, _MAX_NAMES)}, which finished early.")
     if absent := [name for name in outcome["missing"] if name not in similar]:
+        advice = "Test it there, and check that site's output for the cause."
+        if absent == [result.name]:
+            advice = "Test it here before you use it."
         output.warn(
             f"the last rounds of the common model lack the data of {format_names(absent, _MAX_NAMES)}, so the model "
-            "may be poor on that data. Test it there, and check that site's output for the cause."
+            f"may be poor on that data. {advice}"
         )
 
 
@@ -65,7 +65,9 @@ def report_other_weights(result: Result, output: LoopOutput, finding: str, cause
     return replace(without_scores(result), model_kind="own", extras={**result.extras, "common_model": outcome})
 
 
-def report_saved_files(files: SavedFiles, output: LoopOutput, state: RunState, *, is_prepared: bool) -> None:
+def report_saved_files(
+    files: SavedFiles, result: Result, output: LoopOutput, state: RunState, *, is_prepared: bool
+) -> None:
     """Say which weights the files have that the script has saved inside the block, or give advice if none is known."""
     if not files.writes:
         if not (is_prepared and state.is_complete):  # otherwise, every epoch ends with shared weights
@@ -78,7 +80,9 @@ def report_saved_files(files: SavedFiles, output: LoopOutput, state: RunState, *
     if not shared:
         return
     names = format_names(shared, _MAX_PATHS)
-    if state.is_complete:
+    if missing := [name for name in result.common_model["missing"] if name != result.name]:
+        output.tell(f"saved with weights that may lack the data of {format_names(missing, _MAX_NAMES)}: {names}.")
+    elif state.is_complete:
         output.tell(f"saved with shared weights: {names}. Other sites may keep other epochs.")
     else:
         output.warn(
@@ -87,7 +91,9 @@ def report_saved_files(files: SavedFiles, output: LoopOutput, state: RunState, *
         )
 
 
-def report_own_data(output: LoopOutput, state: RunState, relative_size: float) -> None:
+def report_own_data(result: Result, output: LoopOutput, state: RunState, relative_size: float) -> None:
     """Explain to a site with much data of its own kind why its own validation score may not show a gain."""
+    if result.common_model["missing"] or result.round <= 1:  # a low score then has a cause that was reported
+        return
     if state.is_distinct and relative_size >= _LARGE_FRACTION:
         output.tell(_OWN_DATA_NOTE)

@@ -80,12 +80,11 @@ class LengthMonitor:
         short = {name: notice for name, notice in notices.items() if _is_short(notice, longest)}
         if not short:
             return None
-        text = (
-            f"the training of {format_names(sorted(short), _MAX_NAMES)} ends before that of other sites, so the "
-            f"common model may be poor on that data. {_choose_advice(notices, short.values())}"
-        )
-        is_harmless = all(notice.is_finished and not notice.is_distinct for notice in short.values())
-        return Told(peer=self._me, text=text) if is_harmless else Warned(peer=self._me, text=text)
+        finding = f"the training of {format_names(sorted(short), _MAX_NAMES)} ends before that of other sites"
+        advice = _choose_advice(notices, short.values())
+        if all(notice.is_finished and not notice.is_distinct for notice in short.values()):
+            return Told(peer=self._me, text=f"{finding}. {advice}")
+        return Warned(peer=self._me, text=f"{finding}, so the common model may be poor on that data. {advice}")
 
 
 def _known_length(notice: LoopNotice) -> float:

@@ -216,11 +216,12 @@ class LoopPeer:
             if self._epochs.rounds is not None:
                 self._roster.publish(step_limit=self._epochs.rounds.step_limit)
             self._member.finish(self.pace)
-        if self._member.is_agreed:
+        if self.result is not None and self._member.is_agreed:
             rounds = self._epochs.rounds
-            report_saved_files(self._saved_files, self._output, self._member.state, is_prepared=rounds is not None)
+            state = self._member.state
+            report_saved_files(self._saved_files, self.result, self._output, state, is_prepared=rounds is not None)
             if rounds is not None:
-                report_own_data(self._output, self._member.state, rounds.agreement.batches / rounds.agreement.length)
+                report_own_data(self.result, self._output, state, rounds.agreement.batches / rounds.agreement.length)
 
     @property
     def is_open(self) -> bool:

@@ -138,7 +138,7 @@ class NetworkMember(LoopMember):
             self._learner.close()
             self._learner.wait_for_round(min(deadline, time.monotonic() + _SILENT_WAIT_S))
         if not self._learner.has_ended and time.monotonic() < deadline:
-            self._output.tell(f"the loop has ended. Waiting up to {wait_s:g} s for the common model.")
+            self._output.tell("the loop has ended. Waiting for the common model.")
             self._learner.wait_for_round(deadline)
         if self._learner.has_ended:
             self._disconnect("")
@@ -147,8 +147,8 @@ class NetworkMember(LoopMember):
 
     def _report_standing_in(self) -> None:
         self._output.tell(
-            "the loop has ended before the others, and its last weights stay in the next averages. Keep this process "
-            "running."
+            "the loop has ended, and its last weights stay in the averages that other sites still need. Keep this "
+            "process running."
         )
 
     def _adopt_result(self) -> None:
