@@ -33,6 +33,8 @@ class _Pass:
     position: int = 0  # the number of the current batch, from 1
     stepped_at: int = 0  # the position of the latest step
     total_steps: int = 0  # of the loop, up to that step
+    steps_on_batch: int = 0  # of all optimizers, at that position
+    late_steps: int = 0  # after the pass
     rounds: int = 0
     has_ended: bool = False
 
@@ -55,7 +57,7 @@ class EpochRounds:
         self._postpone = actions.postpone
         self._warn = actions.warn
         self._current: _Pass | None = None
-        self._just_completed: _Pass | None = None  # until the next step or pass
+        self._just_completed: _Pass | None = None  # until its late steps or the next pass
         self._unfinished: _Pass | None = None  # the first pass with steps since the end of an epoch
         self._observed_lengths: dict[int, int] = {}  # by len(), which is only an estimate for a stream
         self._steps = 0  # the batches after which the loop has stepped
@@ -128,27 +130,26 @@ class EpochRounds:
             if self._current is epoch:
                 self._current = None
 
-    def record_step(self, *, is_within_iteration: bool) -> None:
-        """Record a step of any optimizer, and end the epoch if it is the last one.
-
-        Args:
-            is_within_iteration: Whether the step of another optimizer follows.
-        """
+    def record_step(self) -> None:
+        """Record a step of any optimizer, and end the epoch if it is the last one."""
         self.has_trained = True
         self.averaged_epoch = 0
         if self._current is not None and self.is_in_epoch:
             self._record_step_in_pass(self._current)
-        elif self._just_completed is not None and not is_within_iteration:
+        elif self._just_completed is not None:
             self._record_step_after_pass(self._just_completed)
 
     def _record_step_after_pass(self, epoch: _Pass) -> None:
-        """Record a step for leftover or prefetched batches."""
-        self._just_completed = None
+        """Record a step for leftover or prefetched batches. Each of the loop's optimizers may take one."""
+        epoch.late_steps += 1
+        if epoch.late_steps >= epoch.steps_on_batch:
+            self._just_completed = None
         if epoch.thread != threading.get_ident():
             return
         if not epoch.stepped_at:  # the loop accumulates the gradients of the whole epoch
             self._gaps[epoch.length] += 1
-        self._steps += 1
+        if epoch.late_steps == 1:
+            self._steps += 1
         self._end_epoch(epoch)
 
     def _record_step_in_pass(self, epoch: _Pass) -> None:
@@ -158,6 +159,8 @@ class EpochRounds:
             self._gaps[gap] += 1
         if gap:
             self._steps += 1
+            epoch.steps_on_batch = 0
+        epoch.steps_on_batch += 1
         epoch.stepped_at = epoch.position
         epoch.total_steps = self._steps
         if epoch.has_ended:  # the pass is longer than expected

@@ -305,7 +305,7 @@ class LoopPeer:
         due: float = self.pace.due
         if (rounds := self._epochs.rounds) is not None:
             self._late_steps.apply()
-            rounds.record_step(is_within_iteration=self.optimizers.is_within_iteration)
+            rounds.record_step()
             due *= rounds.patience
         if self.pace.steps >= due and not self.optimizers.is_within_iteration:
             self.average()
