@@ -16,7 +16,7 @@ from typing import Any, Self
 import torch
 
 from p2pfl.errors import UsageError
-from p2pfl.loop.epochs.loader import RepeatedLoader, count_batches, count_examples
+from p2pfl.loop.epochs.loader import RepeatedLoader, count_batches
 from p2pfl.loop.peer import LoopPeer
 from p2pfl.loop.trainers.callback import TrainerPeer, overrides
 from p2pfl.loop.trainers.peer import CallbackPeer
@@ -59,7 +59,7 @@ class GossipCallback(TrainerPeer, _Callback):  # type: ignore[misc]  # transform
             return loader
         if args.world_size > 1 and (trainer.is_fsdp_enabled or trainer.is_deepspeed_enabled):
             raise UsageError(f"GossipCallback supports neither FSDP nor DeepSpeed. {SHARDED_REASON}")
-        self._examples = count_examples(loader)
+        self._loader = loader
         if not self._may_repeat or args.max_steps > 0 or args.num_train_epochs <= 0:
             return loader
         peer = self._join(trainer.model, args, trainer.optimizer)

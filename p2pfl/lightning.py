@@ -10,7 +10,7 @@ from math import inf
 from typing import Any
 
 from p2pfl.errors import UsageError
-from p2pfl.loop.epochs.loader import RepeatedLoader, count_examples
+from p2pfl.loop.epochs.loader import RepeatedLoader
 from p2pfl.loop.peer import LoopPeer
 from p2pfl.loop.trainers.callback import TrainerPeer, overrides
 from p2pfl.loop.trainers.checkpoints import SAVING_METHODS, LastCheckpoints
@@ -66,7 +66,7 @@ class GossipCallback(TrainerPeer, _Callback):  # type: ignore[misc]  # Lightning
 
     def _prepare_loader(self, trainer: Any, process: Callable[[Any], Any], loader: Any) -> Any:
         loader = process(loader)
-        self._examples = count_examples(loader)
+        self._loader = loader
         epochs = _count_epochs(trainer)
         if not (self._may_repeat and epochs):
             return loader

@@ -457,6 +457,7 @@ class PeerAverager:
             as_sent=self._quantized_share,
             sparse=self._is_sparse,
             neighbor_sum_count=len(round_shares.parties) if self.method.algorithm.counts else None,
+            own_position=round_shares.own_position,
         )
         return mix_peer(inbox, out, guard, robust, self._size)
 

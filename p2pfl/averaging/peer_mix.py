@@ -36,6 +36,7 @@ class MixInputs(NamedTuple):
         sparse: Whether NaN marks elements that were not sent.
         neighbor_sum_count: Number of received shares that come from other peers. Set only if each share is a multiple
             of a model followed by its count.
+        own_position: Number of received shares that are added before the local one.
     """
 
     own: Vector
@@ -48,6 +49,7 @@ class MixInputs(NamedTuple):
     as_sent: Vector | None = None
     sparse: bool = False
     neighbor_sum_count: int | None = None
+    own_position: int = 0
 
 
 class DivergenceGuard(NamedTuple):
@@ -225,7 +227,9 @@ def _mix_weighted(inputs: MixInputs, out: Vector, size: int) -> float | None:
             [neighbor_share for _, neighbor_share in inputs.received[: inputs.neighbor_sum_count]],
         )
     if out.shape[0] == size:
-        distance = mix(local_share, inputs.own_weight, inputs.received, out, inputs.sparse, inputs.since)
+        distance = mix(
+            local_share, inputs.own_weight, inputs.received, out, inputs.sparse, inputs.since, inputs.own_position
+        )
     else:
         models = [(weight, neighbor_share[:size]) for weight, neighbor_share in inputs.received]
         distance = mix(local_share[:size], inputs.own_weight, models, out[:size], inputs.sparse, inputs.since)

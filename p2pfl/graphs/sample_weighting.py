@@ -113,6 +113,15 @@ def sample_weights_csr(weigh: object, topology: Topology, sample_counts: npt.NDA
     return build(topology, sample_counts)
 
 
+def supports_sample_weighting(topology: Topology) -> bool:
+    """Return whether `check_supports_sample_weighting` accepts a topology."""
+    try:
+        check_supports_sample_weighting(topology)
+    except TopologyError:
+        return False
+    return True
+
+
 def check_supports_sample_weighting(topology: Topology) -> None:
     """Raise `TopologyError` if the topology does not support weighting peers by their number of samples.
 

@@ -11,8 +11,13 @@ MIN_SLICED_BYTES = 8 << 20  # for smaller models, the second exchange can cost m
 
 def allows_slices(topology: Topology) -> bool:
     """Return whether a topology has enough nodes for slices, and gives each node the uniform average of all models."""
+    return topology.nodes >= MIN_SLICES and is_uniformly_complete(topology)
+
+
+def is_uniformly_complete(topology: Topology) -> bool:
+    """Return whether a topology gives each node the uniform average of all models."""
     nodes = topology.nodes
-    if nodes < MIN_SLICES or len(topology.links) != nodes * (nodes - 1):
+    if len(topology.links) != nodes * (nodes - 1):
         return False
     return topology.link_weights is None or np.allclose(topology.link_weights, 1 / nodes, rtol=1e-12, atol=0)
 

@@ -22,10 +22,11 @@ def completed_runs(network: str, run_name: str, peer_name: str) -> list[str]:
     return _completed_runs[home(), network, run_name, peer_name]
 
 
-def describe_block(number: int) -> LoopNotice:
+def describe_block(number: int, *, allows_complete: bool) -> LoopNotice:
     """Return the first notice of a block that follows `number` others."""
     script = Path(sys.argv[0]).name if sys.argv else ""
-    return LoopNotice(hashlib.blake2b(os.fsencode(script), digest_size=4).hexdigest(), number, may_prepare=True)
+    digest = hashlib.blake2b(os.fsencode(script), digest_size=4).hexdigest()
+    return LoopNotice(digest, number, may_prepare=True, allows_complete=allows_complete)
 
 
 @contextmanager

@@ -24,7 +24,7 @@ from p2pfl.loop.final_scores import held_out_names
 from p2pfl.loop.logged_values import LoggedValues
 from p2pfl.loop.optimizers.copies import Replacement
 from p2pfl.loop.optimizers.watcher import OptimizerWatcher
-from p2pfl.loop.settings import complete_settings
+from p2pfl.loop.settings import complete_settings, has_default_topology, why_unweighted
 from p2pfl.loop.weights import LoopWeights
 from p2pfl.protocol.loop_roster import LoggedScores, LoopNotice, LoopRoster
 from p2pfl.protocol.messages import Settings
@@ -84,6 +84,8 @@ class LoopLearner:
 
     def __call__(self, recipe: NetworkRecipe) -> "LoopLearner":
         self.recipe = recipe
+        self.roster.unweighted_reason = why_unweighted(recipe)
+        self.roster.has_default_topology = has_default_topology(recipe) and not self.roster.unweighted_reason
         self._ask_loop(lambda: setattr(self, "weights", LoopWeights(self._model, recipe.buffers)))
         return self
 

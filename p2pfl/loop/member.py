@@ -7,6 +7,7 @@ from contextlib import ExitStack
 import msgspec
 
 from p2pfl.live.result import Result
+from p2pfl.loop.epochs.loader import DataSize
 from p2pfl.loop.pace import Pace
 from p2pfl.protocol.loop_roster import LoopNotice, LoopRoster
 
@@ -56,6 +57,10 @@ class LoopMember(ABC):
     @abstractmethod
     def join(self) -> None:
         """Join a run, and put its weights into the model."""
+
+    @abstractmethod
+    def start_weighting(self, size: DataSize, is_private: Callable[[], bool]) -> None:
+        """Weight this site by its data from now on, unless it trains with differential privacy."""
 
     @abstractmethod
     def wait_for_others(self, is_ready: Callable[[LoopNotice], bool]) -> None:

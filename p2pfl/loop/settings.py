@@ -1,18 +1,22 @@
 """Chooses the default settings of a user's own loop, and refuses those that p2pfl cannot apply to one."""
 
 from collections.abc import Mapping
+from contextlib import suppress
 from typing import Any
 
 from torch import nn
 
+from p2pfl.averaging.method import sample_weighting_incompatibility
 from p2pfl.budget.ledger import Ledger
 from p2pfl.errors import RecipeError, UsageError
+from p2pfl.graphs.sample_weighting import supports_sample_weighting
 from p2pfl.live.peer_arguments import warn_no_effect
 from p2pfl.protocol.messages import Settings
 from p2pfl.protocol.recipe_agreement import has_noise
 from p2pfl.recipe.auto import without_auto
 from p2pfl.recipe.from_settings import RequestedSettings, build_network_recipe
 from p2pfl.recipe.read_options import READ_SETTINGS
+from p2pfl.recipe.recipe import NetworkRecipe
 from p2pfl.recipe.settings import DATA, SETTINGS, TRAINING
 from p2pfl.vectors.layout import persistent_float_buffers
 
@@ -50,6 +54,26 @@ def default_settings(model: nn.Module, every: int) -> Settings:
     """Return the settings that a loop's run has unless a peer asks for others."""
     buffers = "mix" if persistent_float_buffers(model) else "refuse"
     return {"model": "own", "rounds": 0, "steps": every, "buffers": buffers, "min_deadline_s": NEIGHBOR_WAIT_S}
+
+
+def why_unweighted(recipe: NetworkRecipe) -> str:
+    """Return why a recipe cannot weight its members, or an empty string."""
+    method = recipe.method
+    if recipe.secure:
+        return "secure sums hide the sites' contributions"
+    if method.rule is not None:
+        return "a robust run trusts no site's claim"
+    if method.algorithm.exchange != "average" or sample_weighting_incompatibility(method.algorithm):
+        return f"the algorithm {method.algorithm.name} cannot weight them"
+    with suppress(UsageError):  # the protocol reports a topology that does not suit the number of members
+        if not supports_sample_weighting(recipe.build_topology(recipe.min_peers)):
+            return f"the topology {recipe.topology} cannot weight them"
+    return ""
+
+
+def has_default_topology(recipe: NetworkRecipe) -> bool:
+    """Return whether a recipe's graph and mixing weights are the defaults."""
+    return all(getattr(recipe, name) == SETTINGS[name].default for name in ("topology", "mixing"))
 
 
 def complete_settings(defaults: Settings, settings: Settings) -> Settings:

@@ -10,7 +10,10 @@ from p2pfl.protocol.messages import MAX_ROUND
 from p2pfl.protocol.messages.fields import Count, ShortText
 from p2pfl.vectors.layout import Vector
 
+LOOP_TOPIC = "loop"
+KEPT_READINGS = 2  # a loop may end its next round before another has read its notice
 _MAX_BATCHES = 1 << 40
+_Norm: TypeAlias = Annotated[float, msgspec.Meta(gt=0, le=1e300)]
 Rounds: TypeAlias = Annotated[float, msgspec.Meta(ge=0, le=MAX_ROUND)]
 
 
@@ -38,6 +41,19 @@ class EpochNotice(msgspec.Struct, frozen=True, omit_defaults=True):
         return self.epochs > 0
 
 
+class GradientReading(msgspec.Struct, frozen=True, array_like=True):
+    """The size of a loop's gradients in the first steps of a round.
+
+    Attributes:
+        norm: Their norm, with the ratio of signal to noise that batches of a standard size would have.
+        noise: The norm of their random part.
+    """
+
+    round: Count
+    norm: _Norm
+    noise: _Norm
+
+
 class LoopNotice(msgspec.Struct, frozen=True, omit_defaults=True):
     """What one loop publishes about itself. Positions count the run's rounds, and a part of a round as a fraction.
 
@@ -57,6 +73,13 @@ class LoopNotice(msgspec.Struct, frozen=True, omit_defaults=True):
         rate: The learning rate that the loop's script has set, as a fraction of its peak.
         rate_round: The position at which the loop had that rate, or 0 if it has published none.
         step_limit: The optimizer steps after which the finished loop has broken off a prepared epoch, or 0.
+        allows_complete: Whether the loop lets a small prepared run replace the default topology by the complete one.
+        weighting: "adaptive" if the loop can use that rule, "peers" or "examples" if its user has chosen that, or else
+            an empty string. The run is adaptive only if all loops are.
+        rows: The number of an adaptive loop's training samples, or 0 if it is unknown.
+        gradients: An adaptive loop's latest readings, in the order of their rounds.
+        weighted_rounds: The position at which an adaptive loop has last had the chance to add a reading.
+        weight: The number that the loop's offers carry as `ModelOffer.examples`.
     """
 
     script: ShortText = ""
@@ -74,6 +97,12 @@ class LoopNotice(msgspec.Struct, frozen=True, omit_defaults=True):
     rate: Annotated[float, msgspec.Meta(ge=0, le=1)] = 1.0
     rate_round: Count = 0
     step_limit: Count = 0
+    allows_complete: bool = False
+    weighting: ShortText = ""
+    rows: Count = 0
+    gradients: Annotated[tuple[GradientReading, ...], msgspec.Meta(max_length=KEPT_READINGS)] = ()
+    weighted_rounds: Count = 0
+    weight: Count = 0
 
 
 @dataclass(frozen=True)
@@ -101,11 +130,15 @@ class LoopRoster:
         examples: The number of the loop's training samples, or 0 if it is unknown.
         idle_rounds: The finished loop's last rounds, in which it has hardly trained or has held the model back.
         scores: The latest scores that the loop has logged, or None.
+        has_default_topology: Whether the recipe has the default topology, and would work on the complete one.
+        unweighted_reason: Why the recipe cannot weight its members, or an empty string.
+        chosen_weighting: The `weighting` that the loop's user has passed, or an empty string.
         wake_loop: Called when `others` has changed.
         wake_peer: Makes the protocol read `own`. It may be called from any thread.
-        others: The notices of the other present members of the current round. Earlier releases publish none.
+        others: The notices of the current round's other present members, by seat. Earlier releases publish none.
         has_all_notices: Whether `others` has a notice of each of those members.
         is_complete: Whether the latest round has averaged with all members.
+        has_switched: Whether the current round has the complete topology instead of the recipe's.
         latest_average: The result of the latest round, or the run's initial weights.
         last_shared: The latest of those that another member has contributed to.
     """
@@ -116,11 +149,15 @@ class LoopRoster:
     examples: int = 0
     idle_rounds: int = 0
     scores: LoggedScores | None = None
+    has_default_topology: bool = False
+    unweighted_reason: str = ""
+    chosen_weighting: str = ""
     wake_loop: Callable[[], None] = lambda: None
     wake_peer: Callable[[], None] = lambda: None
     others: tuple[LoopNotice, ...] = ()
     has_all_notices: bool = False
     is_complete: bool = True
+    has_switched: bool = False
     latest_average: Vector | None = None
     last_shared: Vector | None = None
 

@@ -501,6 +501,7 @@ class Mix:
         neighbors: The peers whose shares were expected, in seat order. Stored state for other peers is discarded.
         steps: The local steps of this peer and of each sender in the round. In pairwise mode, these are total counts.
         norms: The norms that the driver has reported for `own` and each of `received`, or empty if one is unknown.
+        own_position: The number of received shares that are added before this peer's.
         since: This peer's vector at the time of the exchange, if it has changed since then.
         evaluate: Whether to evaluate the result. It is False before the final exchange of a run with overlap.
         slices: The slices that their owners have averaged. They replace `received`, and only need to be joined.
@@ -520,6 +521,7 @@ class Mix:
     neighbors: Collection[PeerId] = ()
     steps: tuple[int, ...] = ()
     norms: tuple[float, ...] = field(default=(), kw_only=True)
+    own_position: int = field(default=0, kw_only=True)
     since: Vector | None = None
     evaluate: bool = True
     slices: AveragedSlices | None = None

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Collection, Mapping
 from dataclasses import dataclass, field
 from functools import lru_cache
 from typing import TYPE_CHECKING, Any, TypeAlias, TypeVar
@@ -69,6 +69,7 @@ class ProtocolRules:
         warns_about_links: Whether to warn if the topology needs many connections, which cost nothing in a simulation.
         waits_for_all: Whether rounds have no deadline, and no peer takes fewer steps for the others.
         announces_delays: Whether a waiting peer tells its neighbors. Off only in simulations of earlier releases.
+        uses_complete: Returns whether the given members replace the topology of a round by the complete graph.
         earlier_faults: What releases up to format 4 miscalculate in the recipe, or an empty string.
     """
 
@@ -100,6 +101,7 @@ class ProtocolRules:
     warns_about_links: bool = False
     waits_for_all: bool = False
     announces_delays: bool = True
+    uses_complete: Callable[[Collection[PeerId], int], bool] = lambda members, round: False
     earlier_faults: str = ""
     _cached_call: Callable[..., Any] = field(init=False, repr=False, compare=False)
 

@@ -2,8 +2,9 @@
 
 python -m tests.benchmarks.unequal_sites [--seeds 3] [SCENARIO ...]
 
-Each site draws its own classes ten times as often as the others. Scores are the accuracy on all classes, of the
-model that the largest site keeps. If another site keeps a worse one, its score follows in parentheses.
+Each site draws its own classes ten times as often as the others, unless the scenario has another `skew`.
+Scores are the accuracy on all classes, of the model that the largest site keeps. If another site keeps a worse one, its
+score follows in parentheses.
 """
 
 import argparse
@@ -27,13 +28,17 @@ import p2pfl
 
 EPOCHS = 10
 FIVE_SITES = (2400, 1600, 1000, 600, 300)
+DISJOINT = {"sizes": (3500, 500), "skew": 1e9}
+NOISY = {"sizes": (3000, 400, 100), "skew": 1.0, "model": "noisy"}
 SECURE = {"secure": True, "topology": "complete"}
 
 
 @dataclass(frozen=True)
 class Scenario:
     sizes: tuple = (3000, 1000, 300)
+    skew: float = 10.0
     model: str = "mlp"
+    scales_and_clips: bool = False
     schedule: str = ""
     keeps: str = "last"
     trainer: str = ""
@@ -62,6 +67,12 @@ SCENARIOS = {
     "table": Scenario(model="table"),
     "lightning": Scenario(trainer="lightning"),
     "transformers": Scenario(trainer="transformers"),
+    "disjoint": Scenario(**DISJOINT),
+    "disjoint-examples": Scenario(**DISJOINT, options={"weighting": "examples"}),
+    "disjoint-cnn": Scenario(**DISJOINT, model="cnn", scales_and_clips=True),
+    "noisy": Scenario(**NOISY),
+    "noisy-peers": Scenario(**NOISY, options={"weighting": "peers"}),
+    "five-best-epoch": Scenario(FIVE_SITES, keeps="best"),
     "ring": Scenario(FIVE_SITES, options={"topology": "ring"}),
     "ring-best-epoch": Scenario(FIVE_SITES, keeps="best", options={"topology": "ring"}),
     "secure": Scenario(FIVE_SITES, options=SECURE),
@@ -70,12 +81,20 @@ SCENARIOS = {
 
 
 @cache
-def load_rows(is_table):
-    """Return the inputs and labels of 8,000 training rows, followed by 2,000 test rows. The table is synthetic."""
-    if is_table:
+def load_rows(kind):
+    """Return the inputs and labels of 8,000 training rows, followed by 2,000 test rows. Tables are synthetic."""
+    if kind in ("table", "noisy"):
         from sklearn.datasets import make_classification
 
-        inputs, labels = make_classification(10_000, 24, n_informative=14, n_classes=6, class_sep=1.5, random_state=0)
+        inputs, labels = make_classification(
+            10_000,
+            24,
+            n_informative=14,
+            n_classes=6,
+            class_sep=1.5,
+            flip_y=0.5 if kind == "noisy" else 0.01,
+            random_state=0,
+        )
         return torch.tensor(inputs).float(), torch.tensor(labels)
     data = p2pfl.load_data("mnist10k")
     train, test = data.train.batch(torch.arange(8000)), data.test.batch(torch.arange(2000))
@@ -88,7 +107,7 @@ class Classifier(nn.Module):
 
     def __init__(self, kind):
         super().__init__()
-        self.inputs, self.labels = load_rows(kind == "table")
+        self.inputs, self.labels = load_rows(kind)
         if kind == "cnn":
             layers = [nn.Conv2d(1, 8, 3, 2), nn.BatchNorm2d(8), nn.ReLU(), nn.Flatten(), nn.Linear(288, 10)]
         else:
@@ -115,7 +134,7 @@ class Site:
         is_free = torch.ones(8000)
         parts = []
         for index, size in enumerate((*scenario.sizes, *[100] * count)):
-            odds = torch.where(self.model.labels[:8000] % count == index % count, 10.0, 1.0)
+            odds = torch.where(self.model.labels[:8000] % count == index % count, scenario.skew, 1.0)
             parts.append(torch.multinomial(is_free * odds, size))
             is_free[parts[-1]] = 0
         self.loader = DataLoader(parts[number].tolist(), scenario.batch_sizes[number], shuffle=True)
@@ -129,12 +148,17 @@ class Site:
         cosine = lr_scheduler.CosineAnnealingLR(self.optimizer, EPOCHS * len(planned))
         plateau = lr_scheduler.ReduceLROnPlateau(self.optimizer, "max", patience=1)
         ema = swa_utils.AveragedModel(self.model, multi_avg_fn=swa_utils.get_ema_multi_avg_fn(0.98))
+        scaler = torch.amp.GradScaler("cpu", growth_interval=100 + 50 * self.number, enabled=scenario.scales_and_clips)
         best = 0
         for _ in range(EPOCHS):
             for position, rows in enumerate(loader, 1):
-                self.model(rows)["loss"].backward()
+                scaler.scale(self.model(rows)["loss"]).backward()
                 if position % scenario.accumulation[self.number] == 0:
-                    self.optimizer.step()
+                    if scenario.scales_and_clips:
+                        scaler.unscale_(self.optimizer)
+                        nn.utils.clip_grad_norm_(self.model.parameters(), 0.1)
+                    scaler.step(self.optimizer)
+                    scaler.update()
                     self.optimizer.zero_grad()
                 if "cosine" in scenario.schedule:
                     cosine.step()

@@ -25,7 +25,7 @@ from tests.support.loop_scripts import Sites
 
 ROOT = Path(__file__).resolve().parents[2]
 # Never remove a published release.
-RELEASES = {"0.1.0": "1c47bfa", "format 2": "5a42f74", "0.2.0": "2f6c221", "format 4": "6f7f19f"}
+RELEASES = {"0.1.0": "1c47bfa", "format 2": "5a42f74", "0.2.0": "2f6c221", "format 4": "6f7f19f", "format 6": "96c726b"}
 BEFORE_0_2 = ("0.1.0", "format 2")
 
 
@@ -233,6 +233,19 @@ def test_own_loops_of_earlier_and_current_release_end_with_their_mean(earlier, n
         packages = zip(names, (earlier, ROOT), strict=True)
         loops = {name: sites.run("-c", LOOP_SCRIPT, package, name, log=name) for name, package in packages}
         assert [sites.score(process, name) for name, process in loops.items()] == [7 * (1 + 3) / 2] * 2
+
+
+@pytest.mark.exhaustive
+@pytest.mark.waits(10)
+@pytest.mark.parametrize("earlier", ["format 6"], indirect=True)
+def test_prepared_loops_count_alike_beside_an_earlier_release(earlier, tmp_path):
+    script = LOOP_SCRIPT.replace("name=name):", "name=name, min_peers=4) as peer:")
+    script = script.replace("range(7)", 'peer.prepare(range(10 if name == "a" else 2))')
+    with Sites("", tmp_path) as sites:
+        packages = zip("abcd", (ROOT, ROOT, ROOT, earlier), strict=True)
+        loops = {name: sites.run("-c", script, package, name, log=name) for name, package in packages}
+        scores = [sites.score(process, name) for name, process in loops.items()]
+    assert scores == pytest.approx([10 * (1 + 3 + 3 + 3) / 4] * 4)
 
 
 def write_visits(path: Path, seed: int = 0) -> str:

@@ -175,7 +175,7 @@ def test_file_with_the_average_of_a_neighborhood_is_reported(tmp_path, caplog):
         train_epochs(site, peer, loader, epochs=1)
         torch.save(site.model.state_dict(), tmp_path / f"{site.name}.pt")
 
-    results(*run_sites(script, (6, 2, 2, 2))[1])
+    results(*run_sites(script, (6, 2, 2, 2), topology="ring")[1])
     assert line_mentions(caplog.text, "site-1.pt", "neighbors", "complete")
 
 
@@ -232,7 +232,7 @@ def test_one_cycle_from_before_prepare_is_refused():
 @pytest.mark.sampled(1)
 @pytest.mark.parametrize("late_size", [3, 21, 100])
 def test_late_joiner_gets_the_length_and_the_learning_rate_of_the_run(late_size, caplog):
-    loops = Loops(every=5)
+    loops = Loops(every=5, weighting="peers")
     sites = distinct_sites(3)
     has_decayed = threading.Event()
     has_joined = threading.Event()

@@ -33,7 +33,7 @@ class MinimalTrainer(TrainerPeer):
 
 
 def test_trainers_take_equal_steps_validate_averages_and_end_with_the_common_model():
-    loops = Loops()
+    loops = Loops(weighting="peers")
     sites = distinct_sites(2)
     trainers = [MinimalTrainer(every=2, **loops.options(site.name)) for site in sites]
     futures = [start(trainers[0].fit, sites[0], 10, 3), start(trainers[1].fit, sites[1], 4, 3)]

@@ -28,7 +28,7 @@ def distinct_sites(count):
 
 def run_sites(script, sizes, sites=None, **options):
     """Start `script(site, peer, loader)` inside the block of each site, and return the sites and their futures."""
-    loops = Loops(**{"min_peers": len(sizes), "quorum_wait": 0, "every": 5, **options})
+    loops = Loops(**{"min_peers": len(sizes), "quorum_wait": 0, "every": 5, "weighting": "peers", **options})
     sites = sites or distinct_sites(len(sizes))
 
     def run(site, size):

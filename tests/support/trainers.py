@@ -28,7 +28,7 @@ def neighbor(steps, model=None, epochs=0):
 
     With `epochs`, the neighbor prepares a loader with `steps` batches.
     """
-    loops = Loops(quorum_wait=0)
+    loops = Loops(quorum_wait=0, weighting="peers")
     model = model or add_weight(nn.Module())
     trained = [parameter for parameter in model.parameters() if parameter.requires_grad]
     optimizer = torch.optim.SGD(trained, lr=3)

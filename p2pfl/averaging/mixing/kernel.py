@@ -35,12 +35,13 @@ def mix(
     out: Vector,
     is_sparse: bool = False,
     snapshot: Vector | None = None,
+    position: int = 0,
 ) -> float | None:
     """Write the weighted sum of the local vector and the neighbors' vectors to `out`.
 
-    The local term comes first, and the neighbors' terms are added in order. Multiplication and addition are separate
-    operations, because the fused `add_(x, alpha=w)` rounds a quarter of the elements differently. All operations are
-    elementwise, so processing in blocks does not change the result.
+    By default, the local term comes first, and the neighbors' terms are added in order. Multiplication and addition are
+    separate operations, because the fused `add_(x, alpha=w)` rounds a quarter of the elements differently. All
+    operations are elementwise, so processing in blocks does not change the result.
 
     Args:
         local: This peer's vector.
@@ -53,6 +54,7 @@ def mix(
         snapshot: This peer's vector at the time the received vectors were sent, if `local` has changed since then. The
             result is then `local` + Σ weight · (vector − `snapshot`), assuming that all weights sum to 1. If two peers
             use the same weight, one adds exactly what the other subtracts.
+        position: The number of neighbors' terms that come before the local one. It has no effect with `snapshot`.
 
     Returns:
         The mean squared distance between `local` (or `snapshot`) and the received vectors, or None if none were
@@ -65,18 +67,20 @@ def mix(
             torch.mul(local[block], local_weight, out=out[block])
         return None
     squared = 0.0
+    local_term = (local_weight, local)
+    terms = [*received[:position], local_term, *received[position:]]
     for block, target, product in blocks_with_scratch(local):
         local_block = local[block]
-        torch.mul(local_block, local_weight, out=target)
-        for number, (weight, vector) in enumerate(received, 1):
-            neighbor_values = vector[block]
-            if is_sparse:
-                neighbor_values = torch.where(neighbor_values.isnan(), local_block, neighbor_values)
-            difference = torch.sub(local_block, neighbor_values, out=product)
-            squared += float(torch.dot(difference, difference))
-            torch.mul(neighbor_values, weight, out=product)
-            # Only the last addition may write to `out`, which can be one of the inputs.
-            torch.add(target, product, out=out[block] if number == len(received) else target)
+        for number, term in enumerate(terms):
+            weight, vector = term
+            values = local_block
+            if term is not local_term:
+                values = torch.where(vector[block].isnan(), local_block, vector[block]) if is_sparse else vector[block]
+                difference = torch.sub(local_block, values, out=product)
+                squared += float(torch.dot(difference, difference))
+            torch.mul(values, weight, out=product if number else target)
+            if number:  # only the last addition may write to `out`, which can be one of the inputs
+                torch.add(target, product, out=out[block] if number == len(received) else target)
     return squared / len(received)
 
 

@@ -40,7 +40,8 @@ class LiveLoops(LiveExtension):
             for name, notice in missing.items()
             if notice.is_finished and not notice.is_distinct and 0 < notice.shared < outcome["round"]
         )
-        return replace(result, extras={**result.extras, "common_model": outcome})
+        extras = {"common_model": outcome, "site_weights": self._protocol.describe_weights()}
+        return replace(result, extras={**result.extras, **extras})
 
 
 EXTENSION = LiveLoops

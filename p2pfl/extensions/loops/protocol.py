@@ -2,24 +2,27 @@
 
 from collections.abc import Collection, Iterator
 from contextlib import suppress
+from dataclasses import replace as replace_fields
 
 import msgspec
 from msgspec.structs import replace
 
+from p2pfl.events import Warned
 from p2pfl.extensions.loops.arrivals import Arrivals
 from p2pfl.extensions.loops.lengths import LengthMonitor
+from p2pfl.extensions.loops.weights import describe_weights, warn_of_equal_weights
 from p2pfl.printable import format_names
 from p2pfl.protocol.extension.hooks import ProtocolExtension
-from p2pfl.protocol.loop_roster import LoopNotice, LoopRoster
+from p2pfl.protocol.loop_roster import LOOP_TOPIC, LoopNotice, LoopRoster
 from p2pfl.protocol.membership.table import display_names
-from p2pfl.protocol.messages import MemberRecord, ModelReady
+from p2pfl.protocol.messages import MAX_MESH_MEMBERS, MemberRecord, ModelReady
 from p2pfl.protocol.participant import Effect, Emit
 from p2pfl.protocol.peer.components import PeerComponents
 from p2pfl.protocol.prepared import Prepared
 from p2pfl.protocol.rounds.context import RoundContext
-from p2pfl.types import PeerId
+from p2pfl.types import JSON, PeerId
 
-_TOPIC = "loop"
+_MIN_SWITCHING_MEMBERS = 4  # a smaller ring is complete
 _MAX_NAMES = 12
 
 
@@ -40,9 +43,28 @@ class LoopExchange(ProtocolExtension):
         self._posted: LoopNotice | None = None
         self._round = -1
         self._has_news = False
-        components.notices.subscribe(_TOPIC, self._on_notice)
+        self._has_warned_of_weights = False
+        components.notices.subscribe(LOOP_TOPIC, self._on_notice)
         components.table.observers.append(self._on_member_changed)
         components.separation.avoid_runs(roster.completed_runs)
+
+    def on_model_built(self, prepared: Prepared) -> Prepared:
+        prepared = replace_fields(prepared, rules=replace_fields(prepared.rules, uses_complete=self._uses_complete))
+        if prepared.rules.sample_weights is not None:
+            return prepared
+        return replace_fields(prepared, count_examples=lambda: self._roster.own.weight)
+
+    def _uses_complete(self, members: Collection[PeerId], round: int) -> bool:
+        """Return whether the members of a round replace the default topology, so that each average includes all.
+
+        A loop prepares within its first round, so the switch follows that round. If a notice is late, a member uses
+        another topology than the others for one round, and they stop waiting for it once it offers its next model.
+        """
+        if not (self._roster.has_default_topology and _MIN_SWITCHING_MEMBERS <= len(members) <= MAX_MESH_MEMBERS):
+            return False
+        notices = [self._roster.own if peer == self._me else self._notices.get(peer, LoopNotice()) for peer in members]
+        is_prepared = any(notice.weighting and notice.first_round < round for notice in notices)
+        return is_prepared and all(notice.allows_complete for notice in notices)
 
     def describe_model(self, ready: ModelReady, prepared: Prepared) -> ModelReady:
         if not self._roster.shares_init:
@@ -77,7 +99,7 @@ class LoopExchange(ProtocolExtension):
         self._has_news = False
         if has_news:
             self._posted = own
-            components.notices.post(_TOPIC, msgspec.msgpack.encode(own))
+            components.notices.post(LOOP_TOPIC, msgspec.msgpack.encode(own))
         if self._context is not None and components.lifecycle.state == "running":
             self._record_average(self._context)
             self._context.history.idle_rounds = self._roster.idle_rounds
@@ -88,11 +110,25 @@ class LoopExchange(ProtocolExtension):
         if has_news and self._context is not None:
             self._effects += map(Emit, self._arrivals.describe_changes(own, self._current_notices()))
             self._effects += map(Emit, self._lengths.describe(self._notices_by_name(), own))
+            self._warn_of_equal_weights()
         if has_news and not components.table.is_large:  # a finished loop waits for a notice in every round
             self._effects += components.gossip.flush()
         effects = effects + self._effects
         self._effects = []
         return effects
+
+    def _warn_of_equal_weights(self) -> None:
+        if self._has_warned_of_weights or self._round < 1:  # the notices of the first round have arrived by then
+            return
+        asks_adaptive = self._roster.chosen_weighting == "adaptive"
+        notices = self._notices_by_name()
+        if text := warn_of_equal_weights(notices, self._roster.unweighted_reason, asks_adaptive=asks_adaptive):
+            self._has_warned_of_weights = True
+            self._effects.append(Emit(Warned(peer=self._me, text=text)))
+
+    def describe_weights(self) -> JSON:
+        """Return the run's rule for weighting, and the last weight of each member that has taken part."""
+        return describe_weights(self._notices_by_name())
 
     def _own_notice(self) -> LoopNotice:
         diverged_round = 0 if self._context is None else self._context.history.diverged_round
@@ -102,7 +138,7 @@ class LoopExchange(ProtocolExtension):
 
     def _current_notices(self) -> dict[PeerId, LoopNotice]:
         """Return the notices whose authors have neither departed nor restarted since."""
-        authors = self._components.notices.bodies(_TOPIC)
+        authors = self._components.notices.bodies(LOOP_TOPIC)
         return {peer: notice for peer, notice in self._notices.items() if peer in authors}
 
     def _notices_by_name(self) -> dict[str, LoopNotice]:
@@ -122,11 +158,13 @@ class LoopExchange(ProtocolExtension):
         components = self._components
         self._round = components.lifecycle.round
         view = components.table.view(self._round)
-        others = {peer: notice for peer, notice in self._current_notices().items() if peer in view.positions}
+        notices = self._current_notices()
+        others = {peer: notices[peer] for peer in view.positions if peer in notices}
         self._roster.others = tuple(others.values())
         present = [member.peer for member in components.table if member.state == "member" and member.peer != self._me]
         self._roster.has_all_notices = all(peer in others for peer in present if peer in view.positions)
         self._roster.is_complete = len(context.history.senders(context.history.round)) + 1 >= len(view)
+        self._roster.has_switched = self._uses_complete(view.positions, self._round)
         self._roster.wake_loop()
         if not own.is_distinct:
             return

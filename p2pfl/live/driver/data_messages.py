@@ -5,6 +5,8 @@ from collections.abc import Awaitable, Callable, Iterable
 from functools import lru_cache, partial
 from typing import NamedTuple
 
+import msgspec
+
 from p2pfl.budget.gate import ReleaseGate
 from p2pfl.budget.log import ReleaseKind
 from p2pfl.data.schema.schema import (
@@ -17,6 +19,7 @@ from p2pfl.data.schema.schema import (
 from p2pfl.data.tables.declarations.specification import TablePreprocessing
 from p2pfl.errors import P2pflError, ProtocolError
 from p2pfl.printable import format_names
+from p2pfl.protocol.loop_roster import LOOP_TOPIC, LoopNotice
 from p2pfl.protocol.loss_reports import LOSS_TOPICS, VALIDATION_LOSS, decode_report
 from p2pfl.protocol.membership.notices import LOBBY_TOPIC
 from p2pfl.protocol.messages import (
@@ -121,6 +124,9 @@ class DataMessageLogger:
     def _notice_contents(self, notice: Notice) -> tuple[_Content, ...]:
         if notice.topic in LOSS_TOPICS:
             return self._revealed_contents(Extension(VALIDATION_LOSS, notice.body))
+        if notice.topic == LOOP_TOPIC:
+            is_adaptive = msgspec.msgpack.decode(notice.body, type=LoopNotice).weighting == "adaptive"
+            return (_Content("scores", "the number of rows and the norms of the gradients"),) if is_adaptive else ()
         ready = decode_lobby_notice(notice.body).ready if notice.topic == LOBBY_TOPIC else None
         return () if ready is None else self._revealed_contents(ready)
 

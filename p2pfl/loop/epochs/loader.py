@@ -2,7 +2,7 @@
 
 from collections.abc import Callable, Iterator
 from itertools import chain, count, islice
-from typing import Any
+from typing import Any, NamedTuple
 
 from p2pfl.errors import UsageError
 
@@ -95,3 +95,19 @@ def count_examples(loader: Any) -> int:
     sampler = getattr(loader, "sampler", None)
     samples = getattr(sampler, "indices", getattr(loader, "dataset", None))  # `SubsetRandomSampler` has indices
     return count_batches(sampler if isinstance(sampler, list | range) else samples)
+
+
+class DataSize(NamedTuple):
+    """The rows of a site, and those in one batch of one of its ranks. Each is 0 if it is unknown."""
+
+    rows: int = 0
+    batch_rows: int = 0
+
+
+def measure_loader(loader: Any) -> DataSize:
+    """Return the size of a loader's data and batches."""
+    rows = count_examples(loader)
+    for owner in (loader, getattr(loader, "batch_sampler", None)):
+        if isinstance(batch_size := getattr(owner, "batch_size", None), int):
+            return DataSize(rows, min(batch_size, rows or batch_size))
+    return DataSize(rows, rows // max(1, count_batches(loader)))

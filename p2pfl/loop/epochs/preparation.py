@@ -9,7 +9,7 @@ from torch import nn
 from p2pfl.errors import UsageError
 from p2pfl.loop.epochs.agreement import EpochAgreement
 from p2pfl.loop.epochs.guards import PRIVACY_REASON, check_one_cycle, is_private
-from p2pfl.loop.epochs.loader import RepeatedLoader, count_batches, count_examples
+from p2pfl.loop.epochs.loader import RepeatedLoader, count_batches, measure_loader
 from p2pfl.loop.epochs.rates import RateFollower
 from p2pfl.loop.epochs.rounds import EpochRounds, LoopActions
 from p2pfl.loop.member import LoopMember
@@ -75,7 +75,7 @@ class EpochPreparation:
             own = EpochNotice(batches, self._pace.due, has_default_every=every is None)
         else:
             own = EpochNotice(batches, every=batches)
-        self._member.roster.examples = count_examples(loader)
+        self.start_weighting(loader)
         agreement = EpochAgreement.negotiate(self._member, own)
         self._check_privacy(agreement, loader)
         self._pace.set_every(agreement.every)
@@ -87,6 +87,12 @@ class EpochPreparation:
                 "training score, divide by the rows seen, not by len(dataset)."
             )
         return agreement
+
+    def start_weighting(self, loader: Any) -> None:
+        """Weight the site by the data of its training loader. Call this before the other loops learn of the epoch."""
+        size = measure_loader(loader)
+        self._member.roster.examples = size.rows
+        self._member.start_weighting(size, lambda: is_private(self._model, self._optimizers.known, loader))
 
     def _check_privacy(self, agreement: EpochAgreement, loader: Any) -> None:
         if agreement.repeats and is_private(self._model, self._optimizers.known, loader):

@@ -81,7 +81,8 @@ def gossip(
         result_wait_s: How long to wait at the end of the block for peers that are still training.
         options: Arguments of `Peer` for the network and for averaging, such as `min_peers`, `topology`, `compressor`,
             `secure`, `dataset` or `run_name`. With `share_init=True`, the run starts from this peer's weights. With
-            `progress=False`, only warnings are shown.
+            `progress=False`, only warnings are shown. `weighting` also accepts "adaptive", which is the default of
+            prepared loops.
 
     Raises:
         UsageError: If an argument does not apply to a loop, or the model cannot be averaged. On entering the block, if
@@ -123,6 +124,9 @@ class LoopPeer:
         self._every = None if is_default else every
         options = {key: value for key, value in options.items() if value is not None}
         options |= {"dataset": name_of(str(options["dataset"]))} if "dataset" in options else {}
+        weighting = options.get("weighting", "")
+        if weighting == "adaptive":  # the loops agree on it, because earlier releases would refuse it in a recipe
+            del options["weighting"]
         check_options(options)
         FLAG.check(share_init=options.get("share_init"))
         self._model = as_module(model)
@@ -137,6 +141,8 @@ class LoopPeer:
         self._learner = LoopLearner(self._model, default_settings(self._model, every), self.optimizers)
         self._roster = self._learner.roster
         self._roster.shares_init = bool(options.pop("share_init", False))
+        self._roster.chosen_weighting = weighting
+        self._has_chosen_topology = "topology" in options
         self.pace = Pace(every, self._roster)
         sinks: tuple[Sink, ...] = (self._output, *options.pop("sinks", ()))
         options = {"quorum_wait": _QUORUM_WAIT_S, "common_model": True, **options}
@@ -174,7 +180,7 @@ class LoopPeer:
         """Join a run, and wait for its weights."""
         self._has_started = True
         self._unused.detach()
-        self._roster.own = describe_block(len(self._completed_runs))
+        self._roster.own = describe_block(len(self._completed_runs), allows_complete=not self._has_chosen_topology)
         self._roster.completed_runs = tuple(filter(None, self._completed_runs))
         with self._leaving_on_error():
             self._member.join()
@@ -244,9 +250,10 @@ class LoopPeer:
     def prepare(self, loader: _Loader) -> _Loader:
         """Return the training loader with as many batches in an epoch as the largest site has.
 
-        A smaller site repeats its data. Every epoch ends with an average of the peer and its neighbors.
-        The result has a `len`, and the attributes of `loader`. Call this at the start of the block, at every site. The
-        members learn each other's number of batches.
+        A smaller site repeats its data. A site counts by its rows, and more if the model has not learned its data. By
+        default, up to 12 sites end every epoch with the same weights. The result has a `len`, and the attributes of
+        `loader`. Call this at the start of the block, at every site. The members learn each other's numbers of rows
+        and batches, and the norms of their gradients.
 
         Raises:
             UsageError: If the loader has no length, or if a longer epoch would exceed the epsilon of Opacus or the

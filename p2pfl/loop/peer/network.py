@@ -13,6 +13,7 @@ from torch import nn
 from p2pfl.errors import NetworkError
 from p2pfl.live.peer import Peer
 from p2pfl.live.result import Result, mark_stopped
+from p2pfl.loop.epochs.loader import DataSize
 from p2pfl.loop.final_scores import held_out_names, with_logged_values
 from p2pfl.loop.finishing import share_remaining_training
 from p2pfl.loop.keywords import result_for_loop
@@ -22,8 +23,10 @@ from p2pfl.loop.output import LoopOutput
 from p2pfl.loop.pace import Pace
 from p2pfl.loop.report import count_rounds_since, report_common_model, report_other_weights
 from p2pfl.loop.settings import NEIGHBOR_WAIT_S
+from p2pfl.loop.weighting.site import SiteWeighting
 from p2pfl.printable import without_period
 from p2pfl.protocol.loop_roster import LoopNotice
+from p2pfl.protocol.messages.rounds import EQUAL_WEIGHT
 from p2pfl.protocol.peer.newcomer import RUN_ENDED_ERROR
 from p2pfl.runtime.run_sync import LoopThread
 from p2pfl.setting_references import LOOP
@@ -32,6 +35,7 @@ from p2pfl.vectors.wire import round_to_dtypes
 
 _SILENT_WAIT_S = 3.0  # a longer wait for the result is reported
 _NOTICE_WAIT_S = 15.0  # a longer wait for notices is reported. A member that has sent none runs an earlier release.
+_READING_WAIT_S = 2.0
 _LEAVE_S = 10.0  # time allowed for notifying the other peers
 
 
@@ -61,6 +65,7 @@ class NetworkMember(LoopMember):
         self._lock = threading.Lock()
         self._thread: LoopThread | None = None
         self._error: BaseException | None = None
+        self._weighting: SiteWeighting | None = None
         self._stopped_by = ""
         self._is_last_average_unchanged = False  # whether the loop has ended without training after its last average
 
@@ -73,6 +78,17 @@ class NetworkMember(LoopMember):
         if self._learner.has_ended:
             raise self._error or NetworkError(RUN_ENDED_ERROR)
         self._update_state()
+
+    def start_weighting(self, size: DataSize, is_private: Callable[[], bool]) -> None:
+        if self.roster.own.weighting or self.roster.unweighted_reason or is_private():
+            return
+        if self.state.needs_examples:
+            self.roster.publish(weighting="examples", weight=size.rows)
+        elif self.roster.chosen_weighting == "peers":
+            self.roster.publish(weighting="peers", weight=EQUAL_WEIGHT)
+        else:
+            self._weighting = SiteWeighting(self._setup.model, self.roster, size, is_private)
+            self.resources.callback(self._weighting.stop)
 
     def wait_for_others(self, is_ready: Callable[[LoopNotice], bool]) -> None:
         def are_ready() -> bool:
@@ -96,8 +112,9 @@ class NetworkMember(LoopMember):
             self._learner.wait_for_news(deadline)
 
     def average(self, steps: int, gain: float) -> None:
-        self.roster.publish(trained=self._learner.round + 1.0)
-        self._learner.end_round(steps, gain=gain)
+        self._end_round(steps, gain)
+        if self._learner.round == 1 and self.roster.has_switched and not self._learner.has_ended:
+            self._end_round(0, 1.0)  # the first round had the recipe's topology, so its average lacks some members
         self._update_state()
         if self._learner.has_ended:
             self._disconnect("")
@@ -105,6 +122,18 @@ class NetworkMember(LoopMember):
                 self.result = None
                 self._error = NetworkError("the other peers have ended the run")
             self._output.warn(f"the loop continues alone, and will not end with the common model: {self._cause}")
+
+    def _end_round(self, steps: int, gain: float) -> None:
+        round = self._learner.round
+        weighting = self._weighting
+        if weighting is not None:
+            weighting.end_round(round)
+        self.roster.publish(trained=round + 1.0)
+        self._learner.end_round(steps, gain=gain)
+        if weighting is not None and not self._learner.has_ended:
+            if self.roster.is_complete:  # the largest site has then sent its notice
+                self._wait_until(lambda: weighting.has_largest_reading(round), _READING_WAIT_S)
+            weighting.start_round()
 
     def _update_state(self) -> None:
         learner = self._learner
@@ -121,6 +150,8 @@ class NetworkMember(LoopMember):
     def finish(self, pace: Pace) -> None:
         self._is_last_average_unchanged = not pace.steps
         self._learner.record_scores(self._learner.logged.means(), self._learner.round, is_of_average=not pace.steps)
+        if self._weighting is not None and pace.steps:
+            self._weighting.end_round(self._learner.round)
         try:
             self._wait_for_result(pace)
         except KeyboardInterrupt:  # lets the script save its model; a second Ctrl-C still raises

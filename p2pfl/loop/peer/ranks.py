@@ -10,6 +10,7 @@ from torch import nn
 
 from p2pfl.errors import UsageError
 from p2pfl.live.result import Result
+from p2pfl.loop.epochs.loader import DataSize
 from p2pfl.loop.member import LoopMember, RunState
 from p2pfl.loop.optimizers.copies import Replacement
 from p2pfl.loop.optimizers.structure import is_dense_float
@@ -143,6 +144,9 @@ class FollowingRank(LoopMember):
         self._learner.leave_out_frozen(not update.includes_frozen)
         self._receive_weights(update, "start")
         self._learner.weights.check_unshared()
+
+    def start_weighting(self, size: DataSize, is_private: Callable[[], bool]) -> None:
+        """Do nothing, because the gradients of rank 0 stand for the site."""
 
     def wait_for_others(self, is_ready: Callable[[LoopNotice], bool]) -> None:
         _check_same_call(self._channel, _Call.WAIT, self.roster.own)

@@ -38,7 +38,7 @@ class TrainerPeer:
         self._every = every
         self._options = options
         self._step = 0
-        self._examples = 0  # in the training data, if known
+        self._loader: object = None  # of the training data, if known
         self._wrappers = ExitStack()  # closing it restores the trainer's methods
         self._loading_wrappers = ExitStack()  # likewise, for those that load the training data
         self._is_training = False
@@ -63,7 +63,7 @@ class TrainerPeer:
             peer.optimizers.add(optimizer)
         if step < total_steps < inf:
             peer.pace.plan(int(total_steps) - step)
-        peer.start_training(self._examples)
+        peer.start_training(self._loader, may_repeat=self._may_repeat)
         self._is_training = True
 
     def _advance(self, step: int) -> None:

@@ -11,7 +11,7 @@ from torch.optim.lr_scheduler import OneCycleLR
 from p2pfl.errors import UsageError
 from p2pfl.loop.epochs.agreement import EpochAgreement
 from p2pfl.loop.epochs.guards import PRIVACY_REASON, is_private
-from p2pfl.loop.epochs.loader import count_batches
+from p2pfl.loop.epochs.loader import count_batches, count_examples
 from p2pfl.loop.peer import LoopPeer
 from p2pfl.private_names import require_private
 
@@ -56,6 +56,7 @@ class CallbackPeer(LoopPeer):
             if not self._roster.own.may_prepare:
                 return None
             with self._leaving_on_error():
+                self._epochs.start_weighting(loader)
                 self._agreement = self._epochs.prepare_trainer(own_steps, epochs)
         # A trainer may combine several loaders, and a later one must not extend the epoch that the first has set.
         steps = resumed_steps or min(self._agreement.scale(own_steps), self._agreement.length)
@@ -82,9 +83,11 @@ class CallbackPeer(LoopPeer):
             phase["end_step"] = float((phase["end_step"] + 1) * factor - 1)
         scheduler.total_steps = ceil(scheduler.total_steps * factor)
 
-    def start_training(self, examples: int) -> None:
+    def start_training(self, loader: Any, *, may_repeat: bool) -> None:
         """Stop other loops from waiting for this one's epoch, and check what the trainer has done since `join`."""
-        self._roster.examples = examples
+        self._roster.examples = count_examples(loader)
+        if may_repeat and self._roster.examples:  # with max_steps, a small site repeats its data in further epochs
+            self._epochs.start_weighting(loader)
         self._roster.publish(may_prepare=False)
         self._roster.wake_peer()
         with self._leaving_on_error():

@@ -8,6 +8,8 @@ from msgspec import Meta
 from p2pfl.limits import MAX_MEMBERS
 from p2pfl.protocol.messages.fields import BytesByPeer, Ciphertext, Count, Digest, Seconds, ShortText, Signature, Size
 
+EQUAL_WEIGHT = 1  # as a loop's weight in `ModelOffer.examples`, it makes all members of the average count alike
+
 
 class ProgressUpdate(msgspec.Struct, frozen=True, tag=7):
     """A message that reports the sender's training progress.
@@ -83,8 +85,8 @@ class ModelOffer(msgspec.Struct, frozen=True, tag=8):
             allow the sum to be recovered if a sender drops out.
         follows: If the payload is a difference, the round of the sender's previous share plus one. The difference is
             added to that share, and 0 refers to the run's initial model. None if the payload is not a difference.
-        examples: Number of training samples of the sender, if models are weighted by sample count. It cannot be
-            verified.
+        examples: Number of training samples of the sender, if models are weighted by sample count, or else the
+            weight of a prepared loop. It cannot be verified.
         echo: With RelaySGD, whether this share includes the receiver's share from the previous round.
         usual_s: The median `train_s` of the sender and its neighbors, which determines how long the sender waits. It is
             0 if the sender knows too few of these times.

@@ -235,6 +235,11 @@ def _needs_many_links(schedule: Schedule) -> bool:
     return False
 
 
+@lru_cache(MAX_MESH_MEMBERS)
+def _complete_topology(nodes: int) -> Topology:
+    return named("complete", nodes).at(0)
+
+
 @dataclass(frozen=True)
 class Neighbors:
     """The incoming and outgoing neighbors of a peer in one round, with their mixing weights."""
@@ -272,6 +277,8 @@ class Neighborhood:
 
     def neighbors_at(self, view: RoundView, round: int) -> Neighbors:
         """Return this peer's neighbors in a round with the members of `view`."""
+        if self._rules.uses_complete(view.positions, round):  # the answer for a future round may still change
+            return self._neighbors_in_topology(_complete_topology(len(view)), view)
         for digest, cached_round, neighbors in self._cache:
             if cached_round == round and digest == view.digest:
                 return neighbors

@@ -4,10 +4,13 @@ from dataclasses import dataclass, field, replace
 from math import sqrt
 
 from p2pfl.graphs.mixing import reassign_missing_weights
+from p2pfl.graphs.sample_weighting import sample_weighted_row, supports_sample_weighting
+from p2pfl.graphs.slicing import is_uniformly_complete
 from p2pfl.protocol.membership.table import RoundView
 from p2pfl.protocol.messages import ModelOffer
+from p2pfl.protocol.messages.rounds import EQUAL_WEIGHT
 from p2pfl.protocol.participant import Mix, Trained
-from p2pfl.protocol.prepared import Prepared
+from p2pfl.protocol.prepared import Prepared, ProtocolRules
 from p2pfl.protocol.rounds.neighborhood import Neighbors
 from p2pfl.types import PeerId
 from p2pfl.vectors.layout import Vector
@@ -40,6 +43,8 @@ class RoundState:
     # The phases are: waiting (for lagging peers), training, gathering, mixing. Others may follow gathering.
     phase: str = "waiting"
     trained: Trained | None = None  # this peer's share
+    sample_count: int = 0  # that this peer has offered with its share
+    sums_by_seat: bool = False  # whether all members add the same terms in the same order, and so get the same bits
     is_share_withheld: bool = False  # whether the share has diverged so far that it enters no secure sum
     summed_peers: tuple[PeerId, ...] = ()  # the senders of the unmasked secure sum, even if it is then discarded
     should_evaluate: bool = True  # whether to evaluate the averaged model
@@ -164,14 +169,35 @@ class RoundState:
         """The peers whose model share has been received, in seat order."""
         return tuple(peer for peer in self.sources if peer in self.received)
 
-    def weight_by_samples(self, prepared: Prepared) -> None:
-        """Recompute the mixing weights from the neighbors' reported sample counts, if the recipe weights by samples."""
-        weigh, node = prepared.rules.sample_weights, self.neighbors.node
-        if weigh is None:
+    def sample_counts(self, rules: ProtocolRules) -> dict[int, int]:
+        """Return what this peer and the senders of the offers count, keyed by index in the view.
+
+        If the recipe does not weight by samples, users' loops may still offer weights. They apply only if all do.
+        """
+        counts = {self.view.positions[peer]: offer.examples for peer, offer in self.offers.items()}
+        counts[self.neighbors.node] = self.sample_count
+        if rules.sample_weights is None and min(counts.values()) <= EQUAL_WEIGHT:
+            return dict.fromkeys(counts, EQUAL_WEIGHT)
+        return {node: max(1, count) for node, count in counts.items()}  # zero would cause a division by zero
+
+    def weight_by_samples(self, rules: ProtocolRules) -> None:
+        """Recompute the mixing weights from the counts in the offers, if this peer has offered one."""
+        if rules.sample_weights is None and not self.sample_count:
             return
-        # Count at least one sample per peer, because a claim of zero would cause a division by zero.
-        sample_counts = {self.view.positions[peer]: max(1, offer.examples) for peer, offer in self.offers.items()}
-        weights = weigh(self.neighbors.topology, node, {**sample_counts, node: prepared.sample_count})
+        counts, topology, node = self.sample_counts(rules), self.neighbors.topology, self.neighbors.node
+        may_be_exact = rules.is_open_ended and rules.sample_weights is not sample_weighted_row
+        if may_be_exact and is_uniformly_complete(topology):
+            # As with slices, all members should adopt one result, so the weights are normalized over the contributors.
+            contributors = {node, *(self.view.positions[peer] for peer in self.received)}
+            total = sum(counts[contributor] for contributor in contributors)
+            weights = dict.fromkeys(self.neighbors.weights, 0.0) | {each: counts[each] / total for each in contributors}
+            self.sums_by_seat = True
+        elif rules.sample_weights is not None:
+            weights = rules.sample_weights(topology, node, counts)
+        elif len(set(counts.values())) > 1 and supports_sample_weighting(topology):
+            weights = sample_weighted_row(topology, node, counts)
+        else:
+            return
         self.neighbors = replace(self.neighbors, weights=weights)
 
     def build_mix(self, reclaimed: tuple[tuple[float, Vector], ...] = ()) -> Mix:
@@ -186,6 +212,7 @@ class RoundState:
         weights, positions = self._weights(), self.view.positions
         received = tuple((weights[positions[peer]], self.received[peer]) for peer in self.received_peers)
         local_weight = weights[self.neighbors.node]
+        earlier_seats = sum(positions[peer] < self.neighbors.node for peer in self.received)
         norms = (self.trained.norm, *(self.norms.get(peer, 0.0) for peer in self.received_peers))
         return Mix(
             self.number,
@@ -199,6 +226,7 @@ class RoundState:
             neighbors=self.sources,
             steps=(self.trained.steps, *(self.offers[peer].steps for peer in self.received_peers)),
             norms=norms if all(norms) and not reclaimed else (),
+            own_position=earlier_seats if self.sums_by_seat else 0,
             evaluate=self.should_evaluate,
             rejected=tuple((weights[positions[peer]], share) for peer, share in self.rejected.items()),
         )

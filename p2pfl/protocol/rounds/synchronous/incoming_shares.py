@@ -209,7 +209,7 @@ class IncomingShares:
         """Return the effects that average the received model shares and, for push-sum, acknowledge them."""
         if self._records.deltas is not None:
             self._records.deltas.record_mixed(current.number, current.received_peers, current.sources)
-        current.weight_by_samples(self._context.prepared)
+        current.weight_by_samples(self._context.rules)
         acknowledgements = self._records.acknowledgements
         if acknowledgements is None:
             return [current.build_mix()]

@@ -141,7 +141,7 @@ class OutgoingShares:
             usual_s=min(MAX_SECONDS, self._times.median_training_s(len(current.sources))),
             payload=event.payload,
             follows=follows,
-            examples=self._prepared.sample_count,
+            examples=current.sample_count,
         )
         if self._prepared.rules.hides_size:
             offer = msgspec.structs.replace(offer, steps=0, train_s=0.0, usual_s=0.0)

@@ -198,6 +198,7 @@ class SynchronousRound:
         if current is None or event.round != current.number:
             return []
         current.trained, current.phase = event, "gathering"
+        current.sample_count = self._context.prepared.sample_count
         diverged_peers = tuple(current.peers_with_excessive_norm(event))
         return [
             *self._finish_training(current, event, now),

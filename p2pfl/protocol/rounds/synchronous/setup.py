@@ -113,7 +113,7 @@ class RoundSetup:
             context.unreachable_by_peer,
             requires_all_neighbors=context.rules.secure and not context.rules.recover,
         )
-        self._last_view_digest = ""
+        self._last_view = ("", False)  # the digest, and whether the members use the complete graph
         self._last_members: MemberTenures = ()
 
     def create_round(self, round: int, now: float, norm: float | None) -> tuple[RoundState, list[Effect]]:
@@ -128,7 +128,10 @@ class RoundSetup:
         members_changed = self._detect_membership_change(view, round)
         if members_changed:
             self._times.reset_all_misses()  # the misses of a peer that has rejoined belong to its previous session
-        effects = self._apply_view(view, neighbors, round) if view.digest != self._last_view_digest else []
+        uses_complete = context.rules.uses_complete(view.positions, round)
+        is_new = (view.digest, uses_complete) != self._last_view
+        self._last_view = (view.digest, uses_complete)
+        effects = self._apply_view(view, neighbors, round) if is_new else []
         for text in (neighbors.warning, *self._missing_links.check_links(view, round)):
             effects += self._warnings.warn(text)
         is_average = context.rules.exchange == "average"
@@ -159,11 +162,12 @@ class RoundSetup:
 
     def _apply_view(self, view: RoundView, neighbors: Neighbors, round: int) -> list[Effect]:
         """Update the share records and timing statistics after a membership change, and report the new members."""
-        self._last_view_digest = view.digest
         if self._records.acknowledgements is not None:
             self._records.acknowledgements.reclaim_from_departed(view.positions)
         self._times.on_view_changed(view.positions)
         name, drift_warning = self._neighborhood.describe_topology(view, neighbors)
+        if self._context.rules.uses_complete(view.positions, round):
+            name = "complete"
         view_event = Emit(ViewTaken(peer=self._context.me, round=round, members=view.names, topology=name))
         link_warning = many_links_warning(self._context.rules, len(view))
         return [view_event, *self._warnings.warn(drift_warning), *self._warnings.warn(link_warning)]

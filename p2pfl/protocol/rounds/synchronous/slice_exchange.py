@@ -111,13 +111,10 @@ class SliceExchange:
         """
         self._averaging_since = now
         contributors = self._local_contributors
-        counts = dict.fromkeys(contributors, 1)
-        if prepared.rules.sample_weights is not None:
-            counts = {peer: max(1, offer.examples) for peer, offer in self.parts.offers.items()}
-            counts[self._me] = prepared.sample_count
-        total = sum(counts[peer] for peer in contributors)
-        weights = tuple(counts[peer] / total for peer in contributors)
-        self.parts.weight_by_samples(prepared)
+        all_counts = self.parts.sample_counts(prepared.rules)
+        counts = [all_counts[self.parts.view.positions[peer]] for peer in contributors]
+        weights = tuple(count / sum(counts) for count in counts)
+        self.parts.weight_by_samples(prepared.rules)
         return AverageSlice(self._header, self.parts.build_mix(), contributors.index(self._me), weights)
 
     def start_second_phase(self, event: SliceAveraged, now: float) -> RoundState:
