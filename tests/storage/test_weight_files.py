@@ -13,6 +13,7 @@ from p2pfl.errors import ModelError
 from p2pfl.storage.models.weight_files import read_weights
 from p2pfl.vectors.layout import module_layout
 from tests.support.messages import naming
+from tests.support.wrappers import Delegating
 
 State = dict[str, torch.Tensor]
 
@@ -65,6 +66,12 @@ def test_safetensors_files_and_wrapped_models(tmp_path: Path, model: nn.Module) 
     assert_matches(tmp_path / "tied.pt", model)
     assert_matches(tmp_path / "half.bin", model)
     assert_matches(tmp_path / "tied.pt", nn.ModuleDict({"module": model}))
+
+
+def test_wrapper_reads_the_state_dict_that_it_delegates(tmp_path: Path, model: nn.Module) -> None:
+    torch.save(Delegating(model).state_dict(), tmp_path / "w.pt")
+    expected = prefixed(read_weights(tmp_path / "w.pt", module_layout(model, "mix")), "inner.")
+    torch.testing.assert_close(read_weights(tmp_path / "w.pt", module_layout(Delegating(model), "mix")), expected)
 
 
 def test_tensors_saved_from_gpu(tmp_path: Path, model: nn.Module, monkeypatch: pytest.MonkeyPatch) -> None:

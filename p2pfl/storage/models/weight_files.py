@@ -33,9 +33,10 @@ def read_weights(path: Path, layout: ModelLayout) -> dict[str, torch.Tensor]:
     constants = constant_buffers(layout)
     expected = {**layout.views(torch.empty(layout.size, dtype=layout.torch_dtype, device="meta")), **layout.frozen}
     expected |= constants
-    model_names = _without_wrappers([*expected, *layout.rest])
+    stored_names = _without_wrappers(stored)
+    model_names = _as_saved(_without_wrappers([*expected, *layout.rest]), stored_names)
     weights: dict[str, torch.Tensor] = {}
-    for bare_name, stored_name in _without_wrappers(stored).items():
+    for bare_name, stored_name in stored_names.items():
         name, tensor = model_names.get(bare_name), stored[stored_name]
         if name is None and tensor.is_floating_point():
             raise ModelError(f"{path} contains the tensor {stored_name[:64]!r}, but the model does not. Check --model.")
@@ -65,6 +66,16 @@ def _without_wrappers(names: Collection[str]) -> dict[str, str]:
     while bare and any(all(name.startswith(prefix) for name in bare) for prefix in _WRAPPER_PREFIXES):
         bare = {name.partition(".")[2]: full_name for name, full_name in bare.items()}
     return bare
+
+
+def _as_saved(model_names: dict[str, str], stored: Collection[str]) -> dict[str, str]:
+    """Remove the prefix of a wrapper that saves the `state_dict` of the model inside it, if a file lacks it."""
+    inner = model_names
+    while inner.keys().isdisjoint(stored):
+        if len({name.partition(".")[0] for name in inner}) != 1 or not all("." in name for name in inner):
+            return model_names
+        inner = {name.partition(".")[2]: full_name for name, full_name in inner.items()}
+    return inner
 
 
 def _read_state_dict(path: Path) -> dict[str, torch.Tensor]:
