@@ -1,6 +1,7 @@
 """Loads the weights of a saved model into a built-in or user-provided module."""
 
 from pathlib import Path
+from typing import Any
 
 import torch
 from torch import nn
@@ -64,7 +65,7 @@ def _named_as_in_file(path: Path, model: nn.Module) -> nn.Module:
 
 def _size_lazy_layers(path: Path, model: nn.Module) -> None:
     """Give the tensors of lazy layers the shapes that they have in the file."""
-    tensors = registered_tensors(model)
+    tensors: dict[str, Any] = registered_tensors(model)
     with open_tensor_file(path) as file:
         for name in lazy_tensor_names(model):
             if name not in file.spans:

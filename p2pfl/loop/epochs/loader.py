@@ -1,6 +1,6 @@
 """Wraps a data loader so that an epoch has a given number of batches."""
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from itertools import chain, count, islice
 from typing import Any, NamedTuple
 
@@ -57,11 +57,11 @@ class RepeatedLoader:
                 raise UsageError("the training loader has yielded no batch. Pass a loader that can be iterated again.")
 
 
-def _reshuffled(loader: Any, repetition: int) -> Iterator[Any]:
+def _reshuffled(loader: Iterable[Any], repetition: int) -> Iterable[Any]:
     """Start another pass. A distributed sampler shuffles by its epoch, so it draws its order with another one."""
     sampler = _find_distributed_sampler(loader)
     if sampler is None:
-        return iter(loader)
+        return loader
     epoch = sampler.epoch
     sampler.set_epoch((epoch + repetition * _EPOCH_STRIDE) % _EPOCH_RANGE)
     try:
