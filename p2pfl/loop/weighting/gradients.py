@@ -7,7 +7,7 @@ from math import ceil, sqrt
 import torch
 from torch import Tensor, nn
 from torch.optim import Optimizer
-from torch.utils.hooks import RemovableHandle, unserializable_hook
+from torch.utils.hooks import RemovableHandle
 
 from p2pfl.loop.optimizers import hooks
 from p2pfl.loop.optimizers.structure import is_dense_float, parameters_of
@@ -42,7 +42,7 @@ class GradientMeter:
         self._steps = 0
         for parameter in self._indices:
             if parameter.requires_grad:
-                self._handles.append(parameter.register_hook(unserializable_hook(partial(self._add, parameter))))
+                self._handles.append(parameter.register_hook(partial(self._add, parameter)))  # type: ignore[no-untyped-call]
         hooks.add_listener(self, is_first=True)  # another listener may end the round
 
     def stop(self) -> None:
