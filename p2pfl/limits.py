@@ -8,6 +8,8 @@ MAX_MEMBERS = 4096  # of a live network
 DEFAULT_MAX_WAIT_S = 600.0  # for the other members in one round
 DEFAULT_QUORUM_WAIT_S = 600.0  # for a majority, in a run with a common model
 
+MAX_MEAN_NUMBERS = 7500  # in one call of `LoopPeer.mean`; with 16 bytes for each masked number, they fill one notice
+
 DEFAULT_INVITATION_MINUTES = 10
 MAX_INVITATION_MINUTES = 60  # a longer lifetime gives others on the LAN more time to find a written-down code
 

@@ -91,7 +91,8 @@ EXTENSION_LAYERS = {
     "run_folder": 5,
     "command": 7,
 }  # by the module's name
-PURE_EXTENSIONS = "p2pfl.extensions.agreement."  # whose other modules belong to the protocol's layer
+# The other modules of these packages belong to the protocol's layer.
+PURE_EXTENSIONS = ("p2pfl.extensions.agreement.", "p2pfl.extensions.loops.means.")
 SIBLINGS = {"live", "simulation"}
 MAX_PURE_LAYER = 2  # layers up to this one do no I/O, and receive time and randomness as arguments
 IMPURE_MODULES = {

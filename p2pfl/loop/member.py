@@ -10,6 +10,7 @@ from p2pfl.live.result import Result
 from p2pfl.loop.epochs.loader import DataSize
 from p2pfl.loop.pace import Pace
 from p2pfl.protocol.loop_roster import LoopNotice, LoopRoster
+from p2pfl.protocol.mean_request import MeanLayout, Sums
 
 
 class RunState(msgspec.Struct, frozen=True):
@@ -69,6 +70,10 @@ class LoopMember(ABC):
     @abstractmethod
     def average(self, steps: int, gain: float) -> None:
         """End the round, and put the average into the model. `gain` is the factor for the round's update."""
+
+    @abstractmethod
+    def add_up(self, layout: MeanLayout, sums: Sums) -> Sums:
+        """Wait for the other sites' calls of `mean`, and return the totals that all have agreed on."""
 
     @abstractmethod
     def finish(self, pace: Pace) -> None:

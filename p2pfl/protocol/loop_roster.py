@@ -6,6 +6,7 @@ from typing import Annotated, TypeAlias
 
 import msgspec
 
+from p2pfl.protocol.mean_request import MeanRequest
 from p2pfl.protocol.messages import MAX_ROUND
 from p2pfl.protocol.messages.fields import Count, ShortText
 from p2pfl.vectors.layout import Vector
@@ -133,7 +134,8 @@ class LoopRoster:
         has_default_topology: Whether the recipe has the default topology, and would work on the complete one.
         unweighted_reason: Why the recipe cannot weight its members, or an empty string.
         chosen_weighting: The `weighting` that the loop's user has passed, or an empty string.
-        wake_loop: Called when `others` has changed.
+        mean_request: The loop's latest call of `mean`.
+        wake_loop: Called when `others` has changed, or `mean_request` has its answer.
         wake_peer: Makes the protocol read `own`. It may be called from any thread.
         others: The notices of the current round's other present members, by seat. Earlier releases publish none.
         has_all_notices: Whether `others` has a notice of each of those members.
@@ -152,6 +154,7 @@ class LoopRoster:
     has_default_topology: bool = False
     unweighted_reason: str = ""
     chosen_weighting: str = ""
+    mean_request: MeanRequest | None = None
     wake_loop: Callable[[], None] = lambda: None
     wake_peer: Callable[[], None] = lambda: None
     others: tuple[LoopNotice, ...] = ()

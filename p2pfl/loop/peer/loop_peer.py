@@ -6,13 +6,13 @@ from collections.abc import Collection, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
 from functools import cache
 from pathlib import Path
-from typing import Any, Self, TypeVar, cast
+from typing import Any, Self, SupportsFloat, TypeVar, cast
 
 from torch import nn
 from torch.optim import Optimizer
 
 from p2pfl.budget.ledger import name_of
-from p2pfl.errors import UsageError
+from p2pfl.errors import NetworkError, UsageError
 from p2pfl.events import Sink
 from p2pfl.live.peer import Peer
 from p2pfl.live.result import Result
@@ -27,6 +27,7 @@ from p2pfl.loop.optimizers import hooks
 from p2pfl.loop.optimizers.watcher import OptimizerWatcher
 from p2pfl.loop.output import LoopOutput
 from p2pfl.loop.pace import Pace
+from p2pfl.loop.peer.mean_values import WeightedValue
 from p2pfl.loop.peer.network import MemberSetup
 from p2pfl.loop.peer.rank_channel import find_process_group
 from p2pfl.loop.peer.ranks import create_member
@@ -99,7 +100,10 @@ class LoopPeer:
 
     Attributes:
         averages: The number of averages so far.
+        means: The number of completed calls of `mean`.
     """
+
+    _ended_mean_error = "the run has ended. Call mean() inside the block `with p2pfl.gossip(…):`."
 
     @LOOP.rendering_errors()
     def __init__(
@@ -161,6 +165,7 @@ class LoopPeer:
         self._final_values: LoggedValues | None = None  # those logged after the block
         self._has_dropped_values = False
         self.averages = 0
+        self.means = 0
         self._unused = weakref.finalize(self, self._output.warn, _UNUSED_WARNING)
 
     def _find_process_group(self) -> Any:
@@ -278,6 +283,38 @@ class LoopPeer:
             self._member.average(max(1, steps), self.pace.gain if rounds is None else rounds.gain)
         self.averages += 1
         self._start_round()
+
+    @LOOP.rendering_errors()
+    def mean(self, value: Any, weight: SupportsFloat = 1) -> Any:
+        """Return the weighted mean of a value over all sites, with identical bits at each of them.
+
+        Every site and every rank must call this at the same point of its loop, with the same keys, shapes and dtypes.
+        A site that has failed, or has not called within `max_wait_s`, is left out with a warning. The other members
+        learn the value and the weight, or with `secure` only their sums. If the sites find no mean, the peer leaves the
+        run and raises.
+
+        Args:
+            value: A number, a tensor, a NumPy array, or a dictionary of them, with at most 7,500 numbers. The result
+                has the same structure, dtypes and devices, but integers give floats.
+            weight: How much this site counts, such as its number of rows. With 0, its value is ignored, even if it
+                is NaN. A site with several ranks has the mean of their weights.
+
+        Raises:
+            UsageError: If an argument is invalid, the sites' calls do not match, all weights are 0, a member has an
+                earlier release, this site has joined late, or the block has ended.
+            NetworkError: If no majority of the run's first members takes part, or the peer has left the run.
+            BudgetError: If the release gate refuses the value.
+        """
+        self._check_started("mean")
+        weighted = WeightedValue(value, weight)
+        if self._final_values is not None:
+            raise UsageError(self._ended_mean_error)
+        if not self.is_open:
+            raise NetworkError("mean() needs the other sites, but this peer has left the run. See the earlier output.")
+        with self._leaving_on_error():
+            mean = weighted.mean_from(self._member.add_up(weighted.layout, weighted.sums))
+        self.means += 1
+        return mean
 
     def _check_started(self, method: str) -> None:
         if not self._has_started:

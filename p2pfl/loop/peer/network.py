@@ -6,6 +6,7 @@ import threading
 import time
 from collections.abc import Callable
 from dataclasses import dataclass, replace
+from math import inf
 from pathlib import Path
 
 from torch import nn
@@ -26,6 +27,7 @@ from p2pfl.loop.settings import NEIGHBOR_WAIT_S
 from p2pfl.loop.weighting.site import SiteWeighting
 from p2pfl.printable import without_period
 from p2pfl.protocol.loop_roster import LoopNotice
+from p2pfl.protocol.mean_request import MeanLayout, MeanRequest, Sums
 from p2pfl.protocol.messages.rounds import EQUAL_WEIGHT
 from p2pfl.protocol.peer.newcomer import RUN_ENDED_ERROR
 from p2pfl.runtime.run_sync import LoopThread
@@ -134,6 +136,15 @@ class NetworkMember(LoopMember):
             if self.roster.is_complete:  # the largest site has then sent its notice
                 self._wait_until(lambda: weighting.has_largest_reading(round), _READING_WAIT_S)
             weighting.start_round()
+
+    def add_up(self, layout: MeanLayout, sums: Sums) -> Sums:
+        request = MeanRequest(self.state.round, layout, sums)
+        self.roster.mean_request = request
+        self.roster.wake_peer()
+        self._wait_until(lambda: request.is_answered, inf)  # the protocol has the deadlines
+        if request.totals is None:
+            raise request.error or NetworkError(f"mean() has no result, because the peer has left: {self._cause}")
+        return request.totals
 
     def _update_state(self) -> None:
         learner = self._learner

@@ -101,6 +101,10 @@ class RankChannel:
         self._run(lambda gloo: gloo.allreduce(extremes, distributed.ReduceOp.MAX))
         return torch.equal(extremes[0], -extremes[1])
 
+    def add_up(self, tensor: Tensor) -> None:
+        """Overwrite a contiguous CPU tensor with the sum over all ranks."""
+        self._run(lambda gloo: gloo.allreduce(tensor, distributed.ReduceOp.SUM))
+
     def broadcast(self, tensor: Tensor) -> None:
         """Overwrite a contiguous CPU tensor with that of rank 0."""
         self._run(lambda gloo: gloo.broadcast(tensor.view(-1).view(torch.uint8), 0))

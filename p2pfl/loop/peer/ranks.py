@@ -17,8 +17,10 @@ from p2pfl.loop.optimizers.structure import is_dense_float
 from p2pfl.loop.pace import Pace
 from p2pfl.loop.peer.network import MemberSetup, NetworkMember
 from p2pfl.loop.peer.rank_channel import RankChannel
+from p2pfl.loop.peer.rank_means import add_up_with_ranks
 from p2pfl.loop.weights import LoopWeights
 from p2pfl.protocol.loop_roster import LoopNotice
+from p2pfl.protocol.mean_request import MeanLayout, Sums
 from p2pfl.telemetry.run_folder.endings import EndReason
 from p2pfl.telemetry.run_folder.outcome import ModelKind, Participant
 from p2pfl.types import Buffers
@@ -29,6 +31,7 @@ class _Call(IntEnum):
     WAIT = 0
     AVERAGE = 1
     FINISH = 2
+    MEAN = 3
 
 
 class _SharedResult(msgspec.Struct, frozen=True):
@@ -90,6 +93,10 @@ class LeadingRank(NetworkMember):
         super().average(steps, gain)
         self._send_update()
         self._send_weights()
+
+    def add_up(self, layout: MeanLayout, sums: Sums) -> Sums:
+        _check_same_call(self._channel, _Call.MEAN, self.roster.own)
+        return add_up_with_ranks(self._channel, layout, sums, super().add_up)
 
     def finish(self, pace: Pace) -> None:
         _check_same_call(self._channel, _Call.FINISH, self.roster.own)
@@ -157,6 +164,10 @@ class FollowingRank(LoopMember):
         self._learner.logged.pop_means()  # only the values of rank 0 are reported
         self._receive_weights(self._receive_update(), "average")
 
+    def add_up(self, layout: MeanLayout, sums: Sums) -> Sums:
+        _check_same_call(self._channel, _Call.MEAN, self.roster.own)
+        return add_up_with_ranks(self._channel, layout, sums, None)
+
     def finish(self, pace: Pace) -> None:
         _check_same_call(self._channel, _Call.FINISH, self.roster.own)
         with self._channel.ignoring_first_interrupt():  # it reaches all ranks, and rank 0 then ends the wait
@@ -196,7 +207,7 @@ def _check_same_call(channel: RankChannel, call: _Call, own: LoopNotice) -> None
     if not channel.are_equal(call, own.epoch.batches if own.epoch else 0):
         raise UsageError(
             "the ranks of this site are at different points of their loops. Give all ranks equally many batches, as "
-            "DistributedSampler does, and call prepare() and average() on every rank."
+            "DistributedSampler does, and call prepare(), average() and mean() on every rank."
         )
 
 

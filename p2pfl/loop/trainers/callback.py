@@ -86,8 +86,8 @@ class TrainerPeer:
         if self._is_scoring_or_saving:
             yield
             return
-        if self._is_open and self._has_final_weights():
-            self._finish()
+        if self.peer is not None and self.peer.is_open and self._has_final_weights():
+            self._share_last_steps(self.peer)
         self._is_scoring_or_saving = True
         try:
             with ExitStack() as stack:
@@ -96,6 +96,13 @@ class TrainerPeer:
                 yield
         finally:
             self._is_scoring_or_saving = False
+
+    def _share_last_steps(self, peer: LoopPeer) -> None:
+        """End the run, or only average if the last validation may need the run for a mean."""
+        if not peer.means:
+            self._finish()
+        elif peer.pace.steps:
+            peer.average()
 
     def _swap_weights(self, peer: LoopPeer, stack: ExitStack) -> None:
         stack.enter_context(peer.shared_weights())

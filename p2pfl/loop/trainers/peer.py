@@ -26,6 +26,11 @@ class _Repetition:
 class CallbackPeer(LoopPeer):
     """The peer of one training. It is started with `join` instead of a block."""
 
+    _ended_mean_error = (
+        "the run has ended. Call mean() only during the training. To use it in the last validation, call it once "
+        "before, for example as callback.peer.mean(0) at the start of the training."
+    )
+
     def __init__(self, model: nn.Module, every: int, processes: int, **options: Any) -> None:
         if processes > 1 and not distributed.is_initialized():
             raise UsageError(f"the trainer has {processes} processes, but no process group. Use its DDP strategy.")

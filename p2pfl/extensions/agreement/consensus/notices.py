@@ -20,7 +20,7 @@ import hashlib
 from collections.abc import Iterable
 from contextlib import suppress
 from functools import lru_cache
-from typing import Annotated, Literal, TypeAlias, TypeVar
+from typing import Annotated, Generic, Literal, TypeAlias, TypeVar
 
 import msgspec
 
@@ -43,6 +43,7 @@ Ballot: TypeAlias = tuple[Count, ShortText]  # a number, and the tag of the lead
 Phase: TypeAlias = Literal["lobby", "joining", "training", "finished", "closed"]
 Digests: TypeAlias = Annotated[tuple[Digest, ...], msgspec.Meta(max_length=MAX_LISTED)]
 _Notice = TypeVar("_Notice", bound=msgspec.Struct)
+Value = TypeVar("Value")  # what the voters decide; it must be hashable
 
 
 class Record(msgspec.Struct, frozen=True, array_like=True):
@@ -95,14 +96,17 @@ class State(msgspec.Struct, frozen=True, array_like=True):
         return msgspec.structs.replace(self, slot=self.slot + 1, **changes)
 
 
-class Vote(msgspec.Struct, frozen=True, array_like=True):
-    """A voter's promise and accepted value for the state that follows `slot`. See `paxos`."""
+class PaxosVote(msgspec.Struct, Generic[Value], frozen=True, array_like=True):
+    """A voter's promise and accepted value for one of a run's decisions, which `slot` numbers. See `paxos`."""
 
     run: ShortText
     slot: Count
     promised: Ballot = (0, "")
     accepted: Ballot = (0, "")
-    value: State | None = None
+    value: Value | None = None
+
+
+Vote: TypeAlias = PaxosVote[State]  # on the state that follows `slot`
 
 
 class SavedVote(msgspec.Struct, frozen=True, array_like=True):

@@ -1,7 +1,8 @@
 """Decides one value among a fixed set of voters with Paxos, which tolerates the crash of any minority.
 
-Each voter publishes its whole `Vote` to all, and stores it durably first. The vote stands for all four messages of the
-algorithm: a new promise prepares a ballot or answers it, and a newly accepted value proposes or accepts.
+Each voter publishes its whole vote to all. It stores the vote durably first, or does not vote after a restart. The vote
+stands for all four messages of the algorithm: a new promise prepares a ballot or answers it, and a newly accepted value
+proposes or accepts.
 
 Source: Lamport, "Paxos made simple", 2001, sections 2 and 3.
 """
@@ -11,10 +12,10 @@ from collections.abc import Callable, Collection
 
 from msgspec.structs import replace
 
-from p2pfl.extensions.agreement.consensus.notices import Ballot, State, Tag, Vote, is_majority
+from p2pfl.extensions.agreement.consensus.notices import Ballot, PaxosVote, Tag, Value, is_majority
 
 
-def decided_value(votes: Collection[Vote], voter_count: int) -> State | None:
+def decided_value(votes: Collection[PaxosVote[Value]], voter_count: int) -> Value | None:
     """Return the value that a majority has accepted in one ballot, if there is one."""
     counts = Counter((vote.accepted, vote.value) for vote in votes if vote.value is not None)
     for (_ballot, value), count in counts.items():
@@ -23,7 +24,7 @@ def decided_value(votes: Collection[Vote], voter_count: int) -> State | None:
     return None
 
 
-def start_ballot(me: Tag, own: Vote, votes: Collection[Vote]) -> Vote:
+def start_ballot(me: Tag, own: PaxosVote[Value], votes: Collection[PaxosVote[Value]]) -> PaxosVote[Value]:
     """Return the vote with which a voter starts a ballot of its own."""
     highest_number, _leader = max(vote.promised for vote in (own, *votes))
     return replace(own, promised=(highest_number + 1, me))
@@ -31,12 +32,12 @@ def start_ballot(me: Tag, own: Vote, votes: Collection[Vote]) -> Vote:
 
 def next_vote(
     me: Tag,
-    own: Vote,
-    votes: Collection[Vote],
+    own: PaxosVote[Value],
+    votes: Collection[PaxosVote[Value]],
     voter_count: int,
-    proposal: State | None,
-    is_viable: Callable[[State], bool],
-) -> tuple[Vote, Vote]:
+    proposal: Value | None,
+    is_viable: Callable[[Value], bool],
+) -> tuple[PaxosVote[Value], PaxosVote[Value]]:
     """Return the two votes that a voter can cast next in the highest known ballot.
 
     The first only promises that ballot. The second also accepts its value, or equals the first if there is no new
@@ -58,11 +59,11 @@ def next_vote(
 def _ballot_value(
     me: Tag,
     ballot: Ballot,
-    votes: Collection[Vote],
+    votes: Collection[PaxosVote[Value]],
     voter_count: int,
-    proposal: State | None,
-    is_viable: Callable[[State], bool],
-) -> State | None:
+    proposal: Value | None,
+    is_viable: Callable[[Value], bool],
+) -> Value | None:
     """Return the value of a ballot, or None if it has none yet. Its leader chooses one once a majority has promised."""
     already_accepted = next((vote.value for vote in votes if vote.accepted == ballot), None)
     if already_accepted is not None:
@@ -75,8 +76,8 @@ def _ballot_value(
 
 
 def _choose_value(
-    promises: Collection[Vote], voter_count: int, proposal: State | None, is_viable: Callable[[State], bool]
-) -> State | None:
+    promises: Collection[PaxosVote[Value]], voter_count: int, proposal: Value | None, is_viable: Callable[[Value], bool]
+) -> Value | None:
     """Return the value that a leader proposes: the latest one that a promising voter has accepted, or else its own.
 
     An accepted value is also replaced if it is certainly undecided and no longer viable.

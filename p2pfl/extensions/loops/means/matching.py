@@ -1,0 +1,51 @@
+"""Finds the reasons why the other sites will never make the same call of `mean` as this one."""
+
+from collections.abc import Iterable
+
+from p2pfl.errors import UsageError
+from p2pfl.extensions.agreement.consensus.notices import Tag
+from p2pfl.extensions.loops.means.board import MeanBoard, MeanCall
+from p2pfl.printable import format_names, printable
+from p2pfl.protocol.messages import MAX_ROUND
+
+_MAX_NAMES = 12
+_POSITION_ADVICE = (
+    "Call mean() at the same points at every site. Loops with unequal data reach those together only with "
+    "`loader = peer.prepare(loader)`, or with a trainer that repeats its data."
+)
+
+
+def check_calls(board: MeanBoard, call: MeanCall) -> None:
+    """Raise `UsageError` if another site has made a different call, or has continued without it."""
+    present = board.present_sites()
+    for tag, site in board.sites.items():
+        other = site.call
+        if other is None or other == call or (other.run, other.number) != (call.run, call.number):
+            continue
+        if tag in present or other.round == call.round:  # a site that has noticed the difference first has left
+            alike = [tag for tag, site in board.sites.items() if site.call == other]
+            check_call(call, other, name_sites(board, alike))
+    behind = {tag: site.status for tag, site in present.items() if site.status and site.status.calls < call.number}
+    if finished := [tag for tag, status in behind.items() if status.trained == MAX_ROUND]:
+        raise _position_error(call, f"the loop of {name_sites(board, finished)} has ended without that call")
+    if passed := [tag for tag, status in behind.items() if status.trained > call.round]:
+        raise _position_error(call, f"{name_sites(board, passed)} ended that round without the call")
+
+
+def check_call(call: MeanCall, other: MeanCall, names: str) -> None:
+    """Raise `UsageError` unless the named sites' call with the same number equals this site's."""
+    if other.round != call.round:
+        raise _position_error(call, f"{names} made that call in round {other.round + 1}")
+    if other != call:
+        raise UsageError(
+            f"this site passes {call.layout.description} to mean(), but {names} passed "
+            f"{printable(other.layout.description)}. Pass the same keys, shapes and dtypes at every site."
+        )
+
+
+def name_sites(board: MeanBoard, tags: Iterable[Tag]) -> str:
+    return format_names(sorted(map(board.name, tags)), _MAX_NAMES, conjunction="and")
+
+
+def _position_error(call: MeanCall, difference: str) -> UsageError:
+    return UsageError(f"this site calls mean() in round {call.round + 1}, but {difference}. {_POSITION_ADVICE}")
