@@ -37,6 +37,10 @@ LIMITS = {
     "extensions.classroom.scores:MAX_ALONE_S": {"docs/reference/web_page.md": "expected to take, {:g} s or more"},
     "limits:DEFAULT_MAX_WAIT_S": {"docs/reference/networking.md": "`max_wait_s`, by default {:g} s"},
     "limits:DEFAULT_QUORUM_WAIT_S": {"docs/concepts/common_model.md": "`--quorum-wait` seconds ({:g} by default)"},
+    "limits:MAX_MEAN_NUMBERS": {
+        "docs/guides/own_loop.md": "takes up to {:,} numbers",
+        "p2pfl/loop/peer/loop_peer.py": "at most {:,} numbers",
+    },
     "limits:DEFAULT_INVITATION_MINUTES": {
         "docs/reference/key_management.md": "valid for {} minutes",
         "docs/tutorial.md": "expires after {} minutes",

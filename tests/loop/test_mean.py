@@ -22,7 +22,7 @@ from tests.support.messages import mentions, naming
 
 def run_block(loops, number, body, **options):
     """Return the result of `body(peer, site)` inside a site's block."""
-    site = Site(number)
+    site = Site(number, dtype=torch.float32)
     with p2pfl.gossip(site.model, site.optimizer, every=2, **loops.options(site.name, **options)) as peer:
         return body(peer, site)
 

@@ -39,8 +39,8 @@ def start_ranks(tmp_path):
         yield start_ranks
 
 
-def start_neighbor():
-    """Start a loop with three epochs of ten steps, and return its address and the future of its weight."""
+def start_neighbor(take_means=None):
+    """Start a loop with three epochs of ten steps, or with means. Return its address and the future of its weight."""
     events = SimpleQueue()
     model = rank_script.Module()
     model.load_state_dict({"weight": torch.zeros(1), "frozen": torch.tensor([7.0])})
@@ -49,6 +49,8 @@ def start_neighbor():
 
     def train():
         with p2pfl.gossip(model, optimizer, **options) as peer:
+            if take_means:
+                return take_means(peer)
             for _ in range(3):
                 for _ in peer.prepare(range(10)):
                     model.weight.grad = -torch.ones(1)
@@ -83,6 +85,22 @@ def test_failure_of_one_rank_ends_the_other(rank, failure, start_ranks):
     assert mentions(output_of(other), "NetworkError", "ZeroDivisionError" if failure == "raises" else "another rank")
     assert other.returncode == 1
     assert results(neighbor) == [60]  # the ranks have trained until the planned failure
+
+
+@pytest.mark.parametrize("differing", ["sites", "ranks"])
+def test_ranks_count_as_one_site_in_a_mean_and_get_the_same_error(differing, start_ranks):
+    means = []
+
+    def take_means(peer):
+        means.append(peer.mean({"loss": torch.tensor(10.0)}, weight=6).item())
+        peer.mean({"other": 1.0})
+
+    address, neighbor = start_neighbor(take_means)
+    outputs = [*map(output_of, start_ranks(f"means of other {differing}", address))]
+    assert neighbor.exception(TIMEOUT_S)
+    assert means == [8.75]  # the ranks' site has the value (2 + 3 * 6) / 4 and the weight 2
+    for output in outputs:
+        assert mentions(output, "mean 8.75", "UsageError", "neighbor passed" if differing == "sites" else "every rank")
 
 
 def test_block_on_one_rank_is_refused(start_ranks):

@@ -1,8 +1,15 @@
 """Runs the scripts of `examples/own_loop`, and other loops, as processes with real sockets."""
 
-import pytest
+from importlib.resources import files
 
-from tests.support.loop_scripts import SCRIPTS, Sites, without_p2pfl
+import numpy as np
+import pandas as pd
+import pytest
+import torch
+from safetensors.numpy import load
+
+from tests.support import joint_snippets
+from tests.support.loop_scripts import SCRIPTS, TIMEOUT_S, Sites, without_p2pfl
 
 FORKING_SCRIPT = """
 import socket, threading, urllib.request
@@ -62,6 +69,35 @@ def test_three_processes_end_with_identical_weights_that_beat_training_alone(nam
         scores = sites.scores_together()
         assert sites.have_same_weights()
         assert name == "gan" or min(scores) > sites.score_alone() + 0.2
+
+
+@pytest.mark.exhaustive
+@pytest.mark.waits(30)
+def test_hospitals_save_one_file_with_the_pooled_scaling(tmp_path):
+    with Sites("hospitals", tmp_path) as sites:
+        processes = [*map(sites.start, range(4))]
+        scores = [sites.score(process, site) for site, process in enumerate(processes)]
+    [saved] = {(tmp_path / f"model-{site}.safetensors").read_bytes() for site in range(4)}
+    table = pd.read_csv(files("p2pfl.data.sources") / "heart.csv")
+    trained = table[table.groupby("hospital").cumcount() % 5 > 1][["age", "blood pressure", "cholesterol"]]
+    np.testing.assert_allclose(load(saved)["mean"][:3], trained.mean())
+    np.testing.assert_allclose(load(saved)["std"][:3], trained.std(ddof=0))
+    assert min(scores) > 0.7
+
+
+@pytest.mark.exhaustive
+@pytest.mark.waits(30)
+@pytest.mark.parametrize("kind", joint_snippets.TRAININGS)
+def test_snippet_of_the_guide_scales_by_pooled_rows_stops_together_and_keeps_one_epoch(kind, tmp_path):
+    with Sites("", tmp_path) as sites:
+        processes = [sites.run("-m", joint_snippets.__name__, kind, site, log=site) for site in "012"]
+        assert [process.wait(TIMEOUT_S) for process in processes] == [0] * 3, [*map(sites.output, "012")]
+    (epoch, best), *others = (torch.load(tmp_path / f"result-{site}.pt") for site in "012")
+    assert 3 <= epoch < 90
+    for other in others:
+        torch.testing.assert_close(other, (epoch, best))
+    rows = torch.cat([rows for rows, _ in joint_snippets.TRAIN])
+    np.testing.assert_allclose([best["mean"], best["std"]], [rows.mean(0), rows.std(0, correction=0)], rtol=1e-4)
 
 
 @pytest.mark.exhaustive

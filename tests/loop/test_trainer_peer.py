@@ -1,9 +1,12 @@
 """Tests the part of `GossipCallback` that needs neither Lightning nor transformers, with a minimal trainer."""
 
+import pytest
 import torch
 
+from p2pfl.errors import UsageError
 from p2pfl.loop.trainers.callback import TrainerPeer
 from tests.support.loops import Loops, results, start
+from tests.support.messages import naming
 from tests.support.target_sites import LR, distinct_sites
 
 ACCUMULATION = 2  # batches in one step
@@ -12,8 +15,8 @@ ACCUMULATION = 2  # batches in one step
 class MinimalTrainer(TrainerPeer):
     """Calls the base class in the order in which the hooks of the real trainers do."""
 
-    def fit(self, site, batches, epochs):
-        """Train the site, and return the weights that each epoch's validation has seen."""
+    def fit(self, site, batches, epochs, score=lambda weights: weights):
+        """Train the site, and return the score of the weights that each epoch's validation has seen."""
         peer = self._start(site.model, 1, [site.optimizer])
         length = (peer.choose_length(range(batches), ACCUMULATION, epochs) or batches) // ACCUMULATION
         self._total_steps = length * epochs
@@ -24,7 +27,7 @@ class MinimalTrainer(TrainerPeer):
             self._log({"loss": step, "val_loss": 3.0})
             self._advance(step)
             if step % length == 0:
-                validated.append(self._validate(lambda: site.weights))
+                validated.append(self._validate(lambda: score(site.weights)))
         self._finish()
         return torch.stack(validated)
 
@@ -46,3 +49,30 @@ def test_trainers_take_equal_steps_validate_averages_and_end_with_the_common_mod
             (event.steps, event.train_loss, event.test_loss) for event in trainer.peer.result.history if event.steps
         ]
         assert rounds == [(2, step + 0.5, 3.0) for step in range(1, 15, 2)] + [(1, 15.0, 3.0)]
+
+
+def fit_with_means(epochs):
+    """Start two trainers whose score is the mean of the sites' weights plus their numbers."""
+    loops = Loops()
+    sites = distinct_sites(2)
+
+    def fit(number):
+        trainer = MinimalTrainer(every=2, **loops.options(sites[number].name))
+        return trainer.fit(sites[number], 10, epochs, lambda weights: trainer.peer.mean(weights + number))
+
+    return sites, [start(fit, 0), start(fit, 1)]
+
+
+def test_last_validation_can_take_a_mean_and_scores_all_steps():
+    sites, futures = fit_with_means(epochs=3)
+    expected = torch.tensor([[(1 - (1 - LR) ** steps) / 2] * 2 for steps in (4, 10, 15)])
+    for site, scores in zip(sites, results(*futures), strict=True):
+        torch.testing.assert_close(scores, expected + 0.5)
+        torch.testing.assert_close(site.weights, expected[-1])
+
+
+@pytest.mark.slow
+def test_first_mean_in_the_last_validation_names_the_fix():
+    for future in fit_with_means(epochs=1)[1]:
+        with pytest.raises(UsageError, match=naming("last validation", "before")):
+            results(future)

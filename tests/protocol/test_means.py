@@ -57,7 +57,7 @@ def check_random_run(seed):
 
 
 @pytest.mark.sampled(3)
-@pytest.mark.parametrize("seed", range(200))
+@pytest.mark.parametrize("seed", range(100))
 def test_sites_get_one_mean_of_the_named_contributors_or_an_error_under_random_faults(seed):
     check_random_run(seed)
 

@@ -52,6 +52,17 @@ def train_in_loop(kind, options):
     return model, peer
 
 
+def take_means(kind, options):
+    distributed.init_process_group("gloo")
+    rank = distributed.get_rank()
+    model = Module()
+    wrapped = DistributedDataParallel(model)
+    with p2pfl.gossip(wrapped.module, **options | {"every": None}) as peer:
+        print("mean", peer.mean({"loss": torch.tensor([2.0, 6.0][rank])}, weight=[1, 3][rank])["loss"].item())
+        peer.mean({"other" if kind == "means of other ranks" and rank else "own": 1.0})
+    return model, peer
+
+
 def train_with_lightning(_, options):
     import lightning
 
@@ -86,6 +97,7 @@ def train_with_transformers(_, options):
 
 def main(kind, address):
     train = {"lightning": train_with_lightning, "transformers": train_with_transformers}.get(kind, train_in_loop)
+    train = take_means if kind.startswith("means") else train
     options = {"name": "ranks", "every": 4, "peers": [address], "discovery": no_discovery, "port": 0}
     try:
         model, peer = train(kind, options)

@@ -73,6 +73,12 @@ class VirtualLoop:
         call.contributors = sorted(names[tag] for tag in split_tags(self._exchange.decision.contributors))
         self._continue()
 
+    @property
+    def is_unfinished(self):
+        """Whether the peer is still running, and has calls without an answer."""
+        is_running = self.node.alive and self.node.done is None
+        return is_running and not all(call.request and call.request.is_answered for call in self.calls)
+
     def messages(self, kind=(Told, Warned)):
         return [event.text for event in self.node.find_events(kind) if "mean" in event.text]
 
@@ -154,5 +160,7 @@ def play(seed):
     for target in sorted(rng.choices(range(len(rounds)), k=faults)):  # aim each fault at a call
         net.run(net.now + 300, lambda target=target: any(loop.calls[target].request for loop in loops))
         net.at(net.now + rng.uniform(0, 0.2 + 4 * longest_s), partial(inject, rng.choice(FAULTS), rng.randrange(sites)))
-    net.run(net.now + 1200, max_actions=2_000_000)
+    for until in np.arange(net.now + 30, net.now + 1200, 10):
+        if any(loop.is_unfinished for loop in net.loops.values()):
+            net.run(float(until))
     return net, loops, faults

@@ -12,7 +12,7 @@ _SIMILAR_RATIO = 4 / 3  # up to this ratio of lengths, a finished loop stays in 
 _DECAYED_RATE = 0.5
 _MAX_NAMES = 12
 _PREPARE_ADVICE = "To give all loops one length, add `loader = peer.prepare(loader)` inside the block at every site."
-_EPOCHS_ADVICE = "Train for the same number of epochs at every site, and keep the best epoch instead of stopping early."
+_EPOCHS_ADVICE = "Train for the same number of epochs at every site, or stop together by a score from peer.mean()."
 _LIMIT_ADVICE = "Give all sites the same step limit, and keep the best epoch instead of stopping early."
 _NEW_LENGTH_ADVICE = "Compute the step limit from the new len(loader), after `loader = peer.prepare(loader)`."
 _REPETITION_NOTE = "If a step limit has ended the loop, note that prepare() has changed len(loader)."
