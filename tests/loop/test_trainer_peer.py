@@ -15,14 +15,14 @@ ACCUMULATION = 2  # batches in one step
 class MinimalTrainer(TrainerPeer):
     """Calls the base class in the order in which the hooks of the real trainers do."""
 
-    def fit(self, site, batches, epochs, score=lambda weights: weights):
+    def fit(self, site, batches, epochs, score=lambda weights: weights, stops_after=0):
         """Train the site, and return the score of the weights that each epoch's validation has seen."""
         peer = self._start(site.model, 1, [site.optimizer])
         length = (peer.choose_length(range(batches), ACCUMULATION, epochs) or batches) // ACCUMULATION
         self._total_steps = length * epochs
         self._follow_training(peer, [site.optimizer], 0, self._total_steps)
         validated = []
-        for step in range(1, self._total_steps + 1):
+        for step in range(1, (stops_after * length or self._total_steps) + 1):
             site.step()
             self._log({"loss": step, "val_loss": 3.0})
             self._advance(step)
@@ -51,14 +51,14 @@ def test_trainers_take_equal_steps_validate_averages_and_end_with_the_common_mod
         assert rounds == [(2, step + 0.5, 3.0) for step in range(1, 15, 2)] + [(1, 15.0, 3.0)]
 
 
-def fit_with_means(epochs):
+def fit_with_means(epochs, stops_after=0):
     """Start two trainers whose score is the mean of the sites' weights plus their numbers."""
     loops = Loops()
     sites = distinct_sites(2)
 
     def fit(number):
         trainer = MinimalTrainer(every=2, **loops.options(sites[number].name))
-        return trainer.fit(sites[number], 10, epochs, lambda weights: trainer.peer.mean(weights + number))
+        return trainer.fit(sites[number], 10, epochs, lambda weights: trainer.peer.mean(weights + number), stops_after)
 
     return sites, [start(fit, 0), start(fit, 1)]
 
@@ -76,3 +76,9 @@ def test_first_mean_in_the_last_validation_names_the_fix():
     for future in fit_with_means(epochs=1)[1]:
         with pytest.raises(UsageError, match=naming("last validation", "before")):
             results(future)
+
+
+@pytest.mark.slow
+def test_trainers_that_stop_together_are_not_reported_as_short(caplog):
+    results(*fit_with_means(epochs=100, stops_after=2)[1])
+    assert not [message for message in caplog.messages if "ends before" in message]

@@ -144,6 +144,8 @@ class LoopExchange(ProtocolExtension):
     def _notices_by_name(self) -> dict[str, LoopNotice]:
         """Return the last notice of each member that has taken part, including this one."""
         notices = {**self._notices, self._me: self._own_notice()}
+        if self._roster.mean_request is not None:  # the loops may stop together, long before their plans end
+            notices = {peer: replace(notice, planned=0.0) for peer, notice in notices.items()}
         names = display_names(self._participants.values())
         return {name: notices[peer] for peer, name in names.items() if peer in notices}
 
