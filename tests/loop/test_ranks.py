@@ -92,15 +92,17 @@ def test_ranks_count_as_one_site_in_a_mean_and_get_the_same_error(differing, sta
     means = []
 
     def take_means(peer):
-        means.append(peer.mean({"loss": torch.tensor(10.0)}, weight=6).item())
+        means.append(peer.mean({"loss": torch.tensor(10.0)}, weight=6)["loss"].item())
         peer.mean({"other": 1.0})
 
     address, neighbor = start_neighbor(take_means)
     outputs = [*map(output_of, start_ranks(f"means of other {differing}", address))]
     assert neighbor.exception(TIMEOUT_S)
-    assert means == [8.75]  # the ranks' site has the value (2 + 3 * 6) / 4 and the weight 2
+    # The ranks' site has the value (2 + 3 * 6) / 4 and the weight 2.
+    assert means == [8.75], (neighbor.exception(), outputs)
     for output in outputs:
-        assert mentions(output, "mean 8.75", "UsageError", "neighbor passed" if differing == "sites" else "every rank")
+        assert "mean 8.75" in output
+        assert mentions(output, "UsageError", "neighbor passed" if differing == "sites" else "every rank")
 
 
 def test_block_on_one_rank_is_refused(start_ranks):

@@ -29,7 +29,8 @@ def encode_plain(sums: Sums) -> bytes:
 def add_plain(encoded: Sequence[bytes]) -> Sums:
     """Return the total of the results of `encode_plain`."""
     with np.errstate(all="ignore"):
-        return np.add.reduce([np.frombuffer(numbers, FLOAT) for numbers in encoded])
+        total: Sums = np.add.reduce([np.frombuffer(numbers, FLOAT) for numbers in encoded])
+    return total
 
 
 @dataclass(frozen=True)
