@@ -31,7 +31,7 @@ model = nn.Sequential(nn.Linear(inputs.shape[1], 32), nn.ReLU(), nn.Linear(32, 1
 optimizer = torch.optim.Adam(model.parameters(), lr=0.003)
 criterion = nn.BCEWithLogitsLoss()
 
-with p2pfl.gossip(model, optimizer, min_peers=4, topology="complete") as peer:
+with p2pfl.gossip(model, optimizer, min_peers=4) as peer:
     rows = inputs[train].double()
     own = {"known": rows.isfinite().double(), "x": rows.nan_to_num(), "square": rows.nan_to_num().square()}
     pooled = peer.mean({name: cells.mean(0) for name, cells in own.items()}, weight=len(rows))
