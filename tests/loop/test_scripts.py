@@ -82,7 +82,7 @@ def test_hospitals_save_one_file_with_the_pooled_scaling(tmp_path):
     trained = table[table.groupby("hospital").cumcount() % 5 > 1][["age", "blood pressure", "cholesterol"]]
     np.testing.assert_allclose(load(saved)["mean"][:3], trained.mean())
     np.testing.assert_allclose(load(saved)["std"][:3], trained.std(ddof=0))
-    assert min(scores) > 0.7
+    assert np.mean(scores) > 0.75  # a single hospital has only 25 to 61 test patients
 
 
 @pytest.mark.exhaustive
