@@ -161,6 +161,7 @@ def play(seed):
         net.run(net.now + 300, lambda target=target: any(loop.calls[target].request for loop in loops))
         net.at(net.now + rng.uniform(0, 0.2 + 4 * longest_s), partial(inject, rng.choice(FAULTS), rng.randrange(sites)))
     for until in np.arange(net.now + 30, net.now + 1200, 10):
-        if any(loop.is_unfinished for loop in net.loops.values()):
-            net.run(float(until))
+        net.run(float(until))
+        if not any(loop.is_unfinished for loop in net.loops.values()):
+            break
     return net, loops, faults
