@@ -11,6 +11,7 @@ import p2pfl
 from p2pfl.loop.weighting.gradients import GradientMeter
 from p2pfl.loop.weighting.rule import AdaptiveWeight
 from p2pfl.protocol.loop_roster import GradientReading, LoopNotice
+from tests.support.emulated_gpu import on_gpu
 from tests.support.loops import Loops, results, start
 from tests.support.messages import line_mentions
 from tests.support.target_sites import LR, distinct_sites
@@ -47,6 +48,19 @@ def test_reading_has_the_signal_to_noise_ratio_of_32_rows(loop):
     step_rows = loop.get("rows", 32) * loop.get("passes", 1)
     assert reading.noise == pytest.approx((FEATURES / step_rows) ** 0.5, rel=0.05)
     assert reading.norm / reading.noise == pytest.approx((1 + 32 * 0.2**2) ** 0.5, rel=0.1)
+
+
+@on_gpu
+def test_gradients_are_read_on_a_gpu():
+    model = nn.Linear(4, 1, bias=False).to("gpu")
+    optimizer = torch.optim.SGD(model.parameters(), lr=0)
+    meter = GradientMeter(model, 32)
+    meter.start_round()
+    for _ in range(4):
+        optimizer.zero_grad()
+        model(torch.ones(4).to("gpu")).sum().backward()
+        optimizer.step()
+    assert meter.read(0).norm == pytest.approx(2)
 
 
 @pytest.mark.fast

@@ -2,8 +2,8 @@
 
 Like CUDA, the device rejects operations on tensors of different devices, CPU generators, `.numpy()`, and the backward
 pass of a recurrent layer in eval mode. It has its own default random generator. By default it also rejects what MPS
-rejects: float64, adaptive average pooling to a size that does not divide the input size, and concurrent use by two
-threads.
+rejects: float64, `take`, adaptive average pooling to a size that does not divide the input size, and concurrent use by
+two threads.
 
 PyTorch cannot unregister a device, so only call `install` in a separate process, as `on_gpu` does. PyTorch aborts that
 process if a Python exception is raised while it runs a backward function on the device.
@@ -227,6 +227,8 @@ def _run_on_host(operation: OpOverload, *args: Any, **kwargs: Any) -> Any:
             kwargs["generator"] = _generator
         if _is_like_mps and operation is aten._adaptive_avg_pool2d.default:
             _check_pooling_sizes(*args)
+        if _is_like_mps and operation is aten.take.default:
+            raise NotImplementedError("The operator 'aten::take' is not currently implemented for the gpu device")
         result = operation(*args, **kwargs)
         for host, tensor in views:
             if (host.shape, host.stride(), host.data_ptr()) != (tensor.shape, tensor.stride(), tensor.data_ptr()):

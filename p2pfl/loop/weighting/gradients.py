@@ -100,7 +100,8 @@ class GradientMeter:
 
     def _add(self, parameter: Tensor, gradient: Tensor | None) -> None:
         if gradient is not None:
-            sample = gradient.detach().to_dense().take(self._indices[parameter].to(gradient.device)).float()
+            indices = self._indices[parameter].to(gradient.device)
+            sample = gradient.detach().to_dense().flatten().index_select(0, indices).float()  # MPS lacks `take`
             self._sums[parameter] = sample + self._sums.get(parameter, 0)
             self._passes[parameter] += 1
 
