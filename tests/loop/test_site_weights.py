@@ -8,9 +8,11 @@ from torch import nn
 from torch.utils.data import DataLoader, TensorDataset
 
 import p2pfl
+from p2pfl.loop.epochs.loader import DataSize
 from p2pfl.loop.weighting.gradients import GradientMeter
 from p2pfl.loop.weighting.rule import AdaptiveWeight
-from p2pfl.protocol.loop_roster import GradientReading, LoopNotice
+from p2pfl.loop.weighting.site import SiteWeighting
+from p2pfl.protocol.loop_roster import GradientReading, LoopNotice, LoopRoster
 from tests.support.emulated_gpu import on_gpu
 from tests.support.loops import Loops, results, start
 from tests.support.messages import line_mentions
@@ -74,6 +76,21 @@ def test_weight_is_rows_times_q_to_the_1_5_and_never_falls(loss_factor):
         rule.update(own, others)
         weights.append(rule.weight(own, others))
     assert weights == [100, 800, 800, 800, 3000]
+
+
+@pytest.mark.fast
+def test_site_publishes_no_reading_once_it_trains_privately():
+    (site,) = distinct_sites(1)
+    roster = LoopRoster(LoopNotice())
+    weighting = SiteWeighting(site.model, roster, DataSize(100, 32), is_private=lambda: round > 0)
+    for round in range(3):
+        for _ in range(4):
+            site.step()
+        weighting.end_round(round)
+        weighting.start_round()
+    weighting.stop()
+    assert [reading.round for reading in roster.own.gradients] == [0]
+    assert roster.own.weight == 1
 
 
 def train(sizes, epochs=2, **options):

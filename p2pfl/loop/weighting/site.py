@@ -36,8 +36,8 @@ class SiteWeighting:
         """Publish the round's reading, and the weight that follows from the earlier ones."""
         self._meter.stop()
         roster = self._roster
-        if not roster.own.gradients and self._is_private():  # the script has attached Opacus inside the block
-            roster.publish(weighting="", rows=0)
+        if self._is_private():  # the script has attached Opacus inside the block, and the readings have no noise
+            roster.publish(weighting="unavailable", rows=0)
         if not self._is_adaptive:
             roster.publish(weight=EQUAL_WEIGHT)
             return
