@@ -9,14 +9,16 @@ from torch.utils.data import DataLoader, TensorDataset
 
 import p2pfl
 from p2pfl.loop.epochs.loader import DataSize
+from p2pfl.loop.peer import network
 from p2pfl.loop.weighting.gradients import GradientMeter
 from p2pfl.loop.weighting.rule import AdaptiveWeight
 from p2pfl.loop.weighting.site import SiteWeighting
 from p2pfl.protocol.loop_roster import GradientReading, LoopNotice, LoopRoster
+from p2pfl.protocol.membership.notices import NoticeBoard
 from tests.support.emulated_gpu import on_gpu
 from tests.support.loops import Loops, results, start
 from tests.support.messages import line_mentions
-from tests.support.target_sites import LR, distinct_sites
+from tests.support.target_sites import LR, distinct_sites, run_sites
 
 pytestmark = pytest.mark.system
 FEATURES = 2000
@@ -81,7 +83,7 @@ def test_weight_is_rows_times_q_to_the_1_5_and_never_falls(loss_factor):
 @pytest.mark.fast
 def test_site_publishes_no_reading_once_it_trains_privately():
     (site,) = distinct_sites(1)
-    roster = LoopRoster(LoopNotice())
+    roster = LoopRoster(LoopNotice(), has_all_notices=True)
     weighting = SiteWeighting(site.model, roster, DataSize(100, 32), is_private=lambda: round > 0)
     for round in range(3):
         for _ in range(4):
@@ -141,6 +143,37 @@ def test_run_that_cannot_be_weighted_warns_of_repeated_rows(option, caplog):
     (_, result), *_ = train([20, 20, 10, 2], **{"topology": "complete", **option})
     assert result.extras["site_weights"] == {"rule": "peers", "weights": {f"site-{i}": 0.25 for i in range(4)}}
     assert line_mentions(caplog.text, "p2pfl site-0", "count alike", "rows of site-3", "10 times", *option)
+
+
+def test_loops_without_gradients_warn_of_repeated_rows(caplog):
+    def script(site, peer, loader):
+        loader = peer.prepare(loader)
+        for _ in range(12):
+            for _ in loader:
+                site.model.weight.data.lerp_(site.target, LR)
+            peer.average()
+
+    results(*run_sites(script, (10, 2), weighting=None)[1])
+    assert line_mentions(caplog.text, "p2pfl site-0", "count alike", "no optimizer", "rows of site-1")
+
+
+def test_sites_count_alike_beside_a_member_without_notices(monkeypatch, caplog):
+    post = NoticeBoard.post
+
+    def post_as_earlier_release(board, topic, body):
+        if (board._table.me.name, topic) != ("site-2", "loop"):
+            post(board, topic, body)
+
+    def script(site, peer, loader):
+        for _ in range(20) if site.name == "site-2" else peer.prepare(loader):
+            site.step()
+        return peer
+
+    monkeypatch.setattr(NoticeBoard, "post", post_as_earlier_release)
+    monkeypatch.setattr(network, "_NOTICE_WAIT_S", 1.0)
+    peer, *_ = results(*run_sites(script, (20, 2, 20), weighting=None)[1])
+    assert peer.result.extras["site_weights"]["rule"] == "peers"
+    assert line_mentions(caplog.text, "p2pfl site-0", "count alike", "not available at site-2", "rows of site-1")
 
 
 def regression_site(loops, number, size, *, is_distinct, summed=False, **options):

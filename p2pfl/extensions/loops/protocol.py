@@ -105,12 +105,12 @@ class LoopExchange(ProtocolExtension):
             self._context.history.idle_rounds = self._roster.idle_rounds
             if has_news or self._round != components.lifecycle.round:
                 self._update_roster(self._context, own)
+                self._warn_of_equal_weights()
         else:
             self.waiting_reason = ""
         if has_news and self._context is not None:
             self._effects += map(Emit, self._arrivals.describe_changes(own, self._current_notices()))
             self._effects += map(Emit, self._lengths.describe(self._notices_by_name(), own))
-            self._warn_of_equal_weights()
         if has_news and not components.table.is_large:  # a finished loop waits for a notice in every round
             self._effects += components.gossip.flush()
         effects = effects + self._effects
@@ -122,9 +122,19 @@ class LoopExchange(ProtocolExtension):
             return
         asks_adaptive = self._roster.chosen_weighting == "adaptive"
         notices = self._notices_by_name()
+        for peer, name in display_names(self._participants.values()).items():
+            if self._has_taken_part(peer):  # a member of an earlier release may have no notice
+                notices.setdefault(name, LoopNotice())
         if text := warn_of_equal_weights(notices, self._roster.unweighted_reason, asks_adaptive=asks_adaptive):
             self._has_warned_of_weights = True
             self._effects.append(Emit(Warned(peer=self._me, text=text)))
+
+    def _has_taken_part(self, peer: PeerId) -> bool:
+        """Return whether a present member has been in the run for a whole round."""
+        member = self._components.table.get(peer)
+        if member is None or member.state != "member" or member.since is None:
+            return False
+        return member.since < self._round
 
     def describe_weights(self) -> JSON:
         """Return the run's rule for weighting, and the last weight of each member that has taken part."""

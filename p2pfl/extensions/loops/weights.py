@@ -32,7 +32,7 @@ def warn_of_equal_weights(notices: Mapping[str, LoopNotice], recipe_reason: str,
         return ""
     reason = recipe_reason or (
         f"adaptive weights are not available at {format_names(others, _MAX_NAMES)} (an earlier release, no prepare(), "
-        'differential privacy, or weighting="peers")'
+        'no optimizer, differential privacy, or weighting="peers")'
     )
     repetitions = {name: notice.epoch.length / notice.epoch.batches for name, notice in notices.items() if notice.epoch}
     repeating = sorted(name for name, count in repetitions.items() if count >= _MANY_REPETITIONS)

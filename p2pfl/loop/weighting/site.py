@@ -10,6 +10,8 @@ from p2pfl.loop.weighting.rule import AdaptiveWeight, find_largest
 from p2pfl.protocol.loop_roster import KEPT_READINGS, LoopNotice, LoopRoster
 from p2pfl.protocol.messages.rounds import EQUAL_WEIGHT
 
+_MAX_UNMEASURED_ROUNDS = 8  # a reading needs four steps, and a round may have only one
+
 
 class SiteWeighting:
     """The weighting of a prepared loop or a trainer, in the process that is the site's peer."""
@@ -20,6 +22,7 @@ class SiteWeighting:
         self._meter = GradientMeter(model, size.batch_rows)
         self._rule = AdaptiveWeight()
         self._has_new_reading = False
+        self._unmeasured_rounds = 0  # before the first reading
         roster.publish(weighting="adaptive", rows=size.rows)
         self._meter.start_round()
 
@@ -30,13 +33,15 @@ class SiteWeighting:
 
     @property
     def _is_adaptive(self) -> bool:
-        return all(notice.weighting == "adaptive" for notice in (self._roster.own, *self._others))
+        notices = (self._roster.own, *self._others)
+        return self._roster.has_all_notices and all(notice.weighting == "adaptive" for notice in notices)
 
     def end_round(self, round: int) -> None:
         """Publish the round's reading, and the weight that follows from the earlier ones."""
         self._meter.stop()
         roster = self._roster
-        if self._is_private():  # the script has attached Opacus inside the block, and the readings have no noise
+        # The script may attach Opacus at any time, or update its weights without an optimizer.
+        if self._is_private() or self._unmeasured_rounds >= _MAX_UNMEASURED_ROUNDS:
             roster.publish(weighting="unavailable", rows=0)
         if not self._is_adaptive:
             roster.publish(weight=EQUAL_WEIGHT)
@@ -44,6 +49,8 @@ class SiteWeighting:
         if reading := self._meter.read(round):
             self._has_new_reading = True
             roster.publish(gradients=(*roster.own.gradients, reading)[-KEPT_READINGS:])
+        elif not roster.own.gradients:
+            self._unmeasured_rounds += 1
         roster.publish(weight=self._rule.weight(roster.own, self._others), weighted_rounds=round + 1)
 
     def has_largest_reading(self, round: int) -> bool:
