@@ -181,3 +181,11 @@ def test_long_wait_names_the_site_and_ends_with_ctrl_c(monkeypatch):
         run_block(loops, 0, lambda peer, _: peer.mean(1), sinks=(interrupt, *loops.options("site-0")["sinks"]))
     has_ended.set()
     assert results(other) == [True]
+
+
+def test_mean_raises_at_once_if_another_site_waits_in_prepare():
+    scaling, preparing = start_blocks(lambda peer, site: peer.mean(1), lambda peer, site: peer.prepare(range(2)))
+    error = scaling.exception(TIMEOUT_S)
+    assert isinstance(error, UsageError)
+    assert mentions(str(error), "mean() before prepare()", "same order")
+    results(preparing)

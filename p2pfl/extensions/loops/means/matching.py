@@ -6,6 +6,7 @@ from p2pfl.errors import UsageError
 from p2pfl.extensions.agreement.consensus.notices import Tag
 from p2pfl.extensions.loops.means.board import MeanBoard, MeanCall
 from p2pfl.printable import format_names, printable
+from p2pfl.protocol.loop_roster import LoopRoster
 from p2pfl.protocol.messages import MAX_ROUND
 
 _MAX_NAMES = 12
@@ -40,6 +41,17 @@ def check_call(call: MeanCall, other: MeanCall, names: str) -> None:
         raise UsageError(
             f"this site passes {call.layout.description} to mean(), but {names} passed "
             f"{printable(other.layout.description)}. Pass the same keys, shapes and dtypes at every site."
+        )
+
+
+def check_preparation(roster: LoopRoster) -> None:
+    """Raise `UsageError` if a site that has yet to call `mean` waits for this loop to call `prepare`."""
+    own = roster.own
+    if own.may_prepare and any(other.epoch and other.first_round == own.first_round for other in roster.others):
+        raise UsageError(
+            "this site calls mean() before prepare(), but another site has called prepare() or started its trainer "
+            "without that call. Call mean() and prepare() in the same order at every site. Beside a trainer, call "
+            "prepare() first."
         )
 
 

@@ -74,6 +74,11 @@ class OpenCall:
     def deadline(self) -> float:
         return min(self._report_at, self._give_up_at, self._voter.deadline)
 
+    @property
+    def has_senders(self) -> bool:
+        """Whether the wait for the other sites' calls has ended."""
+        return bool(self._senders)
+
     def advance(self, now: float) -> list[Effect]:
         """Take all steps that are possible, or raise the error that the loop receives."""
         effects: list[Effect] = []

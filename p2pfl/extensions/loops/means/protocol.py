@@ -6,7 +6,7 @@ from p2pfl.errors import NetworkError, P2pflError, UsageError
 from p2pfl.events import Warned
 from p2pfl.extensions.agreement.consensus.notices import MAX_VOTERS, Tag, split_tags
 from p2pfl.extensions.loops.means.board import MeanBoard, MeanCall, MeanStatus, MeanTotals
-from p2pfl.extensions.loops.means.matching import name_sites
+from p2pfl.extensions.loops.means.matching import check_preparation, name_sites
 from p2pfl.extensions.loops.means.open_call import MeanRules, OpenCall, Release
 from p2pfl.extensions.loops.means.sums import FLOAT
 from p2pfl.protocol.extension.hooks import ProtocolExtension
@@ -117,14 +117,16 @@ class MeanExchange(ProtocolExtension):
             self._call = MeanCall(self._run, number, request.round, request.layout)
             self._open = OpenCall(self._board, self._rules, self._call, request.sums, now)
             self._post_status()
-        if not self._board.has_news and now < self._open.deadline:
-            return []
-        effects = self._open.advance(now)
-        self._board.has_news = False
+        effects: list[Effect] = []
+        if self._board.has_news or now >= self._open.deadline:
+            effects = self._open.advance(now)
+            self._board.has_news = False
         if self._open.totals is not None:
             self.decision = self._open.totals
             effects += self._report_missing(self.decision)
             request.totals = np.frombuffer(self.decision.numbers, FLOAT)
+        elif not self._open.has_senders:
+            check_preparation(self._roster)
         return effects
 
     def _report_missing(self, totals: MeanTotals) -> list[Effect]:
