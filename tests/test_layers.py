@@ -85,6 +85,7 @@ EXTENSION_LAYERS = {
     "monitor": 2,
     "arrivals": 2,
     "lengths": 2,
+    "weights": 2,
     "record": 2,
     "live": 5,
     "saved_votes": 5,

@@ -3,14 +3,21 @@
 from abc import ABC, abstractmethod
 from collections.abc import Callable
 from contextlib import ExitStack
+from typing import NamedTuple
 
 import msgspec
 
 from p2pfl.live.result import Result
-from p2pfl.loop.epochs.loader import DataSize
 from p2pfl.loop.pace import Pace
 from p2pfl.protocol.loop_roster import LoopNotice, LoopRoster
 from p2pfl.protocol.mean_request import MeanLayout, Sums
+
+
+class DataSize(NamedTuple):
+    """The rows of a site, and those in one batch of one of its ranks. Each is 0 if it is unknown."""
+
+    rows: int = 0
+    batch_rows: int = 0
 
 
 class RunState(msgspec.Struct, frozen=True):

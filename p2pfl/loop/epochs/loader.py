@@ -2,9 +2,10 @@
 
 from collections.abc import Callable, Iterable, Iterator
 from itertools import chain, count, islice
-from typing import Any, NamedTuple
+from typing import Any
 
 from p2pfl.errors import UsageError
+from p2pfl.loop.member import DataSize
 
 EpochObserver = Callable[[Iterator[Any], int], Iterator[Any]]  # takes an epoch's batches and their number
 _EPOCH_STRIDE = 100_003  # between the repetitions of an epoch, so that none has the order of a later epoch
@@ -95,13 +96,6 @@ def count_examples(loader: Any) -> int:
     sampler = getattr(loader, "sampler", None)
     samples = getattr(sampler, "indices", getattr(loader, "dataset", None))  # `SubsetRandomSampler` has indices
     return count_batches(sampler if isinstance(sampler, list | range) else samples)
-
-
-class DataSize(NamedTuple):
-    """The rows of a site, and those in one batch of one of its ranks. Each is 0 if it is unknown."""
-
-    rows: int = 0
-    batch_rows: int = 0
 
 
 def measure_loader(loader: Any) -> DataSize:

@@ -14,12 +14,11 @@ from torch import nn
 from p2pfl.errors import NetworkError
 from p2pfl.live.peer import Peer
 from p2pfl.live.result import Result, mark_stopped
-from p2pfl.loop.epochs.loader import DataSize
 from p2pfl.loop.final_scores import held_out_names, with_logged_values
 from p2pfl.loop.finishing import share_remaining_training
 from p2pfl.loop.keywords import result_for_loop
 from p2pfl.loop.learner import LoopLearner
-from p2pfl.loop.member import LoopMember, RunState
+from p2pfl.loop.member import DataSize, LoopMember, RunState
 from p2pfl.loop.output import LoopOutput
 from p2pfl.loop.pace import Pace
 from p2pfl.loop.report import count_rounds_since, report_common_model, report_other_weights

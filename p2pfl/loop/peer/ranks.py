@@ -10,8 +10,7 @@ from torch import nn
 
 from p2pfl.errors import UsageError
 from p2pfl.live.result import Result
-from p2pfl.loop.epochs.loader import DataSize
-from p2pfl.loop.member import LoopMember, RunState
+from p2pfl.loop.member import DataSize, LoopMember, RunState
 from p2pfl.loop.optimizers.copies import Replacement
 from p2pfl.loop.optimizers.structure import is_dense_float
 from p2pfl.loop.pace import Pace

@@ -4,7 +4,7 @@ from collections.abc import Callable
 
 from torch import nn
 
-from p2pfl.loop.epochs.loader import DataSize
+from p2pfl.loop.member import DataSize
 from p2pfl.loop.weighting.gradients import GradientMeter
 from p2pfl.loop.weighting.rule import AdaptiveWeight, find_largest
 from p2pfl.protocol.loop_roster import KEPT_READINGS, LoopNotice, LoopRoster
