@@ -42,7 +42,9 @@ class GradientMeter:
         self._steps = 0
         for parameter in self._indices:
             if parameter.requires_grad:
-                self._handles.append(parameter.register_hook(partial(self._add, parameter)))  # type: ignore[no-untyped-call]
+                hook = partial(self._add, parameter)
+                handle = parameter.register_hook(hook)  # type: ignore[no-untyped-call]  # untyped in torch
+                self._handles.append(handle)
         hooks.add_listener(self, is_first=True)  # another listener may end the round
 
     def stop(self) -> None:

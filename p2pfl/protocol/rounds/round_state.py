@@ -184,7 +184,9 @@ class RoundState:
         """Recompute the mixing weights from the counts in the offers, if this peer has offered one."""
         if rules.sample_weights is None and not self.sample_count:
             return
-        counts, topology, node = self.sample_counts(rules), self.neighbors.topology, self.neighbors.node
+        counts = self.sample_counts(rules)
+        topology = self.neighbors.topology
+        node = self.neighbors.node
         may_be_exact = rules.is_open_ended and rules.sample_weights is not sample_weighted_row
         if may_be_exact and is_uniformly_complete(topology):
             # As with slices, all members should adopt one result, so the weights are normalized over the contributors.

@@ -91,7 +91,9 @@ class WorkerTasks:
 
     def _evaluate_in_full_blocks(self, evaluator: DenseEvaluator, shard_rows: range) -> None:
         """Evaluate a shard's models with zeros in place of the other shards' models, so that they round alike."""
-        models, metrics, size = self._rows.models, self._rows.metrics, evaluator.block_size
+        models = self._rows.models
+        metrics = self._rows.metrics
+        size = evaluator.block_size
         for number, group in groupby(shard_rows, key=lambda row: self._peer_by_row[row] // size):
             rows = list(group)
             places = [self._peer_by_row[row] % size for row in rows]

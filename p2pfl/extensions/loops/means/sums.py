@@ -58,7 +58,9 @@ class MaskedSums:
 
     def encode(self, sums: Sums, masking: MaskingParams) -> bytes:
         """Return a site's secret share."""
-        offset, fraction_bits, field_bytes = self._offset, self._fraction_bits, self._field_bytes
+        offset = self._offset
+        fraction_bits = self._fraction_bits
+        field_bytes = self._field_bytes
         limit = ldexp(offset, -fraction_bits)
         fields = []
         for number in sums.tolist():
@@ -70,7 +72,9 @@ class MaskedSums:
 
     def add(self, shares: Sequence[bytes]) -> Sums:
         """Return the total of all senders' secret shares. It is NaN where a site's number was not representable."""
-        offsets, unit, field_bytes = len(shares) * self._offset, 1 << self._fraction_bits, self._field_bytes
+        offsets = len(shares) * self._offset
+        unit = 1 << self._fraction_bits
+        field_bytes = self._field_bytes
         total = sum(int.from_bytes(share, "little") for share in shares) % (1 << 8 * self.size)
         fields = total.to_bytes(self.size, "little")
         numbers = []
