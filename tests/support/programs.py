@@ -170,6 +170,12 @@ def _start_server(path: str, arguments: Sequence[str], descriptors: Sequence[int
     program = arguments[arguments.index("-c") + 1]  # newer Pythons append the parent's `sys.argv`
     if "multiprocessing.forkserver" not in program:
         return _spawn(path, arguments, descriptors)
+    # A forked process keeps the stack of the forking thread, and p2pfl words its errors by who has called it.
+    with concurrent.futures.ThreadPoolExecutor(1) as new_thread:
+        return new_thread.submit(_fork_server, program, arguments, descriptors).result()
+
+
+def _fork_server(program: str, arguments: Sequence[str], descriptors: Sequence[int]) -> int:
     process = os.fork()
     if process == 0:
         try:
@@ -178,7 +184,7 @@ def _start_server(path: str, arguments: Sequence[str], descriptors: Sequence[int
             atexit._clear()  # the parent's exit handlers must not run here or in children
             weakref.finalize._registry.clear()
             weakref.finalize._registered_with_atexit = False
-            concurrent.futures.thread._threads_queues.clear()  # the current thread may be one of the pool's
+            concurrent.futures.thread._threads_queues.clear()  # the current thread is one of a pool's
             keep_open = sorted({0, 1, 2, *descriptors})
             for low, high in zip(keep_open, [*keep_open[1:], os.sysconf("SC_OPEN_MAX")], strict=True):
                 os.closerange(low + 1, high)
