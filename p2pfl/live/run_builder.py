@@ -68,7 +68,11 @@ class RunBuilder:
             model.part = effect.part
         recorder = self._recorder = self._recorder or RunRecorder(peer, run.access.peer, run.warn)
         prepared, learner = peer.training.build(
-            settings, effect.schema, include_frozen=effect.include_frozen, peers=effect.peers
+            settings,
+            effect.schema,
+            include_frozen=effect.include_frozen,
+            peers=effect.peers,
+            others_layout=effect.others_layout,
         )
         if prepared.request_fingerprint and prepared.effective_settings:
             settings, self._is_auto = prepared.effective_settings, self._is_auto or is_auto(settings.get("model"))

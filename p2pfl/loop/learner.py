@@ -18,6 +18,8 @@ from typing import Literal, TypeVar
 
 from torch import nn
 
+from p2pfl.averaging.shares.shared_tensors import select_shared_tensors
+from p2pfl.errors import RecipeError
 from p2pfl.learning.learner import Evaluation, Training, TrainingFinished
 from p2pfl.loop.drift import DriftMeter, parameter_count
 from p2pfl.loop.final_scores import held_out_names
@@ -53,8 +55,13 @@ class LoopLearner:
     weights: LoopWeights  # likewise
     drift: DriftMeter  # set at the start of the first round
 
-    def __init__(self, model: nn.Module, defaults: Settings, optimizers: OptimizerWatcher) -> None:
+    def __init__(
+        self, model: nn.Module, wrapper_names: Mapping[str, str], defaults: Settings, optimizers: OptimizerWatcher
+    ) -> None:
         self._model = model
+        self._wrapper_names = wrapper_names
+        self.others_layout = ""
+        self.wrapped_layouts: set[str] = set()
         self._defaults = defaults
         self._optimizers = optimizers
         self._requests: SimpleQueue[Callable[[], None] | Literal["train", "ended"]] = SimpleQueue()  # to the loop
@@ -86,12 +93,28 @@ class LoopLearner:
         self.recipe = recipe
         self.roster.unweighted_reason = why_unweighted(recipe)
         self.roster.has_default_topology = has_default_topology(recipe) and not self.roster.unweighted_reason
-        self._ask_loop(lambda: setattr(self, "weights", LoopWeights(self._model, recipe.buffers)))
+        self._ask_loop(self._build_weights)
         return self
+
+    def _build_weights(self) -> None:
+        def wrapper_name(name: str) -> str:
+            return self._wrapper_names.get(name, name)
+
+        recipe = self.recipe
+        weights = self.weights = LoopWeights(self._model, recipe.buffers)
+        self.wrapped_layouts = set()
+        if weights.trained.renamed(wrapper_name) == weights.sent_layout:
+            return
+        with suppress(RecipeError):  # `share` may match only the plain names
+            for layout in (weights.trained, weights.complete):
+                shared = select_shared_tensors(layout.renamed(wrapper_name), recipe.share, recipe.buffers)
+                self.wrapped_layouts.add(shared.layout.digest)
+        if self.others_layout in self.wrapped_layouts:
+            weights.rename(wrapper_name)
 
     @property
     def layout(self) -> ModelLayout:
-        layout = self.weights.plain_layout
+        layout = self.weights.sent_layout
         # A run's result would hold a copy of the frozen parameters, which may be most of the model.
         return replace(layout, whole=None) if self._is_closed.is_set() else layout
 

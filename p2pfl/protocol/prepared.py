@@ -196,6 +196,8 @@ class Prepared:
     request_fingerprint: str = ""  # fingerprint of `settings`, if `auto` was resolved
     suits_peers: Callable[[int], bool] = lambda count: True  # whether the choices suit a number of peers
     count_examples: Callable[[], int] | None = None  # replaces `examples` in a user's loop, which learns it later
+    # The digests that a loop's layout has with the names of the model's wrappers, which format 6 and earlier send.
+    wrapped_layouts: frozenset[str] = frozenset()
 
     @property
     def sample_count(self) -> int:
@@ -206,6 +208,10 @@ class Prepared:
     def lobby_fingerprint(self) -> str:
         """The fingerprint by which waiting peers recognize that they have built a model for the same settings."""
         return self.request_fingerprint or self.fingerprint
+
+    def needs_other_names(self, others_layout: str) -> bool:
+        """Return whether only one of this layout and that of other members has the names of the model's wrappers."""
+        return bool(others_layout) and (others_layout in self.wrapped_layouts) != (self.layout in self.wrapped_layouts)
 
     def has_start_of(self, running: RunDescriptor) -> bool:
         """Return whether this is the model that a run starts from. For a resumed run, only frozen parameters tell."""

@@ -1,6 +1,7 @@
 """Tests that peers of earlier releases train with current peers, since a LAN is upgraded one machine at a time."""
 
 import csv
+import inspect
 import io
 import json
 import signal
@@ -19,6 +20,7 @@ import p2pfl
 from p2pfl.errors import UsageError
 from p2pfl.protocol.peer.lifecycle import LINGER_S
 from p2pfl.storage.models.model_files import read_model_metadata
+from tests.support import wrappers
 from tests.support.frozen_models import FROZEN, TRAINED, digits
 from tests.support.live import LOOPBACK, TIMEOUT_S, Live, LiveProcess
 from tests.support.loop_scripts import Sites
@@ -246,6 +248,22 @@ def test_prepared_loops_count_alike_beside_an_earlier_release(earlier, tmp_path)
         loops = {name: sites.run("-c", script, package, name, log=name) for name, package in packages}
         scores = [sites.score(process, name) for name, process in loops.items()]
     assert scores == pytest.approx([10 * (1 + 3 + 3 + 3) / 4] * 4)
+
+
+@pytest.mark.exhaustive
+@pytest.mark.waits(10)
+@pytest.mark.parametrize("names", ["ab", "ba"])
+@pytest.mark.parametrize("earlier", ["format 6"], indirect=True)
+def test_wrapped_models_of_earlier_and_current_release_end_with_their_mean(earlier, names, tmp_path):
+    wrapped = (
+        "gossip(Delegating(model)" if names == "ab" else "gossip([torch.nn.Sequential(torch.nn.DataParallel(model))]"
+    )
+    script = LOOP_SCRIPT.replace("gossip(model", wrapped)
+    script = script.replace("\nmodel =", f"{inspect.getsource(wrappers)}\nmodel =")
+    with Sites("", tmp_path) as sites:
+        packages = zip(names, (earlier, ROOT), strict=True)
+        loops = {name: sites.run("-c", script, package, name, log=name) for name, package in packages}
+        assert [sites.score(process, name) for name, process in loops.items()] == [7 * (1 + 3) / 2] * 2
 
 
 def write_visits(path: Path, seed: int = 0) -> str:

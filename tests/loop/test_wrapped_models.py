@@ -73,5 +73,5 @@ def test_quantized_weights_are_compared_inside_wrappers(wrap):
 @pytest.mark.fast
 def test_model_with_one_child_keeps_its_names():
     model = nn.ModuleDict({"module": nn.Sequential(nn.Sequential(nn.Linear(1, 1)))})
-    layout = LoopWeights(as_module(model), "mix").plain_layout
+    layout = LoopWeights(as_module(model), "mix").sent_layout
     assert [name for name, _ in layout.tensors] == ["module.0.0.weight", "module.0.0.bias"]

@@ -67,8 +67,9 @@ class Lobby:
         self._model_mismatch = ""
         self._has_sent_ready = False  # whether a model was built while another peer was present
         self.schema_negotiation = SchemaNegotiation(network)
-        self._summed_columns: tuple[str, ...] = ()  # this and the next two attributes are passed to `Prepare`
+        self._summed_columns: tuple[str, ...] = ()  # this and the next three attributes are passed to `Prepare`
         self._shares_frozen_parameters = False
+        self._others_layout = ""
         self._common_schema = b""  # schema of the model that is built or being built; empty for the local schema
         self._present: list[PeerId] = []
         self._last_change_time = 0.0  # time at which a peer last joined or left
@@ -129,8 +130,9 @@ class Lobby:
     ) -> LobbyAction:
         """Negotiate the settings with the waiting peers, and return the next action toward starting the run.
 
-        The stages are the settings, the frozen parameters, custom code, the schema, the members and the start time.
-        Each stage either returns an action or passes. This peer starts the run if all pass and it has the lowest seat.
+        The stages are the settings, the tensor names, the frozen parameters, custom code, the schema, the members and
+        the start time. Each stage either returns an action or passes. This peer starts the run if all pass and it has
+        the lowest seat.
 
         Args:
             present: The waiting members, including this peer, in seat order, each with its requested settings.
@@ -161,6 +163,8 @@ class Lobby:
         ready[self._me] = self.ready_message(prepared)
         self._has_sent_ready |= len(order) > 1
         peers = ReadyPeers(self._me, settings, prepared, [member for member, _ in accepted], ready)
+        if request := self._agree_on_tensor_names(peers):
+            return request
         if action := self._agree_on_frozen_parameters(peers, has_legacy_peer) or self._agree_on_code(peers, now):
             return action
         refused = self._agree_on_schema(peers, now, is_delayed)
@@ -199,6 +203,15 @@ class Lobby:
             if now >= final_at:
                 return self._build_request(settings, is_final=True)  # no peer has requested the missing setting
             self.next_check_time = final_at
+        return None
+
+    def _agree_on_tensor_names(self, peers: ReadyPeers) -> Prepare | None:
+        """Request a new model if an earlier release has the same wrappers, because it cannot omit their names."""
+        for _, ready in peers.with_same_recipe():
+            if ready.layout in peers.prepared.wrapped_layouts and peers.prepared.needs_other_names(ready.layout):
+                self._others_layout = ready.layout
+                self.prepared = None
+                return self._build_request(peers.settings)
         return None
 
     def _agree_on_frozen_parameters(self, peers: ReadyPeers, has_legacy_peer: bool) -> Prepare | None:
@@ -362,7 +375,8 @@ class Lobby:
 
     def _build_request(self, settings: Settings, *, is_final: bool = False) -> Prepare:
         self._deferred = None
-        return Prepare(settings, self._common_schema, self._summed_columns, self._shares_frozen_parameters, is_final)
+        request = Prepare(settings, self._common_schema, self._summed_columns, self._shares_frozen_parameters, is_final)
+        return replace(request, others_layout=self._others_layout)
 
     def defer_model(self, deferred: PrepareDeferred) -> None:
         """Wait without a model until the settings change, enough peers are present, or the time is up."""
@@ -413,6 +427,7 @@ class Lobby:
         if (
             prepared.settings != self.target_settings
             or has_other_schema
+            or prepared.needs_other_names(self._others_layout)
             or (frozen.complete and bool(frozen.digest) == self._shares_frozen_parameters)
         ):
             return False  # the requirements changed while the model was being built
@@ -487,6 +502,7 @@ class Lobby:
         self.prepared = None
         self._summed_columns = ()
         self._shares_frozen_parameters = not running.frozen
+        self._others_layout = running.layout
         return self._build_request(running.settings, is_final=True)
 
     def code_mismatch_error(self) -> str:
@@ -503,7 +519,7 @@ class Lobby:
             prepared.local_schema.common if prepared.local_schema is not None and running.meaning else running.meaning
         )
         matches = (prepared.fingerprint, schema) == (running.fingerprint, running.meaning)
-        return matches and prepared.frozen.matches_run(running)
+        return matches and prepared.frozen.matches_run(running) and not prepared.needs_other_names(running.layout)
 
     # Timeout
 
