@@ -14,6 +14,7 @@ _MAX_SPECTRAL_GAP = 0.999  # a larger one means that every round averages all mo
 _MIN_SKEW = 0.1  # of labels or sizes
 _MIN_TRAFFIC_RATIO = 1.5  # of the busiest peer to the mean
 _MAX_SCORES = 6
+_MAX_SITES = 12
 _COST_UNITS = {"rounds": "rounds", "steps": "steps per peer", "wall_s": "s", "simulated_s": "simulated s"}
 
 
@@ -24,6 +25,7 @@ def select_key_rows(outcome: Outcome, facts: dict[str, Any]) -> list[tuple[str, 
         *_cost_of_target(facts),
         *_convergence(facts),
         *_missed_rounds(outcome),
+        *_site_weights(facts),
         *_traffic(facts),
         *_heterogeneity(facts),
     ]
@@ -80,6 +82,13 @@ def _missed_rounds(outcome: Outcome) -> _Rows:
     ]
     if members:
         yield "took part", f"{format_names(members, 3)} of the {outcome.rounds} rounds"
+
+
+def _site_weights(facts: dict[str, Any]) -> _Rows:
+    weighting = facts["site_weights"]
+    if weighting and weighting["rule"] != "peers":
+        sites = [f"{name} {100 * weight:.0f} %" for name, weight in weighting["weights"].items()]
+        yield "site weights", format_names(sites, _MAX_SITES)
 
 
 def _traffic(facts: dict[str, Any]) -> _Rows:

@@ -40,6 +40,7 @@ def summarize_run(run: Measured, curve: "pd.DataFrame", target: float | None = N
         "rounds": int(curve["rounds"].iloc[-1]),
         "topology": topology_label(run),
         "algorithm": run.recipe.algorithm,
+        "site_weights": run.summary.get("site_weights"),
         "seed": run.recipe.seed,
         "accuracy": _accuracy_spread(run, final),
         "mean_model_accuracy": latest.get("mean_model_accuracy"),

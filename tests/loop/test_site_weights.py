@@ -8,6 +8,7 @@ from torch import nn
 from torch.utils.data import DataLoader, TensorDataset
 
 import p2pfl
+from p2pfl.analysis.loading.mixing import mixing_schedule
 from p2pfl.loop.epochs.loader import DataSize
 from p2pfl.loop.peer import network
 from p2pfl.loop.weighting.gradients import GradientMeter
@@ -113,9 +114,9 @@ def train(sizes, epochs=2, **options):
 
 
 @pytest.mark.fast
-def test_five_sites_end_every_epoch_with_the_same_bits_weighted_by_rows(caplog):
+def test_five_sites_end_every_epoch_with_the_same_bits_weighted_by_rows(caplog, tmp_path):
     sizes = torch.tensor([9, 7, 5, 3, 2])
-    (weights, result), *others = train(sizes.tolist())
+    (weights, result), *others = train(sizes.tolist(), out=tmp_path / "run")
     assert all(torch.equal(weights, other) for other, _ in others)
     torch.testing.assert_close(weights[0], (1 - (1 - LR) ** 9) * sizes / sizes.sum())
     recorded = result.extras["site_weights"]
@@ -123,6 +124,9 @@ def test_five_sites_end_every_epoch_with_the_same_bits_weighted_by_rows(caplog):
     assert list(recorded["weights"].values()) == pytest.approx((sizes / sizes.sum()).tolist())
     assert all(other.extras["site_weights"] == recorded for _, other in others)
     assert not caplog.messages
+    run = p2pfl.load_run(tmp_path / "run")
+    assert run.recipe.topology == run.summary["topology"] == "complete"
+    assert mixing_schedule(run) is None  # the matrix of equal weights would be wrong
 
 
 @pytest.mark.parametrize(

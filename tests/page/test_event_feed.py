@@ -158,6 +158,13 @@ def test_membership_change_updates_links_and_keeps_positions() -> None:
     assert notices(view)[-2:] == ["bob has left", "members from round 4: alice, carol, dave"]
 
 
+def test_switch_to_the_complete_graph_is_drawn() -> None:
+    view, feed = single_peer_feed()
+    feed(ViewTaken(peer=IDS[2], round=1, members=NAMES, topology="complete"))
+    assert view.run_metadata()["topology"] == "complete"
+    assert len(snapshot(view).links[-1].edges) == 4 * 3 / 2
+
+
 def test_peers_with_same_name_stay_distinct_after_one_leaves() -> None:
     view = RunView("peer", me=0)
     feed = EventFeed(view)

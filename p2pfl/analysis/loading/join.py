@@ -5,13 +5,15 @@ from dataclasses import dataclass
 from functools import cached_property
 from typing import TYPE_CHECKING, Any
 
+from msgspec.structs import asdict, replace
+
 from p2pfl.analysis.loading.interface import Measured, members, unrecorded_members
 from p2pfl.analysis.loading.run import Run
 from p2pfl.analysis.loading.shared_scores import SharedScores, collect_shared_scores, to_outcome
 from p2pfl.events import Listening, PeerJoined, RunEvent, ScoreShared, Started
 from p2pfl.storage.run_layout import ROUNDS_FILE
 from p2pfl.telemetry.run_folder.folder import RunFolder
-from p2pfl.telemetry.run_folder.outcome import Outcome, merge_outcomes
+from p2pfl.telemetry.run_folder.outcome import Outcome, is_own_loop, merge_outcomes
 from p2pfl.telemetry.run_folder.summary import mean_and_worst
 
 if TYPE_CHECKING:
@@ -173,9 +175,18 @@ class _PeerFolder:
     def is_same_run(self, others: "Iterable[_PeerFolder]") -> bool:
         """Return whether this folder and `others` were written by different peers of the same run."""
         others = list(others)
-        if any(self.writer_ids & other.writer_ids for other in others) or self.run.recipe != others[0].run.recipe:
+        if any(self.writer_ids & other.writer_ids for other in others):
+            return False
+        if not _have_same_recipe(self.run, others[0].run):
             return False
         identified = [other for other in others if other.run_id]
         if self.run_id and identified:
             return any(map(self._has_related_id, identified))
         return any(self.writer_ids & other.member_ids or self.member_ids & other.writer_ids for other in others)
+
+
+def _have_same_recipe(run: Run, other: Run) -> bool:
+    """Return whether two folders agree on the settings. A loop may have left before the others switched topology."""
+    if is_own_loop(asdict(run.recipe)):
+        return replace(run.recipe, topology=other.recipe.topology) == other.recipe
+    return run.recipe == other.recipe

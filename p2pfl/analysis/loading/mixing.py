@@ -42,10 +42,10 @@ def mixing_schedule(run: Measured) -> Schedule | None:
     """Return the topology of a run with the mixing weights that its peers applied, or None if these are unknown.
 
     They are unknown if they depend on a sample count that was not recorded, or if a live run ended without some of its
-    members, because the others then built a new graph.
+    members, because the others then built a new graph. Adaptive weights change from round to round.
     """
     schedule, recipe = schedule_of(run), run.recipe
-    if schedule is None:
+    if schedule is None or run.summary.get("site_weights", {}).get("rule") == "adaptive":
         return None
     if not has_constant_members(run) and len(member_lists(run)[-1]) != schedule.nodes:
         return None

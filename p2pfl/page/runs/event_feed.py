@@ -72,6 +72,7 @@ class EventFeed:
         self._connected_pairs: set[tuple[int, int]] = set()
         self._settings: dict[str, Setting] = {}
         self._members: tuple[int, ...] = ()
+        self._topology = ""
         self._last_change = 0  # first round with the current members
         self._rounds = 0
         self._early_points: deque[tuple[int, CurvePoint]] = deque(maxlen=_MAX_EARLY_POINTS)  # with the peer's index
@@ -125,14 +126,8 @@ class EventFeed:
                     self._graph.on_round_started(round)
             case Started():
                 self._on_started(local_index, event)
-            case ViewTaken(members=members, topology=topology, round=round):
-                indices = self._member_indices(members)
-                if indices != self._members:
-                    self._set_members(round, indices, topology)
-                    if round > 0:
-                        self._view.add_notice(
-                            f"members from round {round + 1}: {self._format_names(indices)}", event.time_s
-                        )
+            case ViewTaken():
+                self._on_view_taken(event)
             case ShareReceived(other=other, round=round):
                 sender = self._peer_index(other)
                 self._view.add_transfer(sender, local_index, round)
@@ -324,10 +319,22 @@ class EventFeed:
         if not self._members or event.round >= self._last_change:
             self._set_members(event.round, indices, topology)
 
+    def _on_view_taken(self, event: ViewTaken) -> None:
+        indices = self._member_indices(event.members)
+        has_other_members = indices != self._members
+        has_switched = (self._topology, event.topology) == ("ring", "complete")  # as prepared loops do
+        if has_switched:
+            self._view.update_run(topology=event.topology)
+        if has_other_members or has_switched:
+            self._set_members(event.round, indices, event.topology)
+        if has_other_members and event.round > 0:
+            self._view.add_notice(f"members from round {event.round + 1}: {self._format_names(indices)}", event.time_s)
+
     def _set_members(self, round: int, members: tuple[int, ...], topology: str) -> None:
         """Set the members and topology that apply from `round` onward."""
         self._last_change = round
         self._members = members
+        self._topology = topology
         seats = {index: seat for seat, index in self._seats.items()}
         self._graph.set_members(round, {i: seats.get(i, str(i)) for i in members}, topology, self._settings)
         self._set_remote_states("paused" if self._paused else "training")

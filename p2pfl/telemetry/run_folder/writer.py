@@ -24,6 +24,7 @@ from p2pfl.events import (
     ShareSent,
     Sink,
     Started,
+    ViewTaken,
     to_json,
 )
 from p2pfl.recipe.from_settings import build_network_recipe
@@ -41,6 +42,7 @@ from p2pfl.storage.run_layout import (
 from p2pfl.telemetry.append_only_files import AppendOnlyFiles
 from p2pfl.telemetry.csv_text import FLOAT_FORMAT, format_csv_cell, format_csv_row
 from p2pfl.telemetry.log_sampling import LogSampler
+from p2pfl.telemetry.run_folder.outcome import is_own_loop
 from p2pfl.telemetry.run_folder.tables import (
     EDGES_COLUMNS,
     METRICS_COLUMNS,
@@ -257,12 +259,19 @@ class RunFolderSink:
                 self._writer.replace(RECIPE_FILE, format_recipe_file(recipe) + local)
                 if self.arguments is not None:
                     self._writer.replace(ARGUMENTS_FILE, json.dumps(self.arguments).encode())
+            case ViewTaken(topology="complete") if is_own_loop(self.settings) and self._has_ring:
+                self.settings["topology"] = "complete"  # prepared loops switch after their first round
+                self._writer.replace(RECIPE_FILE, format_recipe_file(build_network_recipe(self.settings)))
             case RoundFinished():
                 self._write_metrics_row(event)
             case ShareReceived(peer=peer, other=other):
                 self._write_edge(event, other, peer)
             case ShareSent(peer=peer, other=other):
                 self._write_edge(event, peer, other)
+
+    @property
+    def _has_ring(self) -> bool:
+        return bool(self.settings.get("topology", "ring") == "ring")
 
     def _write_edge(self, event: ShareReceived | ShareSent, sender: str, receiver: str) -> None:
         """Write a model transfer to edges.csv, unless the peer at the other end has already reported it."""
