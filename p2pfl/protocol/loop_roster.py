@@ -46,13 +46,15 @@ class GradientReading(msgspec.Struct, frozen=True, array_like=True):
     """The size of a loop's gradients in the first steps of a round.
 
     Attributes:
-        norm: Their norm, with the ratio of signal to noise that batches of a standard size would have.
-        noise: The norm of their random part.
+        norm: The norm that they would have with batches of a standard size.
+        noise: The norm of their random part with such batches.
+        coherence: Their size relative to `noise`, from the same steps. It is 1 if they are only noise.
     """
 
     round: Count
     norm: _Norm
     noise: _Norm
+    coherence: _Norm = 1.0
 
 
 class LoopNotice(msgspec.Struct, frozen=True, omit_defaults=True):

@@ -50,9 +50,22 @@ def measure(rows=32, passes=1, clip=None, scale=1.0):
 @pytest.mark.parametrize("loop", [{}, {"clip": 0.01, "scale": 1024.0}, {"rows": 8}, {"rows": 128}, {"passes": 4}])
 def test_reading_has_the_signal_to_noise_ratio_of_32_rows(loop):
     reading = measure(**loop)
-    step_rows = loop.get("rows", 32) * loop.get("passes", 1)
-    assert reading.noise == pytest.approx((FEATURES / step_rows) ** 0.5, rel=0.05)
-    assert reading.norm / reading.noise == pytest.approx((1 + 32 * 0.2**2) ** 0.5, rel=0.1)
+    assert reading.noise == pytest.approx((FEATURES / 32) ** 0.5, rel=0.05)
+    assert [reading.norm / reading.noise, reading.coherence] == pytest.approx([(1 + 32 * 0.2**2) ** 0.5] * 2, rel=0.1)
+
+
+@pytest.mark.fast
+def test_sampling_error_of_a_site_with_one_batch_is_noise():
+    model = nn.Linear(FEATURES, 1, bias=False)
+    optimizer = torch.optim.SGD(model.parameters(), lr=0)
+    inputs = torch.randn(8, FEATURES, generator=torch.Generator().manual_seed(0))
+    meter = GradientMeter(model, 8, rows=8)
+    meter.start_round()
+    for _ in range(4):
+        optimizer.zero_grad()
+        model(inputs).mean().backward()
+        optimizer.step()
+    assert meter.read(0).noise == pytest.approx((FEATURES / 32) ** 0.5, rel=0.05)
 
 
 @on_gpu
@@ -79,6 +92,15 @@ def test_weight_is_rows_times_q_to_the_1_5_and_never_falls(loss_factor):
         rule.update(own, others)
         weights.append(rule.weight(own, others))
     assert weights == [100, 800, 800, 800, 3000]
+
+
+@pytest.mark.fast
+def test_noise_of_data_that_a_warm_start_lacks_is_no_factor_in_the_loss():
+    rule = AdaptiveWeight()
+    own = LoopNotice(rows=100, gradients=(GradientReading(0, norm=9, noise=3, coherence=3),))
+    others = [LoopNotice(rows=3000, gradients=(GradientReading(0, norm=1, noise=1),))]
+    rule.update(own, others)
+    assert rule.weight(own, others) == 100 * 9**1.5
 
 
 @pytest.mark.fast

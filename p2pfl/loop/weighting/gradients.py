@@ -16,15 +16,16 @@ from p2pfl.protocol.loop_roster import GradientReading
 _STEPS = 4  # whose differences show the noise
 _FIRST_STEPS = 2  # that give the norm, which falls quickly as the model fits the site's data
 _REFERENCE_ROWS = 32
-_MIN_NOISE_PART = 0.03  # of the squared norm; a loop whose batch holds all its rows has no noise
+_MIN_NOISE_PART = 0.03  # of the squared norm; a loss without data has no noise
 _MAX_SAMPLED_WEIGHTS = 1 << 16
 
 
 class GradientMeter:
     """A step listener that reads a fixed sample of the gradients during the backward pass, before they are clipped."""
 
-    def __init__(self, model: nn.Module, batch_rows: int) -> None:
-        """`batch_rows` is the number of rows in one backward pass, or 0 if that is unknown."""
+    def __init__(self, model: nn.Module, batch_rows: int, rows: int = 0) -> None:
+        """`batch_rows` is the number of rows in one backward pass, and `rows` that of the site. 0 means unknown."""
+        self._rows = rows
         self._batch_rows = batch_rows or _REFERENCE_ROWS
         self._indices = _sample_indices([p for p in model.parameters() if p.requires_grad and is_dense_float(p)])
         self._handles: list[RemovableHandle] = []
@@ -66,10 +67,14 @@ class GradientMeter:
         if not first:
             return None
         noise_part = min(1.0, float(gradients.diff(dim=0).square().sum(1).mean()) / 2 / total)
+        if 0 < self._rows <= self._step_rows:  # every step has the same sampling error, which would pass for signal
+            noise_part = 1.0
         # The noise falls with the rows of a step, but the signal does not.
-        signal_part = (1 - noise_part) * _REFERENCE_ROWS / self._step_rows
-        noise = sqrt(total * max(noise_part, _MIN_NOISE_PART))
-        return GradientReading(round, sqrt(first * (noise_part + signal_part)), noise)
+        noise_factor = self._step_rows / _REFERENCE_ROWS
+        scaled_total = 1 - noise_part + noise_part * noise_factor
+        scaled_noise = max(noise_part, _MIN_NOISE_PART) * noise_factor
+        coherence = sqrt(scaled_total / scaled_noise)
+        return GradientReading(round, sqrt(first * scaled_total), sqrt(total * scaled_noise), coherence)
 
     def before_step(self, optimizer: Optimizer) -> None:
         """Do nothing, because a step with a closure contains its backward pass."""

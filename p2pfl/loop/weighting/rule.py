@@ -12,6 +12,7 @@ from p2pfl.protocol.loop_roster import GradientReading, LoopNotice
 from p2pfl.protocol.messages.rounds import EQUAL_WEIGHT
 
 _EXPONENT = 1.5
+_UNLEARNED_RATIO = 2.0  # of the coherences; about 1 for similar data, and 3 for classes that the model lacks
 _UNSMOOTHED_ROUNDS = 2  # the first reading is of the initial model, which suits no site
 
 
@@ -21,6 +22,7 @@ class AdaptiveWeight:
     def __init__(self) -> None:
         self._log_units: dict[tuple[int, int], float] = {}  # by the rows and the first round of a largest site
         self._readings = 0
+        self._sum_log_coherence = 0.0  # relative to the largest site
         self._smoothed_log_q = 0.0
         self._highest_log_q = 0.0
 
@@ -30,11 +32,14 @@ class AdaptiveWeight:
         if not own.gradients or (reference := _closest_reading(largest, own.gradients[-1].round)) is None:
             return
         reading = own.gradients[-1]
+        self._readings += 1
+        self._sum_log_coherence += log(reading.coherence) - log(reference.coherence)
         # A factor in a site's loss scales its noise too. The first ratio of the noises is therefore the unit.
         key = (largest.rows, largest.first_round)
         log_unit = self._log_units.setdefault(key, log(reading.noise) - log(reference.noise))
+        if self._sum_log_coherence / self._readings > log(_UNLEARNED_RATIO):
+            log_unit = min(0.0, log_unit)  # after a warm start or a late join, unlearned data has more noise too
         log_q = log(reading.norm) - log(reference.norm) - log_unit
-        self._readings += 1
         self._smoothed_log_q = log_q if self._readings <= _UNSMOOTHED_ROUNDS else (self._smoothed_log_q + log_q) / 2
         self._highest_log_q = max(self._highest_log_q, self._smoothed_log_q)
 

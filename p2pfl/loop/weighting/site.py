@@ -19,7 +19,7 @@ class SiteWeighting:
     def __init__(self, model: nn.Module, roster: LoopRoster, size: DataSize, is_private: Callable[[], bool]) -> None:
         self._roster = roster
         self._is_private = is_private
-        self._meter = GradientMeter(model, size.batch_rows)
+        self._meter = GradientMeter(model, size.batch_rows, size.rows)
         self._rule = AdaptiveWeight()
         self._has_new_reading = False
         self._unmeasured_rounds = 0  # before the first reading
