@@ -63,7 +63,7 @@ class LoopExchange(ProtocolExtension):
         if not (self._roster.has_default_topology and _MIN_SWITCHING_MEMBERS <= len(members) <= MAX_MESH_MEMBERS):
             return False
         notices = [self._roster.own if peer == self._me else self._notices.get(peer, LoopNotice()) for peer in members]
-        is_prepared = any(notice.weighting and notice.first_round < round for notice in notices)
+        is_prepared = any((notice.weighting or notice.epoch) and notice.first_round < round for notice in notices)
         return is_prepared and all(notice.allows_complete for notice in notices)
 
     def describe_model(self, ready: ModelReady, prepared: Prepared) -> ModelReady:
