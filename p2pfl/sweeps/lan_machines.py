@@ -18,6 +18,7 @@ ASK_TIMEOUT_S = 5.0
 _SEARCH_S = 12.0  # the longest search for machines
 _SETTLE_S = 2.0  # a search that has found enough machines ends once no other has appeared for this long
 _SEARCH_INTERVAL_S = 0.25
+_NO_ANSWER = "it does not answer"
 
 
 @dataclass(frozen=True)
@@ -58,18 +59,25 @@ async def describe_machine(node: GridNode, machine: PeerId) -> FoundMachine:
     except Denied as refusal:
         return FoundMachine(machine, name, None, printable(refusal.detail or refusal.reason))
     except NetworkError:
-        return FoundMachine(machine, name, None, "it does not answer")
+        return FoundMachine(machine, name, None, _NO_ANSWER)
 
 
 async def find_machines(node: GridNode, peers: int) -> list[FoundMachine]:
-    """Return the standby machines by name. Search until they can host `peers` peers, or for a limited time."""
+    """Return the standby machines by name. Search until they can host `peers` peers, or for a limited time.
+
+    A machine that does not answer is asked again, because a request can be lost while the links are still forming.
+    """
     found: dict[PeerId, FoundMachine] = {}
+    answered: dict[PeerId, FoundMachine] = {}
     start_time = change_time = time.monotonic()
     while time.monotonic() < start_time + _SEARCH_S:
-        if new := [each.peer for each in node.online_members if each.seat == STANDBY_SEAT and each.peer not in found]:
+        standing_by = [each.peer for each in node.online_members if each.seat == STANDBY_SEAT]
+        if new := [peer for peer in standing_by if peer not in answered]:
             found |= zip(new, await asyncio.gather(*(describe_machine(node, each) for each in new)), strict=True)
-            change_time = time.monotonic()
-        capacity = sum(1 if machine.offer is None else machine.offer.max_peers for machine in found.values())
+            answered = {peer: machine for peer, machine in found.items() if machine.refusal != _NO_ANSWER}
+            if not answered.keys().isdisjoint(new):
+                change_time = time.monotonic()
+        capacity = sum(1 if machine.offer is None else machine.offer.max_peers for machine in answered.values())
         if capacity >= peers and time.monotonic() > change_time + _SETTLE_S:
             break
         await asyncio.sleep(_SEARCH_INTERVAL_S)

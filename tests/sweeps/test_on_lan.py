@@ -13,8 +13,8 @@ import pytest
 
 import p2pfl
 from p2pfl.budget.log import open_release_log
-from p2pfl.errors import Denied, UsageError
-from p2pfl.grid.node.node import default_scientist_name
+from p2pfl.errors import Denied, NetworkError, UsageError
+from p2pfl.grid.node.node import GridNode, default_scientist_name
 from p2pfl.standby.machine import StandbyMachine
 from p2pfl.standby.messages import DescribeMachine, FetchRecord, Offer, ProjectCode, RecordPart, StartSweepRun
 from p2pfl.storage.keys.identities import load_or_create_identity
@@ -243,3 +243,19 @@ def test_bad_record_fails_the_run_and_leaves_no_file(lab, name, monkeypatch):
     [row] = lab.sweep(peers=1).to_dict("records")
     assert row["error"] == "a: it sent an oversized or malformed record"
     assert [file.name for file in (lab.folder / row["folder"]).glob("[!.]*")] == ["sweep.json"]
+
+
+@pytest.mark.exhaustive
+def test_machine_is_asked_again_if_the_first_request_is_lost(lab, monkeypatch):
+    ask = GridNode.ask
+    lost = set()
+
+    async def lose_first_request(node, peer, request, **options):
+        if isinstance(request, DescribeMachine) and peer not in lost:
+            lost.add(peer)
+            raise NetworkError("the link has closed")
+        return await ask(node, peer, request, **options)
+
+    monkeypatch.setattr(GridNode, "ask", lose_first_request)
+    lab.add("a", max_peers=2)
+    assert lab.sweep(peers=2)["error"].isna().all()
