@@ -55,8 +55,10 @@ def test_ranks_connect_although_their_names_resolve_to_loopback(store, tmp_path)
 @on_machines
 def test_ranks_that_cannot_connect_name_the_remedy(tmp_path):
     with lan(2) as hosts:
-        for process in start_ranks(hosts, tmp_path, "tcp://machine0:29500", ("eth0", "missing")):
-            assert mentions(output_of(process), "NetworkError", "GLOO_SOCKET_IFNAME")
+        waiting, failing = map(output_of, start_ranks(hosts, tmp_path, "tcp://machine0:29500", ("eth0", "missing")))
+    assert mentions(failing, "NetworkError", "GLOO_SOCKET_IFNAME")
+    # Rank 0 may learn of that failure before it tries to connect.
+    assert any(mentions(waiting, "NetworkError", hint) for hint in ("GLOO_SOCKET_IFNAME", "rank 1"))
 
 
 @on_machines

@@ -1,4 +1,4 @@
-"""Tests a site with two ranks beside a plain loop. `support/trainers.py` derives the expected values."""
+"""Tests a site with two ranks beside a plain loop."""
 
 import os
 import socket
@@ -9,6 +9,7 @@ from queue import SimpleQueue
 
 import pytest
 import torch
+from torch.utils.data import DataLoader
 
 import p2pfl
 from p2pfl.events import Listening
@@ -17,6 +18,7 @@ from tests.support.loops import TIMEOUT_S, Loops, results, start
 from tests.support.messages import mentions
 
 pytestmark = pytest.mark.exhaustive
+WEIGHT = 30 * (10 * 3 + 6 * 1) / 16  # after 30 steps of size 3 and 1, at sites with 10 and 6 rows
 
 
 @pytest.fixture
@@ -52,7 +54,7 @@ def start_neighbor(take_means=None):
             if take_means:
                 return take_means(peer)
             for _ in range(3):
-                for _ in peer.prepare(range(10)):
+                for _ in peer.prepare(DataLoader(range(10))):
                     model.weight.grad = -torch.ones(1)
                     optimizer.step()
         return model.weight.item()
@@ -72,8 +74,8 @@ def test_both_ranks_and_a_plain_loop_end_with_identical_weights(kind, start_rank
     address, neighbor = start_neighbor()
     outputs = [*map(output_of, start_ranks(kind, address))]
     for output in outputs:
-        assert "result 60.0 7.0 True" in output, outputs
-    assert results(neighbor) == [60]
+        assert f"result {WEIGHT} 7.0 True" in output, outputs
+    assert results(neighbor) == [WEIGHT]
     assert "p2pfl ranks" not in outputs[1]
 
 
@@ -84,7 +86,7 @@ def test_failure_of_one_rank_ends_the_other(rank, failure, start_ranks):
     other = start_ranks(f"rank {rank} {failure}", address)[1 - rank]
     assert mentions(output_of(other), "NetworkError", "ZeroDivisionError" if failure == "raises" else "another rank")
     assert other.returncode == 1
-    assert results(neighbor) == [60]  # the ranks have trained until the planned failure
+    assert results(neighbor) == [WEIGHT]  # the ranks have trained until the planned failure
 
 
 @pytest.mark.parametrize("differing", ["sites", "ranks"])

@@ -25,8 +25,9 @@ def with_checkpointing(layer):
     return checkpoint_wrapper(layer)
 
 
-def with_fabric(model):
-    return pytest.importorskip("lightning").Fabric(accelerator="cpu", precision="64-true").setup(model)
+def with_fabric(model, wrap=lambda model: model):
+    fabric = pytest.importorskip("lightning").Fabric(accelerator="cpu", precision="64-true")
+    return fabric.setup(wrap(model))  # Lightning must be imported before `torch.compile` is called
 
 
 def compiled(model):
@@ -43,7 +44,7 @@ def compiled(model):
         pytest.param(wrapping_layers(compiled), id="compiled layers", marks=pytest.mark.exhaustive),
         pytest.param(wrapping_layers(with_checkpointing), id="checkpointed layers", marks=pytest.mark.exhaustive),
         pytest.param(with_fabric, id="fabric", marks=pytest.mark.exhaustive),
-        pytest.param(lambda model: with_fabric(compiled(model)), id="compiled fabric", marks=pytest.mark.exhaustive),
+        pytest.param(lambda model: with_fabric(model, compiled), id="compiled fabric", marks=pytest.mark.exhaustive),
     ],
 )
 def test_wrapped_and_plain_site_end_with_the_same_weights_and_statistics(wrap):
@@ -52,6 +53,8 @@ def test_wrapped_and_plain_site_end_with_the_same_weights_and_statistics(wrap):
     for model in models:
         model[0].bias.requires_grad = False  # and differs between the sites
     sites[1].model = wrap(sites[1].model)
+    sites[1].loss()  # compiles the model before the deadline of the training starts
+    models[1][1].reset_running_stats()
     train_together(sites, 4)
     assert models[0][1].running_mean.any()
     for model in models:

@@ -72,7 +72,7 @@ class GradientMeter:
         # The noise falls with the rows of a step, but the signal does not.
         noise_factor = self._step_rows / _REFERENCE_ROWS
         scaled_total = 1 - noise_part + noise_part * noise_factor
-        scaled_noise = max(noise_part, _MIN_NOISE_PART) * noise_factor
+        scaled_noise = max(noise_part * noise_factor, _MIN_NOISE_PART * scaled_total)
         coherence = sqrt(scaled_total / scaled_noise)
         return GradientReading(round, sqrt(first * scaled_total), sqrt(total * scaled_noise), coherence)
 
