@@ -7,6 +7,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING
 
+import psutil
 import pytest
 
 from p2pfl.storage.open_pages import OpenPage, list_open_pages
@@ -100,9 +101,17 @@ def test_demo_page_shows_result_and_recognizes_drawn_digits(browser: "Browser", 
     options = ("--peers", "3", "--rounds", "4", "--alpha", "1", "--out", str(folder))
     demo = live.command("demo", "demo", "--page", "0", *options)
     (served_page,) = wait_for_pages(live, 1)
+    process = psutil.Process(demo.pid)
+    live.wait_until("the peers' processes", lambda: len(process.children(recursive=True)) >= 3)
+    children = process.children(recursive=True)
+    for child in children:  # a browser may need longer to load the page than the whole demo takes
+        child.suspend()
     with open_tab(browser, expected=CONNECTION_ERROR_LOG) as page:
         page.set_default_timeout(1000 * TIMEOUT_S)
         page.goto(served_page.address)
+        page.get_by_text("Demo: 3 peers").first.wait_for()
+        for child in children:
+            child.resume()
         page.get_by_text(
             "Trained together, the models recognize"
         ).first.wait_for()  # earlier summaries may be too brief to see
