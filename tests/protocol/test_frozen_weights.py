@@ -95,7 +95,20 @@ def test_late_joiner_builds_model_with_layout_of_run(frozen: str) -> None:
     lobby.negotiate(PRESENT[:1], lambda peer: True, 0.0)
     lobby.accept_model(prepared(complete=False))
     running = RunDescriptor({}, "recipe", "thin" if frozen else "thick", (), 0, frozen=frozen)
-    assert lobby.adopt_run(running) == (None if frozen else Prepare({}, include_frozen=True, is_final=True))
+    request = Prepare({}, include_frozen=True, is_final=True, others_layout="thick")
+    assert lobby.adopt_run(running) == (None if frozen else request)
+
+
+@pytest.mark.parametrize(("own", "of_run"), [("thin", "wrapped"), ("wrapped", "thin")])
+def test_late_joiner_names_its_tensors_as_the_run_does(own: str, of_run: str) -> None:
+    model = replace(prepared(complete=False), layout=own, wrapped_layouts=frozenset({"wrapped"}))
+    lobby = make_lobby()
+    lobby.negotiate(PRESENT[:1], lambda peer: True, 0.0)
+    lobby.accept_model(model)
+    request = lobby.adopt_run(RunDescriptor({}, "recipe", of_run, (), 0, frozen="weights"))
+    assert request == Prepare({}, is_final=True, others_layout=of_run)
+    assert not lobby.accept_model(model)
+    assert lobby.accept_model(replace(model, layout=of_run))
 
 
 def test_model_being_replaced_is_not_used_for_run() -> None:
@@ -103,7 +116,8 @@ def test_model_being_replaced_is_not_used_for_run() -> None:
     lobby.negotiate(PRESENT[:1], lambda peer: True, 0.0)
     lobby.accept_model(prepared(complete=False))
     assert lobby.negotiate([(ME, {}), (OTHER, {"lr": 0.5})], lambda peer: True, 1.0) == Prepare({"lr": 0.5})
-    assert lobby.adopt_run(RunDescriptor({}, "recipe", "thin", (), 0, frozen="weights")) == Prepare({}, is_final=True)
+    request = lobby.adopt_run(RunDescriptor({}, "recipe", "thin", (), 0, frozen="weights"))
+    assert request == Prepare({}, is_final=True, others_layout="thin")
 
 
 def test_newcomer_with_different_frozen_weights_needs_complete_snapshot() -> None:
