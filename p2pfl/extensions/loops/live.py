@@ -65,7 +65,7 @@ class LiveLoops(LiveExtension):
             for name, notice in missing.items()
             if notice.is_finished and not notice.is_distinct and 0 < notice.shared < outcome["round"]
         )
-        extras = {"common_model": outcome, "site_weights": self._protocol.describe_weights()}
+        extras = {"common_model": outcome, "site_weights": self._protocol.describe_weights(missing)}
         return replace(result, extras={**result.extras, **extras})
 
 

@@ -136,9 +136,9 @@ class LoopExchange(ProtocolExtension):
             return False
         return member.since < self._round
 
-    def describe_weights(self) -> JSON:
+    def describe_weights(self, missing: Collection[str]) -> JSON:
         """Return the run's rule for weighting, and the last weight of each member that has taken part."""
-        return describe_weights(self._notices_by_name())
+        return describe_weights(self._notices_by_name(), missing)
 
     def _own_notice(self) -> LoopNotice:
         diverged_round = 0 if self._context is None else self._context.history.diverged_round
@@ -153,7 +153,10 @@ class LoopExchange(ProtocolExtension):
 
     def _notices_by_name(self) -> dict[str, LoopNotice]:
         """Return the last notice of each member that has taken part, including this one."""
-        notices = {**self._notices, self._me: self._own_notice()}
+        current = self._current_notices()
+        # A loop that has departed before it began to train would remain undecided for good.
+        notices = {peer: notice for peer, notice in self._notices.items() if peer in current or not notice.may_prepare}
+        notices[self._me] = self._own_notice()
         if self._roster.mean_request is not None:  # the loops may stop together, long before their plans end
             notices = {peer: replace(notice, planned=0.0) for peer, notice in notices.items()}
         names = display_names(self._participants.values())

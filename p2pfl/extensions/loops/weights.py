@@ -1,6 +1,6 @@
 """Reports how the sites of a run are weighted, and warns if equal weights let a small site spoil the model."""
 
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 
 from p2pfl.printable import format_names
 from p2pfl.protocol.loop_roster import LoopNotice
@@ -11,11 +11,15 @@ _MANY_REPETITIONS = 5
 _MAX_NAMES = 12
 
 
-def describe_weights(notices: Mapping[str, LoopNotice]) -> JSON:
-    """Return the rule, and each site's fraction of the weight in its last round, given the notices by name."""
+def describe_weights(notices: Mapping[str, LoopNotice], missing: Collection[str]) -> JSON:
+    """Return the rule of the common model's round, and each site's fraction of the weight in its own last round.
+
+    `notices` are by name, and `missing` has the names of the sites that are not in the common model's round.
+    """
     weights = {name: notice.weight for name, notice in sorted(notices.items())}
     rule = "examples" if any(notice.weighting == "examples" for notice in notices.values()) else "adaptive"
-    if rule == "adaptive" and min(weights.values()) <= EQUAL_WEIGHT:
+    least = min((weight for name, weight in weights.items() if name not in missing), default=min(weights.values()))
+    if rule == "adaptive" and least <= EQUAL_WEIGHT:
         rule = "peers"
         weights = dict.fromkeys(weights, EQUAL_WEIGHT)
     total = max(1, sum(weights.values()))
