@@ -85,7 +85,8 @@ class GossipCallback(TrainerPeer, _Callback):  # type: ignore[misc]  # transform
         optimizer = objects.get("optimizer")
         peer = self._join(objects["model"], args, optimizer)
         call = self._call  # which the next line resets
-        self._follow_training(peer, _unwrap(optimizer), state.global_step, state.max_steps)
+        accumulation = args.gradient_accumulation_steps
+        self._follow_training(peer, _unwrap(optimizer), state.global_step, state.max_steps, accumulation)
         self._has_final_checkpoint = False
         self._is_ending = False
         self._has_loaded_best = False

@@ -92,7 +92,8 @@ class GossipCallback(TrainerPeer, _Callback):  # type: ignore[misc]  # Lightning
                 "Read estimated_stepping_batches in configure_optimizers instead."
             )
         total_steps = trainer.estimated_stepping_batches if pl_module.automatic_optimization else trainer.max_steps
-        self._follow_training(peer, trainer.optimizers, trainer.global_step, total_steps)
+        accumulation = trainer.accumulate_grad_batches
+        self._follow_training(peer, trainer.optimizers, trainer.global_step, total_steps, accumulation)
         self._trainer = trainer
         self._checkpoints = LastCheckpoints()
         self._has_reached_limit = False

@@ -20,6 +20,19 @@ class DataSize(NamedTuple):
     batch_rows: int = 0
 
 
+class SiteData(NamedTuple):
+    """What the weight of a site depends on, apart from its gradients.
+
+    Attributes:
+        may_adapt: Returns whether the site may disclose its rows and gradients. Differential privacy rules that out.
+        has_short_batch: Returns whether the current step includes a batch with far fewer rows than the others.
+    """
+
+    size: DataSize
+    may_adapt: Callable[[], bool]
+    has_short_batch: Callable[[], bool]
+
+
 class RunState(msgspec.Struct, frozen=True):
     """A snapshot of the run. A loop decides by nothing else, so that all ranks of a site decide alike.
 
@@ -67,8 +80,8 @@ class LoopMember(ABC):
         """Join a run, and put its weights into the model."""
 
     @abstractmethod
-    def start_weighting(self, size: DataSize, is_private: Callable[[], bool]) -> None:
-        """Weight this site by its data from now on, unless it trains with differential privacy."""
+    def start_weighting(self, data: SiteData) -> None:
+        """Publish how this site is weighted, and start to measure its gradients if that needs them."""
 
     @abstractmethod
     def wait_for_others(self, is_ready: Callable[[LoopNotice], bool]) -> None:

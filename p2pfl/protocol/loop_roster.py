@@ -78,7 +78,7 @@ class LoopNotice(msgspec.Struct, frozen=True, omit_defaults=True):
         step_limit: The optimizer steps after which the finished loop has broken off a prepared epoch, or 0.
         allows_complete: Whether the loop lets a small prepared run replace the default topology by the complete one.
         weighting: "adaptive" if the loop can use that rule, "peers" or "examples" if its user has chosen that,
-            "unavailable" if it has given up that rule, or else an empty string. The run is adaptive only if all loops
+            "unavailable" if it cannot use that rule, or else an empty string. The run is adaptive only if all loops
             are.
         rows: The number of an adaptive loop's training samples, or 0 if it is unknown.
         gradients: An adaptive loop's latest readings, in the order of their rounds.

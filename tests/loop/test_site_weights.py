@@ -1,16 +1,19 @@
 """Tests that a prepared site counts by its rows, and by what the model still has to learn from it."""
 
 import json
+from itertools import cycle, islice
 
 import pytest
 import torch
 from torch import nn
-from torch.utils.data import DataLoader, TensorDataset
+from torch.utils.data import DataLoader, DistributedSampler, TensorDataset
 
 import p2pfl
 from p2pfl.analysis.loading.mixing import mixing_schedule
-from p2pfl.loop.epochs.loader import DataSize
+from p2pfl.loop.epochs.loader import find_short_batch
+from p2pfl.loop.member import DataSize, SiteData
 from p2pfl.loop.peer import network
+from p2pfl.loop.trainers.callback import TrainerPeer
 from p2pfl.loop.weighting.gradients import GradientMeter
 from p2pfl.loop.weighting.rule import AdaptiveWeight
 from p2pfl.loop.weighting.site import SiteWeighting
@@ -55,17 +58,28 @@ def test_reading_has_the_signal_to_noise_ratio_of_32_rows(loop):
 
 
 @pytest.mark.fast
-def test_sampling_error_of_a_site_with_one_batch_is_noise():
+@pytest.mark.parametrize(("batch_rows", "rows"), [(8, 8), (32, 33), (32, 40), (32, 63)])
+def test_sampling_error_of_a_site_with_one_batch_is_noise(batch_rows, rows):
     model = nn.Linear(FEATURES, 1, bias=False)
     optimizer = torch.optim.SGD(model.parameters(), lr=0)
-    inputs = torch.randn(8, FEATURES, generator=torch.Generator().manual_seed(0))
-    meter = GradientMeter(model, 8, rows=8)
+    draws = torch.Generator().manual_seed(0)
+    inputs = torch.randn(rows, FEATURES, generator=draws)
+    meter = GradientMeter(model, batch_rows, rows)
     meter.start_round()
     for _ in range(4):
         optimizer.zero_grad()
-        model(inputs).mean().backward()
+        model(inputs[torch.randperm(rows, generator=draws)[:batch_rows]]).mean().backward()
         optimizer.step()
-    assert meter.read(0).noise == pytest.approx((FEATURES / 32) ** 0.5, rel=0.05)
+    assert meter.read(0).noise == pytest.approx((FEATURES / 32) ** 0.5, rel=0.1)
+
+
+@pytest.mark.fast
+@pytest.mark.parametrize("drop_last", [False, True])
+@pytest.mark.parametrize("ranks", [1, 3])
+def test_short_batch_is_the_one_that_the_loader_yields(ranks, drop_last):
+    for rows in range(12, 40):
+        loader = DataLoader(range(rows), 4, sampler=DistributedSampler(range(rows), ranks, 0), drop_last=drop_last)
+        assert find_short_batch(loader) == sum(number for number, batch in enumerate(loader, 1) if len(batch) <= 2)
 
 
 @on_gpu
@@ -95,9 +109,10 @@ def test_weight_is_rows_times_q_to_the_1_5_and_never_falls(loss_factor):
 
 
 @pytest.mark.fast
-def test_noise_of_data_that_a_warm_start_lacks_is_no_factor_in_the_loss():
+@pytest.mark.parametrize("loss_factor", [1, 32])
+def test_noise_of_data_that_a_warm_start_lacks_is_no_factor_in_the_loss(loss_factor):
     rule = AdaptiveWeight()
-    own = LoopNotice(rows=100, gradients=(GradientReading(0, norm=9, noise=3, coherence=3),))
+    own = LoopNotice(rows=100, gradients=(GradientReading(0, 9 * loss_factor, 3 * loss_factor, coherence=3),))
     others = [LoopNotice(rows=3000, gradients=(GradientReading(0, norm=1, noise=1),))]
     rule.update(own, others)
     assert rule.weight(own, others) == 100 * 9**1.5
@@ -107,7 +122,7 @@ def test_noise_of_data_that_a_warm_start_lacks_is_no_factor_in_the_loss():
 def test_site_publishes_no_reading_once_it_trains_privately():
     (site,) = distinct_sites(1)
     roster = LoopRoster(LoopNotice(), has_all_notices=True)
-    weighting = SiteWeighting(site.model, roster, DataSize(100, 32), is_private=lambda: round > 0)
+    weighting = SiteWeighting(site.model, roster, SiteData(DataSize(100, 32), lambda: round == 0, lambda: False))
     for round in range(3):
         for _ in range(4):
             site.step()
@@ -169,6 +184,69 @@ def test_run_that_cannot_be_weighted_warns_of_repeated_rows(option, caplog):
     (_, result), *_ = train([20, 20, 10, 2], **{"topology": "complete", **option})
     assert result.extras["site_weights"] == {"rule": "peers", "weights": {f"site-{i}": 0.25 for i in range(4)}}
     assert line_mentions(caplog.text, "p2pfl site-0", "count alike", "rows of site-3", "10 times", *option)
+
+
+@pytest.mark.parametrize("length", [None, "epochs", "steps"])
+def test_batch_of_one_row_gives_a_site_no_more_weight(length):
+    """Fit pure noise, so that q is 1. The length is that of a trainer, or None for a prepared loop."""
+    loops = Loops(every=4)
+
+    def run(number, rows):
+        model = nn.Linear(FEATURES, 1, bias=False)
+        optimizer = torch.optim.SGD(model.parameters(), lr=0)
+        draws = torch.Generator().manual_seed(number)
+        loader = DataLoader(range(rows), 32)
+
+        def step(batch):
+            optimizer.zero_grad()
+            model(torch.randn(len(batch), FEATURES, generator=draws)).mean().backward()
+            optimizer.step()
+
+        if length:
+            trainer = TrainerPeer(**loops.options(f"site-{number}"))
+            peer = trainer._start(model, 1, [optimizer])
+            trainer._loader = loader
+            assert length == "steps" or peer.choose_length(loader, 1, 1) in (None, 16)
+            trainer._follow_training(peer, [optimizer], 0, 16, 1)
+            for steps, batch in enumerate(islice(cycle(loader), 16), 1):
+                step(batch)
+                trainer._advance(steps)
+            trainer._finish()
+        else:
+            with p2pfl.gossip(model, optimizer, **loops.options(f"site-{number}")) as peer:
+                for batch in peer.prepare(loader):
+                    step(batch)
+        return peer.result.extras["site_weights"]["weights"]["site-1"]
+
+    assert results(start(run, 0, 512), start(run, 1, 129)) == pytest.approx([129 / 641] * 2, rel=0.1)
+
+
+def test_site_that_fails_before_its_first_round_has_no_weight():
+    def script(site, peer, loader):
+        for _ in peer.prepare(loader):
+            if site.name == "site-2":
+                raise MemoryError
+            site.step()
+        return peer
+
+    *survivors, failed = run_sites(script, (30, 10, 10), weighting=None)[1]
+    recorded = results(*survivors)[0].result.extras["site_weights"]
+    assert isinstance(failed.exception(), MemoryError)
+    assert recorded["rule"] == "adaptive"
+    assert recorded["weights"]["site-2"] == 0
+
+
+def test_site_that_fails_before_prepare_silences_no_warning(caplog):
+    def script(site, peer, loader):
+        if site.name == "site-2":
+            raise MemoryError
+        for _ in peer.prepare(loader) if site.name == "site-0" else loader:
+            site.step()
+
+    *survivors, failed = run_sites(script, (10, 10, 10))[1]
+    results(*survivors)
+    assert isinstance(failed.exception(), MemoryError)
+    assert line_mentions(caplog.text, "p2pfl site-0", "agreed without site-1.")
 
 
 def test_loops_without_gradients_warn_of_repeated_rows(caplog):

@@ -18,9 +18,10 @@ class MinimalTrainer(TrainerPeer):
     def fit(self, site, batches, epochs, score=lambda weights: weights, stops_after=0):
         """Train the site, and return the score of the weights that each epoch's validation has seen."""
         peer = self._start(site.model, 1, [site.optimizer])
-        length = (peer.choose_length(range(batches), ACCUMULATION, epochs) or batches) // ACCUMULATION
+        agreed = peer.choose_length(range(batches), ACCUMULATION, epochs) if self._may_repeat else None
+        length = (agreed or batches) // ACCUMULATION
         self._total_steps = length * epochs
-        self._follow_training(peer, [site.optimizer], 0, self._total_steps)
+        self._follow_training(peer, [site.optimizer], 0, self._total_steps, ACCUMULATION)
         validated = []
         for step in range(1, (stops_after * length or self._total_steps) + 1):
             site.step()
@@ -49,6 +50,15 @@ def test_trainers_take_equal_steps_validate_averages_and_end_with_the_common_mod
             (event.steps, event.train_loss, event.test_loss) for event in trainer.peer.result.history if event.steps
         ]
         assert rounds == [(2, step + 0.5, 3.0) for step in range(1, 15, 2)] + [(1, 15.0, 3.0)]
+
+
+@pytest.mark.system
+def test_four_trainers_that_do_not_repeat_validate_the_same_weights():
+    loops = Loops(min_peers=4, quorum_wait=0)
+    trainers = [(MinimalTrainer(every=2, repeat=False, **loops.options(site.name)), site) for site in distinct_sites(4)]
+    validated, *others = results(*(start(trainer.fit, site, 4, 3) for trainer, site in trainers))
+    assert all(torch.equal(validated, other) for other in others)
+    torch.testing.assert_close(validated[:, 0], torch.tensor([(1 - (1 - LR) ** steps) / 4 for steps in (2, 4, 6)]))
 
 
 def fit_with_means(epochs, stops_after=0):

@@ -105,3 +105,12 @@ def measure_loader(loader: Any) -> DataSize:
         if isinstance(batch_size := getattr(owner, "batch_size", None), int):
             return DataSize(rows, min(batch_size, rows or batch_size))
     return DataSize(rows, rows // max(1, count_batches(loader)))
+
+
+def find_short_batch(loader: Any) -> int:
+    """Return the number of a loader's last batch if that has at most half of the others' rows, or else 0."""
+    size = measure_loader(loader)
+    batches = count_batches(loader)
+    drawn_rows = count_batches(getattr(loader, "sampler", None)) or size.rows
+    last_rows = drawn_rows - (batches - 1) * size.batch_rows
+    return batches if batches > 1 and 0 < last_rows <= size.batch_rows / 2 else 0

@@ -9,10 +9,10 @@ from torch import nn
 from p2pfl.errors import UsageError
 from p2pfl.loop.epochs.agreement import EpochAgreement
 from p2pfl.loop.epochs.guards import PRIVACY_REASON, check_one_cycle, is_private
-from p2pfl.loop.epochs.loader import RepeatedLoader, count_batches, measure_loader
+from p2pfl.loop.epochs.loader import RepeatedLoader, count_batches, find_short_batch, measure_loader
 from p2pfl.loop.epochs.rates import RateFollower
 from p2pfl.loop.epochs.rounds import EpochRounds, LoopActions
-from p2pfl.loop.member import LoopMember
+from p2pfl.loop.member import LoopMember, SiteData
 from p2pfl.loop.optimizers.watcher import OptimizerWatcher
 from p2pfl.loop.pace import Pace
 from p2pfl.protocol.loop_roster import EpochNotice
@@ -75,7 +75,7 @@ class EpochPreparation:
             own = EpochNotice(batches, self._pace.due, has_default_every=every is None)
         else:
             own = EpochNotice(batches, every=batches)
-        self.start_weighting(loader)
+        self.start_weighting(loader, lambda: self.rounds.step_batches if self.rounds else range(0))
         agreement = EpochAgreement.negotiate(self._member, own)
         self._check_privacy(agreement, loader)
         self._pace.set_every(agreement.every)
@@ -88,11 +88,21 @@ class EpochPreparation:
             )
         return agreement
 
-    def start_weighting(self, loader: Any) -> None:
-        """Weight the site by the data of its training loader. Call this before the other loops learn of the epoch."""
-        size = measure_loader(loader)
-        self._member.roster.examples = size.rows
-        self._member.start_weighting(size, lambda: is_private(self._model, self._optimizers.known, loader))
+    def start_weighting(self, loader: Any, step_batches: Callable[[], range], *, may_adapt: bool = True) -> None:
+        """Weight the site by the data of its training loader. Call this before the other loops learn of the epoch.
+
+        Args:
+            step_batches: Returns the numbers of the current step's batches within the epoch, from 1.
+            may_adapt: Whether the script allows adaptive weights.
+        """
+        short_batch = find_short_batch(loader)
+        data = SiteData(
+            measure_loader(loader),
+            may_adapt=lambda: may_adapt and not is_private(self._model, self._optimizers.known, loader),
+            has_short_batch=lambda: short_batch > 0 and any(number % short_batch == 0 for number in step_batches()),
+        )
+        self._member.roster.examples = data.size.rows
+        self._member.start_weighting(data)
 
     def _check_privacy(self, agreement: EpochAgreement, loader: Any) -> None:
         if agreement.repeats and is_private(self._model, self._optimizers.known, loader):

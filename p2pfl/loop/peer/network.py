@@ -18,7 +18,7 @@ from p2pfl.loop.final_scores import held_out_names, with_logged_values
 from p2pfl.loop.finishing import share_remaining_training
 from p2pfl.loop.keywords import result_for_loop
 from p2pfl.loop.learner import LoopLearner
-from p2pfl.loop.member import DataSize, LoopMember, RunState
+from p2pfl.loop.member import LoopMember, RunState, SiteData
 from p2pfl.loop.output import LoopOutput
 from p2pfl.loop.pace import Pace
 from p2pfl.loop.report import count_rounds_since, report_common_model, report_other_weights
@@ -80,15 +80,17 @@ class NetworkMember(LoopMember):
             raise self._error or NetworkError(RUN_ENDED_ERROR)
         self._update_state()
 
-    def start_weighting(self, size: DataSize, is_private: Callable[[], bool]) -> None:
-        if self.roster.own.weighting or self.roster.unweighted_reason or is_private():
+    def start_weighting(self, data: SiteData) -> None:
+        if self.roster.own.weighting or self.roster.unweighted_reason:
             return
         if self.state.needs_examples:
-            self.roster.publish(weighting="examples", weight=size.rows)
+            self.roster.publish(weighting="examples", weight=data.size.rows)
         elif self.roster.chosen_weighting == "peers":
             self.roster.publish(weighting="peers", weight=EQUAL_WEIGHT)
+        elif not data.may_adapt():
+            self.roster.publish(weighting="unavailable", weight=EQUAL_WEIGHT)
         else:
-            self._weighting = SiteWeighting(self._setup.model, self.roster, size, is_private)
+            self._weighting = SiteWeighting(self._setup.model, self.roster, data)
             self.resources.callback(self._weighting.stop)
 
     def wait_for_others(self, is_ready: Callable[[LoopNotice], bool]) -> None:

@@ -10,7 +10,7 @@ from torch import nn
 
 from p2pfl.errors import UsageError
 from p2pfl.live.result import Result
-from p2pfl.loop.member import DataSize, LoopMember, RunState
+from p2pfl.loop.member import LoopMember, RunState, SiteData
 from p2pfl.loop.optimizers.copies import Replacement
 from p2pfl.loop.optimizers.structure import is_dense_float
 from p2pfl.loop.pace import Pace
@@ -151,7 +151,7 @@ class FollowingRank(LoopMember):
         self._receive_weights(update, "start")
         self._learner.weights.check_unshared()
 
-    def start_weighting(self, size: DataSize, is_private: Callable[[], bool]) -> None:
+    def start_weighting(self, data: SiteData) -> None:
         """Do nothing, because the gradients of rank 0 stand for the site."""
 
     def wait_for_others(self, is_ready: Callable[[LoopNotice], bool]) -> None:

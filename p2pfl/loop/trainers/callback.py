@@ -54,22 +54,26 @@ class TrainerPeer:
         self.peer.join()
         return self.peer
 
-    def _follow_training(self, peer: CallbackPeer, optimizers: Sequence[Any], step: int, total_steps: float) -> None:
+    def _follow_training(
+        self, peer: CallbackPeer, optimizers: Sequence[Any], step: int, total_steps: float, accumulation: int
+    ) -> None:
         """Count from the trainer's current step. `total_steps` is infinite or not positive if it is unknown."""
         self._detach()
         self._step = step
+        peer.trainer_step = step
         self._patience = PatienceGuard(peer, self._wrappers)
         for optimizer in optimizers:
             peer.optimizers.add(optimizer)
         if step < total_steps < inf:
             peer.pace.plan(int(total_steps) - step)
-        peer.start_training(self._loader, may_repeat=self._may_repeat)
+        peer.start_training(self._loader, accumulation, may_repeat=self._may_repeat)
         self._is_training = True
 
     def _advance(self, step: int) -> None:
         steps = step - self._step
         self._step = step
         if self.peer is not None:
+            self.peer.trainer_step = step
             self.peer.count_steps(steps)
 
     @property

@@ -1,6 +1,7 @@
 """Measures a loop's gradient in the first steps after each average, while its model is close to the shared one."""
 
 from collections import Counter, deque
+from collections.abc import Callable
 from functools import partial
 from math import ceil, sqrt
 
@@ -23,9 +24,19 @@ _MAX_SAMPLED_WEIGHTS = 1 << 16
 class GradientMeter:
     """A step listener that reads a fixed sample of the gradients during the backward pass, before they are clipped."""
 
-    def __init__(self, model: nn.Module, batch_rows: int, rows: int = 0) -> None:
-        """`batch_rows` is the number of rows in one backward pass, and `rows` that of the site. 0 means unknown."""
+    def __init__(
+        self, model: nn.Module, batch_rows: int, rows: int = 0, has_short_batch: Callable[[], bool] = lambda: False
+    ) -> None:
+        """Create a meter that has no hooks yet.
+
+        Args:
+            batch_rows: The rows in one backward pass, or 0 if that is unknown.
+            rows: The rows of the site, or 0 if that is unknown.
+            has_short_batch: Returns whether the current step includes a batch with far fewer rows.
+        """
         self._rows = rows
+        self._has_short_batch = has_short_batch
+        self._has_skipped = False  # the previous step
         self._batch_rows = batch_rows or _REFERENCE_ROWS
         self._indices = _sample_indices([p for p in model.parameters() if p.requires_grad and is_dense_float(p)])
         self._handles: list[RemovableHandle] = []
@@ -66,9 +77,10 @@ class GradientMeter:
         first = float(squared_norms[:_FIRST_STEPS].mean())
         if not first:
             return None
-        noise_part = min(1.0, float(gradients.diff(dim=0).square().sum(1).mean()) / 2 / total)
-        if 0 < self._rows <= self._step_rows:  # every step has the same sampling error, which would pass for signal
-            noise_part = 1.0
+        noise = float(gradients.diff(dim=0).square().sum(1).mean()) / 2
+        # The rows that successive steps share have the same sampling error, which would pass for signal.
+        new_rows_part = 1 - self._step_rows / self._rows if 0 < self._rows < 2 * self._step_rows else 1.0
+        noise_part = min(1.0, noise / total / new_rows_part) if new_rows_part > 0 else 1.0
         # The noise falls with the rows of a step, but the signal does not.
         noise_factor = self._step_rows / _REFERENCE_ROWS
         scaled_total = 1 - noise_part + noise_part * noise_factor
@@ -85,7 +97,10 @@ class GradientMeter:
             return
         self._optimizer_id = self._optimizer_id or id(optimizer)
         if id(optimizer) == self._optimizer_id:
-            self._record_step(trained)
+            # The noise of a short batch would pass for unlearned data. With accumulation, every step may have one.
+            self._has_skipped = self._has_short_batch() and not self._has_skipped
+            if not self._has_skipped:
+                self._record_step(trained)
         self._sums.clear()
         self._passes.clear()
         if self._steps == _STEPS:

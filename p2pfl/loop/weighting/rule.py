@@ -37,8 +37,10 @@ class AdaptiveWeight:
         # A factor in a site's loss scales its noise too. The first ratio of the noises is therefore the unit.
         key = (largest.rows, largest.first_round)
         log_unit = self._log_units.setdefault(key, log(reading.noise) - log(reference.noise))
-        if self._sum_log_coherence / self._readings > log(_UNLEARNED_RATIO):
-            log_unit = min(0.0, log_unit)  # after a warm start or a late join, unlearned data has more noise too
+        log_coherence = self._sum_log_coherence / self._readings
+        if log_unit > 0 and log_coherence > log(_UNLEARNED_RATIO):
+            # After a warm start or a late join, unlearned data has more noise too.
+            log_unit = max(0.0, log_unit - log_coherence)
         log_q = log(reading.norm) - log(reference.norm) - log_unit
         self._smoothed_log_q = log_q if self._readings <= _UNSMOOTHED_ROUNDS else (self._smoothed_log_q + log_q) / 2
         self._highest_log_q = max(self._highest_log_q, self._smoothed_log_q)

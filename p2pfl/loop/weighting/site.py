@@ -1,10 +1,8 @@
 """Publishes a site's weight in each round, and the gradient readings from which the other sites derive theirs."""
 
-from collections.abc import Callable
-
 from torch import nn
 
-from p2pfl.loop.member import DataSize
+from p2pfl.loop.member import SiteData
 from p2pfl.loop.weighting.gradients import GradientMeter
 from p2pfl.loop.weighting.rule import AdaptiveWeight, find_largest
 from p2pfl.protocol.loop_roster import KEPT_READINGS, LoopNotice, LoopRoster
@@ -16,14 +14,14 @@ _MAX_UNMEASURED_ROUNDS = 8  # a reading needs four steps, and a round may have o
 class SiteWeighting:
     """The weighting of a prepared loop or a trainer, in the process that is the site's peer."""
 
-    def __init__(self, model: nn.Module, roster: LoopRoster, size: DataSize, is_private: Callable[[], bool]) -> None:
+    def __init__(self, model: nn.Module, roster: LoopRoster, data: SiteData) -> None:
         self._roster = roster
-        self._is_private = is_private
-        self._meter = GradientMeter(model, size.batch_rows, size.rows)
+        self._may_adapt = data.may_adapt
+        self._meter = GradientMeter(model, data.size.batch_rows, data.size.rows, data.has_short_batch)
         self._rule = AdaptiveWeight()
         self._has_new_reading = False
         self._unmeasured_rounds = 0  # before the first reading
-        roster.publish(weighting="adaptive", rows=size.rows)
+        roster.publish(weighting="adaptive", rows=data.size.rows)
         self._meter.start_round()
 
     @property
@@ -41,7 +39,7 @@ class SiteWeighting:
         self._meter.stop()
         roster = self._roster
         # The script may attach Opacus at any time, or update its weights without an optimizer.
-        if self._is_private() or self._unmeasured_rounds >= _MAX_UNMEASURED_ROUNDS:
+        if not self._may_adapt() or self._unmeasured_rounds >= _MAX_UNMEASURED_ROUNDS:
             roster.publish(weighting="unavailable", rows=0)
         if not self._is_adaptive:
             roster.publish(weight=EQUAL_WEIGHT)
