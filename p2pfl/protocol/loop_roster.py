@@ -84,6 +84,7 @@ class LoopNotice(msgspec.Struct, frozen=True, omit_defaults=True):
         gradients: An adaptive loop's latest readings, in the order of their rounds.
         weighted_rounds: The position at which an adaptive loop has last had the chance to add a reading.
         weight: The number that the loop's offers carry as `ModelOffer.examples`.
+        pass_steps: The steps in one pass over the data of a trainer that has agreed on no epoch, or 0.
     """
 
     script: ShortText = ""
@@ -107,6 +108,7 @@ class LoopNotice(msgspec.Struct, frozen=True, omit_defaults=True):
     gradients: Annotated[tuple[GradientReading, ...], msgspec.Meta(max_length=KEPT_READINGS)] = ()
     weighted_rounds: Count = 0
     weight: Count = 0
+    pass_steps: Count = 0
 
 
 @dataclass(frozen=True)

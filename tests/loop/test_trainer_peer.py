@@ -6,7 +6,7 @@ import torch
 from p2pfl.errors import UsageError
 from p2pfl.loop.trainers.callback import TrainerPeer
 from tests.support.loops import Loops, results, start
-from tests.support.messages import naming
+from tests.support.messages import line_mentions, naming
 from tests.support.target_sites import LR, distinct_sites
 
 ACCUMULATION = 2  # batches in one step
@@ -59,6 +59,23 @@ def test_four_trainers_that_do_not_repeat_validate_the_same_weights():
     validated, *others = results(*(start(trainer.fit, site, 4, 3) for trainer, site in trainers))
     assert all(torch.equal(validated, other) for other in others)
     torch.testing.assert_close(validated[:, 0], torch.tensor([(1 - (1 - LR) ** steps) / 4 for steps in (2, 4, 6)]))
+
+
+@pytest.mark.system
+def test_robust_trainers_with_a_step_limit_warn_of_repeated_rows(caplog):
+    loops = Loops(min_peers=4, quorum_wait=0, robust="median", topology="complete")
+
+    def fit(site, batches):
+        trainer = TrainerPeer(every=2, **loops.options(site.name))
+        trainer._loader = range(batches)
+        trainer._follow_training(trainer._start(site.model, 1, [site.optimizer]), [site.optimizer], 0, 6, 1)
+        for step in range(1, 7):
+            site.step()
+            trainer._advance(step)
+        trainer._finish()
+
+    results(*(start(fit, site, batches) for site, batches in zip(distinct_sites(4), (30, 20, 3, 20), strict=True)))
+    assert line_mentions(caplog.text, "p2pfl site-0", "count alike", "rows of site-2 are", "10 times")
 
 
 def fit_with_means(epochs, stops_after=0):

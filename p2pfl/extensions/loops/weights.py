@@ -38,7 +38,7 @@ def warn_of_equal_weights(notices: Mapping[str, LoopNotice], recipe_reason: str,
         f"adaptive weights are not available at {format_names(others, _MAX_NAMES)} (an earlier release, no prepare(), "
         'no optimizer, differential privacy, or weighting="peers")'
     )
-    repetitions = {name: notice.epoch.length / notice.epoch.batches for name, notice in notices.items() if notice.epoch}
+    repetitions = _count_repetitions(notices)
     repeating = sorted(name for name, count in repetitions.items() if count >= _MANY_REPETITIONS)
     if not repeating:
         return f"all sites count alike, because {reason}." if asks_adaptive else ""
@@ -47,3 +47,10 @@ def warn_of_equal_weights(notices: Mapping[str, LoopNotice], recipe_reason: str,
         f"to {max(repetitions.values()):.0f} times in an epoch, so the model may memorize them. Compare it with a "
         'model that the largest site trains alone. To accept equal weights, pass weighting="peers".'
     )
+
+
+def _count_repetitions(notices: Mapping[str, LoopNotice]) -> dict[str, float]:
+    """Return each site's passes over its data during one epoch of the largest site, if they are known."""
+    longest = max(notice.pass_steps for notice in notices.values())
+    counts = {name: longest / notice.pass_steps for name, notice in notices.items() if notice.pass_steps}
+    return counts | {name: own.epoch.length / own.epoch.batches for name, own in notices.items() if own.epoch}

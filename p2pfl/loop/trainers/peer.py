@@ -107,6 +107,8 @@ class CallbackPeer(LoopPeer):
         self._own_steps = ceil(count_batches(loader) / accumulation)
         # With max_steps, a small site repeats its data in further epochs.
         self._epochs.start_weighting(loader, self._step_batches, may_adapt=may_repeat and count_examples(loader) > 0)
+        if may_repeat and self._agreement is None:
+            self._roster.publish(pass_steps=self._own_steps)
         self._roster.publish(may_prepare=False)
         self._roster.wake_peer()
         with self._leaving_on_error():
