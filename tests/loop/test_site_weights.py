@@ -119,6 +119,16 @@ def test_noise_of_data_that_a_warm_start_lacks_is_no_factor_in_the_loss(loss_fac
 
 
 @pytest.mark.fast
+def test_site_with_one_batch_gets_the_ratio_of_the_norms_as_q():
+    rule = AdaptiveWeight()
+    for round, (norm, largest_norm) in enumerate([(2, 2), (4, 1)]):
+        own = LoopNotice(rows=30, gradients=(GradientReading(round, norm, noise=norm),))
+        others = [LoopNotice(rows=3000, gradients=(GradientReading(round, largest_norm, 1, largest_norm),))]
+        rule.update(own, others)
+    assert rule.weight(own, others) == 30 * 4**1.5
+
+
+@pytest.mark.fast
 def test_site_publishes_no_reading_once_it_trains_privately():
     (site,) = distinct_sites(1)
     roster = LoopRoster(LoopNotice(), has_all_notices=True)

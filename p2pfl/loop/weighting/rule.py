@@ -34,9 +34,8 @@ class AdaptiveWeight:
         reading = own.gradients[-1]
         self._readings += 1
         self._sum_log_coherence += log(reading.coherence) - log(reference.coherence)
-        # A factor in a site's loss scales its noise too. The first ratio of the noises is therefore the unit.
         key = (largest.rows, largest.first_round)
-        log_unit = self._log_units.setdefault(key, log(reading.noise) - log(reference.noise))
+        log_unit = self._log_units.setdefault(key, _log_unit(reading, reference))
         log_coherence = self._sum_log_coherence / self._readings
         if log_unit > 0 and log_coherence > log(_UNLEARNED_RATIO):
             # After a warm start or a late join, unlearned data has more noise too.
@@ -59,6 +58,13 @@ def find_largest(own: LoopNotice, others: Sequence[LoopNotice]) -> LoopNotice:
     notices = [own, *others]
     sizes = _sizes(notices)
     return notices[sizes.index(max(sizes))]
+
+
+def _log_unit(reading: GradientReading, reference: GradientReading) -> float:
+    """Return the log of the factor between two sites' losses, which scales their noise too."""
+    log_ratio = log(reading.noise) - log(reference.noise)
+    includes_signal = reading.coherence == 1  # as with a batch that holds all rows
+    return log_ratio - log(reference.coherence) if includes_signal else log_ratio
 
 
 def _sizes(notices: Sequence[LoopNotice]) -> list[int]:
