@@ -28,7 +28,7 @@ from weakref import WeakSet
 
 from p2pfl.errors import NetworkError, suppress_warnings
 from p2pfl.private_names import find_private
-from p2pfl.runtime.signals import HANGUP
+from p2pfl.runtime.signals import HANGUP, postpone_shutdown_handlers
 
 if TYPE_CHECKING:
     from multiprocessing.context import ForkServerContext, SpawnContext
@@ -112,7 +112,8 @@ def start_child(function: Callable[..., None], *arguments: object, method: Start
             with suppress_warnings("This process .* is multi-threaded"):
                 process.start()
         else:
-            process.start()
+            with postpone_shutdown_handlers():  # a child that gets no arguments prints a traceback
+                process.start()
     return ChildProcess(process, parent_end)
 
 

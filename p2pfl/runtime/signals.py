@@ -123,6 +123,27 @@ def handle_interrupts(stop: Callable[[], bool], report: Callable[[str], None] | 
                 signal.raise_signal(signal_number)
 
 
+@contextmanager
+def postpone_shutdown_handlers() -> Iterator[None]:
+    """Run the Python handlers of shutdown signals only after the block, which they could otherwise break off.
+
+    A signal mask is not enough. Another thread then receives the signal, and the main thread still runs the handler.
+    """
+    is_main = threading.current_thread() is threading.main_thread()
+    current = {int(number): signal.getsignal(number) for number in shutdown_signals() if is_main}
+    handlers = {number: handler for number, handler in current.items() if callable(handler)}
+    received: list[int] = []
+    try:
+        for number in handlers:
+            signal.signal(number, lambda signal_number, frame: received.append(signal_number))
+        yield
+    finally:
+        for number, handler in handlers.items():
+            signal.signal(number, handler)
+        for number in received:
+            handlers[number](number, None)
+
+
 # Workers. A scheduler sends SIGTERM to every process of a job, but a worker must live until its progress is saved.
 
 

@@ -1,11 +1,13 @@
 """Tests for starting, messaging and stopping child processes."""
 
+import _thread
 import asyncio
 import multiprocessing
 import os
 import signal
 import threading
 from multiprocessing.connection import Connection
+from multiprocessing.process import BaseProcess
 
 import pytest
 
@@ -55,6 +57,24 @@ def test_child_ignores_terminal_signals_and_exits_when_pipe_closes(
     stop_children([first])  # the later fork must not keep this pipe open
     stop_children([second])
     assert (first.wait(), second.wait()) == (0, 0)
+
+
+def test_ctrl_c_that_another_thread_receives_follows_the_start_of_a_child(monkeypatch: pytest.MonkeyPatch) -> None:
+    started = []
+
+    def start(process: BaseProcess) -> None:
+        _thread.interrupt_main()
+        started.append(process)
+
+    monkeypatch.setattr(BaseProcess, "start", start)
+    monkeypatch.setattr("multiprocessing.resource_tracker.ensure_running", lambda: None)
+    previous = signal.signal(signal.SIGINT, signal.default_int_handler)  # a background job ignores SIGINT
+    try:
+        with pytest.raises(KeyboardInterrupt):
+            start_child(echo)
+    finally:
+        assert signal.signal(signal.SIGINT, previous) is signal.default_int_handler
+    assert started
 
 
 @pytest.mark.slow
