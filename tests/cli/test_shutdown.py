@@ -20,6 +20,7 @@ from p2pfl.cli.output.printing import print_json
 from p2pfl.cli.output.shutdown import graceful_shutdown, on_shutdown_signal
 from p2pfl.runtime.signals import HANGUP, ShutdownRequests, handle_interrupts
 from tests.support.platforms import needs_dev_full, windows_lacks
+from tests.support.slack import SLACK
 
 HUP, INT, TERM = HANGUP, signal.SIGINT, signal.SIGTERM
 
@@ -166,3 +167,18 @@ def test_output_to_full_disk_fails_after_command_finishes(capfd: pytest.CaptureF
         command()
     assert (exit_info.value.code, done) == (1, ["the rest"])
     assert re.fullmatch(r"p2pfl: .*\boutput\b.*No space left on device.*\n", capfd.readouterr().err)
+
+
+@windows_lacks("signals for threads")
+def test_signal_that_another_thread_receives_wakes_an_idle_event_loop() -> None:
+    async def wait_for_signal() -> None:
+        stopped = asyncio.Event()
+        next_event = asyncio.Event()
+        sender = threading.Timer(0.05, lambda: signal.pthread_kill(threading.get_ident(), signal.SIGTERM))
+        with on_shutdown_signal(stopped.set):
+            sender.start()
+            asyncio.get_running_loop().call_later(2 * SLACK, next_event.set)
+            await stopped.wait()
+            assert not next_event.is_set()
+
+    asyncio.run(wait_for_signal())

@@ -11,6 +11,7 @@ import io
 import os
 import select
 import signal
+import socket
 import sys
 import threading
 import time
@@ -54,14 +55,34 @@ def on_shutdown_signal(callback: Callable[[], None], *, exit_on_repeat: bool = F
     previous_handlers = {signum: signal.signal(signum, take) for signum in shutdown_signals()}
     ResilientOutput.is_blocking = os.name == "nt"  # on Windows, `select` cannot tell whether a pipe has room
     try:
-        yield requests
+        with _wake_on_signals(loop):
+            yield requests
     finally:
         ResilientOutput.is_blocking = True
-        for (
-            signum,
-            handler,
-        ) in previous_handlers.items():  # a closed terminal may resend SIGHUP while results are printed
+        # A closed terminal may resend SIGHUP while results are printed.
+        for signum, handler in previous_handlers.items():
             signal.signal(signum, signal.SIG_IGN if signum == HANGUP and requests.is_requested else handler)
+
+
+@contextmanager
+def _wake_on_signals(loop: asyncio.AbstractEventLoop) -> Iterator[None]:
+    """Make every signal wake the event loop, so that its Python handler runs at once.
+
+    An idle loop would sleep through a signal that another thread receives, or that arrives just before it waits.
+    """
+    if os.name == "nt":  # its event loop does this itself
+        yield
+        return
+    reader, writer = socket.socketpair()
+    with reader, writer:
+        writer.setblocking(False)
+        previous = signal.set_wakeup_fd(writer.fileno(), warn_on_full_buffer=False)
+        loop.add_reader(reader, reader.recv, 4096)
+        try:
+            yield
+        finally:
+            signal.set_wakeup_fd(previous)
+            loop.remove_reader(reader)
 
 
 class ResilientOutput(io.FileIO):
