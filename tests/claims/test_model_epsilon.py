@@ -127,7 +127,7 @@ def test_private_model_leaves_with_the_epsilon_of_the_ledger_and_without_totals(
     text, listing = card(run, file), publish(run, file, "--data", "rows.csv")
     assert not re.search(rf"{ROWS}|87\.5|0\.8[78]|secret", text + listing)
     published = home / "models/risk/model.safetensors"
-    assert not re.search("765[34]|secret", str(read_model_metadata(published)))
+    assert not re.search(r"\b765[34]\b|secret", str(read_model_metadata(published)))  # an ID may have these digits
     monkeypatch.setenv("P2PFL_HOME", str(Path("other machine").absolute()))
     assert stated(text) == stated(card(run, shutil.copy(file, "copy.safetensors"))) == [pytest.approx(epsilon, 0.01)]
     assert stated(listing) == stated(card(run, published))
