@@ -31,9 +31,12 @@ def with_fabric(model, wrap=lambda model: model):
 
 
 def compiled(model):
+    torch.compiler.reset()  # after the recompilations of earlier tests, PyTorch may run the model uncompiled
     return torch.compile(model, backend="eager")
 
 
+# PyTorch hides this warning of its own compiler from users, but not from a filter that makes warnings errors.
+@pytest.mark.filterwarnings("ignore:The .grad attribute of a Tensor that is not a leaf:UserWarning:torch")
 @pytest.mark.parametrize(
     "wrap",
     [
