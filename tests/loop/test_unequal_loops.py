@@ -175,13 +175,20 @@ def test_noise_alone_does_not_make_a_site_distinct(pull):
 
 
 def test_ctrl_c_during_the_final_wait_ends_the_block_normally(monkeypatch, caplog):
+    has_paused, may_continue = threading.Event(), threading.Event()
+
+    def pause_after_two_rounds(peer, step):
+        if step == 4:
+            has_paused.set()
+            assert may_continue.wait(TIMEOUT_S)
+
     def interrupt(*_):
+        assert has_paused.wait(TIMEOUT_S)  # Ctrl-C does not wait for the other site's download of the second round
         raise KeyboardInterrupt
 
     loops = Loops(quorum_wait=0)
     sites = distinct_sites(2)
-    may_continue = threading.Event()
-    slow = start(loops.train, sites[1], 8, after_step=lambda peer, step: step < 4 or may_continue.wait(TIMEOUT_S))
+    slow = start(loops.train, sites[1], 8, after_step=pause_after_two_rounds)
     with monkeypatch.context() as patch:
         patch.setattr(LoopLearner, "wait_for_news", interrupt)
         [interrupted] = results(start(loops.train, sites[0], 5))
