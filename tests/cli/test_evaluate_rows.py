@@ -38,7 +38,8 @@ def test_rows_outside_the_record_are_used(tmp_path, evaluate, home):
     assert evaluate(copy, file)[:2] == (len(data.test), len(data.train))
     assert evaluate(copy, file, "--all")[:2] == (100, 0)
     assert evaluate(copy, write(tmp_path / "one.csv", patients(1, seed=1)))[:2] == (1, 0)
-    assert "--all" in evaluate(copy, write(tmp_path / "seen.csv", data.train.rows.frame[:3]))[2]
+    assert "--all" in evaluate(copy, write(tmp_path / "seen.csv", data.train.rows.frame))[2]
+    assert "too high" in evaluate(copy, write(tmp_path / "some.csv", data.train.rows.frame[:3]))[2]
     shutil.rmtree(home)
     count, _, warning = evaluate(copy, file)
     assert count == 100

@@ -229,16 +229,23 @@ def test_chance_match_with_another_peer_does_not_return_a_trained_row(run):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("has_classes", [False, True])
-def test_chance_matches_do_not_change_a_score_but_reused_rows_do(run, has_classes):
+def test_equal_rows_do_not_change_a_score_but_get_a_second_score(run, has_classes):
     random = np.random.default_rng(0)
     table = pd.DataFrame({"age": random.normal(60, 12, 900).round(), "crp": random.lognormal(1.5, 1.4, 900).round(1)})
     table["cost"] = random.choice(["low", "high"], 900) if has_classes else random.normal(size=900)
     for name, rows in {"old": table[:600], "new": table[600:], "mixed": table[450:]}.items():
         rows.to_csv(f"{name}.csv", index=False)
-    p2pfl.simulate(data="old.csv", target="cost", model="logistic", peers=2, rounds=1, out="run")
+    result = p2pfl.simulate(data="old.csv", target="cost", model="logistic", peers=2, rounds=1, out="run")
     new, everything, mixed = (
         json.loads(run("evaluate", "run", "--data", *arguments, "--json")[1])
         for arguments in (["new.csv"], ["new.csv", "--all"], ["mixed.csv"])
     )
     assert (new["left_out"], new["loss"]) == (0, everything["loss"])
-    assert mixed["left_out"] >= 100  # four fifths of the 150 reused rows were trained on
+    trained = table.iloc[result.problem.data.train.rows.positions].drop_duplicates()
+    others = table[450:].merge(trained, how="left", indicator=True).query("_merge == 'left_only'")
+    others[table.columns].to_csv("others.csv", index=False)
+    expected = json.loads(run("evaluate", "run", "--data", "others.csv", "--json", "--all")[1])
+    assert (mixed["left_out"], mixed["examples"], mixed["copies"]) == (0, 450, 450 - len(others))
+    assert mixed["copies"] >= 100  # four fifths of the 150 reused rows were trained on
+    assert mixed["without_copies"]["loss"] == pytest.approx(expected["loss"]) != mixed["loss"]
+    assert f"Without the {mixed['copies']} rows" in run("evaluate", "run", "--data", "mixed.csv")[1]

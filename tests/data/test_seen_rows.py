@@ -40,7 +40,7 @@ EXPORTS = {
 def test_trained_rows_are_recognized_and_new_rows_are_not(tmp_path, export):
     record, old = recorded(tmp_path, patients(200))
     file = write(tmp_path / "new.csv", EXPORTS[export](pd.concat([patients(200), patients(100, seed=1)])))
-    trained = match_rows(record, load_data(file, target="ill", whole=True).test).trained
+    trained = match_rows(record, load_data(file, target="ill", whole=True).test).reused
     found = np.flatnonzero(trained[::-1] if export == "order" else trained)
     assert found.tolist() == sorted(old.train.rows.positions)
 
@@ -57,33 +57,44 @@ def test_rows_return_to_their_side_and_an_unchanged_file_is_left_alone(tmp_path,
 
 
 @pytest.mark.slow
-def test_repeated_rows_are_counted_and_new_ones_are_ambiguous(tmp_path):
+def test_repeated_rows_are_counted_and_new_ones_are_copies(tmp_path):
     def coarse(count, seed):
         frame = patients(count, seed)
         return pd.DataFrame({"old": frame.age > 60, "heavy": frame.weight > 80, "ill": frame.ill})
 
     record, old = recorded(tmp_path, coarse(200, 0))
     same = match_rows(record, load_data(tmp_path / "old.csv", target="ill", whole=True).test)
-    assert (same.trained.sum(), same.ambiguous.sum()) == (len(old.train), 0)
+    assert (same.reused.sum(), same.copies.sum()) == (len(old.train), 0)
     assert keep_sides(record, old.train, old.test, "test", True)[:2] == (old.train, old.test)
     new = match_rows(record, load_data(write(tmp_path / "new.csv", coarse(50, 1)), target="ill", whole=True).test)
-    assert new.ambiguous.sum() == new.trained.sum() > 40
+    assert (new.reused.sum(), new.copies.sum()) == (0, 50)
 
 
 def rows_left_out(record, file, **options):
-    matches = match_rows(record, load_data(file, whole=True, **options).test)
-    return np.flatnonzero(matches.trained & ~matches.ambiguous).tolist()
+    return np.flatnonzero(match_rows(record, load_data(file, whole=True, **options).test).reused).tolist()
+
+
+@pytest.mark.parametrize(("first_row", "is_export"), [(15, True), (60, False)])
+def test_rows_are_left_out_only_from_an_export_of_the_training_file(tmp_path, first_row, is_export):
+    rows = patients(400)
+    record, old = recorded(tmp_path, rows[:300])
+    matches = match_rows(
+        record, load_data(write(tmp_path / "new.csv", rows[first_row:]), target="ill", whole=True).test
+    )
+    expected = np.isin(np.arange(first_row, 400), old.train.rows.positions)
+    assert (matches.reused == (expected & is_export)).all()
+    assert (matches.copies == (expected & (not is_export))).all()
 
 
 @pytest.mark.slow
-def test_new_rows_with_correlated_columns_match_by_chance(tmp_path):
+def test_new_rows_that_equal_trained_rows_are_copies(tmp_path):
     letters, options = pd.read_csv(LETTERS), {"target": "letter", "task": "classification"}
     old = load_data(write(tmp_path / "old.csv", letters[:1500]), **options)
     record_split(record := TrainingRecord(pytest.fail), old.train, old.test)
-    assert len(letters[1500:].merge(letters.iloc[old.train.rows.positions])) > 5  # equal, although they are new
-    assert rows_left_out(record, write(tmp_path / "new.csv", letters[1500:]), **options) == []
-    reused = rows_left_out(record, write(tmp_path / "mixed.csv", letters[1450:1600]), **options)
-    assert {position - 1450 for position in old.train.rows.positions if position >= 1450} <= set(reused)
+    matches = match_rows(record, load_data(write(tmp_path / "new.csv", letters[1500:]), whole=True, **options).test)
+    equal = letters[1500:].merge(letters.iloc[old.train.rows.positions].drop_duplicates())
+    assert (matches.reused.sum(), matches.copies.sum()) == (0, len(equal))
+    assert len(equal) > 5
 
 
 def correlated(count, columns, noise, scale, seed):
@@ -102,10 +113,28 @@ def correlated(count, columns, noise, scale, seed):
 )
 def test_independent_rows_are_all_used_and_the_training_file_is_caught(tmp_path, shape):
     record, old = recorded(tmp_path, correlated(400, *shape, seed=0))
-    file = write(tmp_path / "new.csv", correlated(600, *shape, seed=1))
-    assert match_rows(record, load_data(file, target="ill", whole=True).test).ambiguous.any()
+    rows = 600 if shape[0] > 1 else 250  # a large file with few distinct rows contains the training file
+    file = write(tmp_path / "new.csv", correlated(rows, *shape, seed=1))
     assert rows_left_out(record, file, target="ill") == []
     assert len(rows_left_out(record, tmp_path / "old.csv", target="ill")) == len(old.train)
+
+
+@pytest.mark.slow
+def test_large_new_file_is_not_an_export_because_of_similar_rows(tmp_path):
+    def survey(rows):
+        answers = pd.DataFrame(np.random.default_rng(rows).integers(0, 6, (rows, 6))).add_prefix("x")
+        return answers.assign(ill=np.random.default_rng(rows + 1).choice(["no", "yes"], rows))
+
+    record, _ = recorded(tmp_path, survey(1000))
+    assert rows_left_out(record, write(tmp_path / "new.csv", survey(10_000)), target="ill") == []
+
+
+@pytest.mark.slow
+def test_corrected_rows_of_a_partial_export_stay_out_of_the_test_set(tmp_path):
+    record, old = recorded(tmp_path, patients(200))
+    new = load_data(write(tmp_path / "new.csv", patients(200)[60:].assign(age=lambda rows: rows.age + 1)), target="ill")
+    test = keep_sides(record, new.train, new.test, "test", False)[1]
+    assert not {*(test.rows.positions + 60)} & {*old.train.rows.positions}
 
 
 @pytest.mark.slow
@@ -121,13 +150,6 @@ def test_grown_export_loses_only_its_trained_rows(tmp_path):
 
 
 @pytest.mark.slow
-def test_new_test_rows_that_match_by_chance_are_reported(tmp_path):
-    record, _ = recorded(tmp_path, correlated(400, 12, 0.25, 2, seed=0))
-    new = load_data(write(tmp_path / "new.csv", correlated(400, 12, 0.25, 2, seed=1)), target="ill")
-    assert any("by chance" in note for note in keep_sides(record, new.train, new.test, "test", False)[2])
-
-
-@pytest.mark.slow
 def test_reused_rows_with_few_distinct_inputs_are_caught(tmp_path):
     record, old = recorded(tmp_path, correlated(16, 1, 0.1, 0.5, seed=0))
     assert len(rows_left_out(record, tmp_path / "old.csv", target="ill")) == len(old.train)
@@ -135,47 +157,6 @@ def test_reused_rows_with_few_distinct_inputs_are_caught(tmp_path):
     record, old = recorded(tmp_path, coarse)
     file = write(tmp_path / "new.csv", coarse.iloc[old.train.rows.positions])
     assert len(rows_left_out(record, file, target="ill")) == len(old.train)
-    costs = coarse.assign(ill=patients(400).weight)  # the target tells the rows apart
-    record, old = recorded(tmp_path, costs)
-    expected = sorted(position for position in old.train.rows.positions if position < 50)
-    assert rows_left_out(record, write(tmp_path / "part.csv", costs[:50]), target="ill") == expected
-
-
-def changed(rows, *columns):
-    """Return the rows with one cell of each changed, in the given columns by turns."""
-    turn = np.arange(len(rows)) % len(columns)
-    return rows.assign(**{name: rows[name] + (turn == index) for index, name in enumerate(columns)})
-
-
-REPEATS = {  # the repeated rows of a table, and the rows of a later file that are not new
-    "duplicated records": lambda rows: (rows[:60], rows[200:203]),
-    "a few second visits": lambda rows: (changed(rows[:12], "age"), changed(rows[200:203], "age")),
-    "many second visits": lambda rows: (changed(rows[:200], "age", "bp"), changed(rows[200:230], "age", "bp")),
-    "corrected records": lambda rows: (changed(rows[:12], "weight", "bp"), rows[200:210]),
-    "corrected records and further corrections": lambda rows: (
-        changed(rows[:12], "weight", "bp"),
-        changed(rows[200:205], "weight", "bp"),
-    ),
-    "duplicated records and visits that change two columns": lambda rows: (
-        pd.concat([rows[:20], changed(rows[20:40], "age"), changed(changed(rows[40:60], "age"), "weight")]),
-        rows[200:215],
-    ),
-    "corrected records and later visits": lambda rows: (
-        changed(rows[:12], "weight", "bp"),
-        changed(rows[200:215], "age"),
-    ),
-}
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("repeats", REPEATS)
-def test_repeats_among_the_trained_rows_do_not_hide_reused_rows(tmp_path, repeats):
-    repeated, reused = REPEATS[repeats](patients(400))
-    record, old = recorded(tmp_path, pd.concat([patients(400), repeated]))
-    file = write(tmp_path / "new.csv", pd.concat([reused, patients(100, seed=1)]))
-    expected = np.flatnonzero(reused.index.isin(old.train.rows.positions)).tolist()
-    assert expected
-    assert rows_left_out(record, file, target="ill") == expected
 
 
 @pytest.mark.slow

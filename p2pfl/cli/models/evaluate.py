@@ -39,6 +39,7 @@ p2pfl evaluate alice.safetensors --data digits.npz --model my_models:net"""
 MODEL_MISSING_DEFAULT = "as in training, or else mean; passing mean also allows entire columns to be missing"
 
 _MAX_LISTED_CLASSES = 5  # maximum number of class names listed in a message
+_SCORES = ("loss", "accuracy", "confusion", "two_classes", "trivial", "mse", "mae", "r2")  # None unless they apply
 
 ModelFile = Annotated[
     Path,
@@ -81,6 +82,8 @@ def command(
     json: options.Json = False,
 ) -> None:
     """Evaluate a saved model on the rows that it was not trained on."""
+    import torch
+
     from p2pfl.cli.models.evaluate_rows import row_noun, select_evaluation_rows
     from p2pfl.data.tables.declarations.specification import decode_table_preprocessing
     from p2pfl.learning.decision import describe_decision
@@ -107,9 +110,9 @@ def command(
         _check_compatibility(file, metadata, dataset)
     if is_chat_data or dataset.preparation.get("predicts") == "next word":
         _check_case(case, ())
-        evaluate_next_word_model(
-            file, metadata, partial(load_for_inference, file, metadata, model), data, *select_rows(), json
-        )
+        rows = select_rows()
+        build = partial(load_for_inference, file, metadata, model)
+        evaluate_next_word_model(file, metadata, build, data, rows.data, rows.entries, json)
         return
     other_classes = dataset.labels[len(metadata.labels) :] if is_table_file and metadata.labels else ()
     known = replace(dataset, labels=dataset.labels[: len(dataset.labels) - len(other_classes)])
@@ -120,50 +123,50 @@ def command(
     chosen_case = _check_case(case, labels if dataset.task == "classification" else ())
     if note:
         typer.echo(f"p2pfl: {note}", err=True)
-    dataset, selection = select_rows()
+    rows = select_rows()
+    dataset = rows.data
     module = load_for_inference(file, metadata, model, dataset.input_shape, dataset.outputs)
     if metadata.preparation.get("kind") == "table" and dataset.test.rows is not None:
         table = decode_table_preprocessing(metadata.preparation)
         for warning in unknown_code_warnings(module, dataset.test.rows.frame, table):
             _print_note(data, warning)
     outputs = compute_outputs(str(file), module, dataset.test)
+    all_labels = [*labels, *map(printable, other_classes)]
+
+    def score(selected: "slice | torch.Tensor") -> dict[str, Any]:
+        own_outputs, targets = outputs[selected], dataset.test.targets[selected]
+        if dataset.task != "classification":
+            return _regression_metrics(file, own_outputs, targets, dataset.preparation)
+        true = targets.new_tensor([*positions, *range(len(labels), len(all_labels))])[targets]
+        scores = _classification_metrics(file, own_outputs, true, metadata, len(labels), len(other_classes))
+        if len(labels) == 2 and (is_known := true < 2).any():
+            groups = sample_groups(dataset.test, dataset.preparation)[selected][is_known]
+            scores["two_classes"] = _binary_metrics(
+                own_outputs[is_known], true[is_known], groups, metadata, labels, chosen_case
+            )
+        return scores
+
     report: dict[str, Any] = {
         "model": str(file),
         "data": data,
         "task": dataset.task,
         "examples": len(dataset.test),
-        **selection,
-        "loss": None,
-        "accuracy": None,
-        "confusion": None,
-        "two_classes": None,
-        "trivial": None,
+        **rows.entries,
+        **dict.fromkeys(_SCORES),
         "decision": describe_decision(labels, metadata.decision_weights),
-        "labels": labels,
+        "labels": all_labels,
         "target": None,
-        "mse": None,
-        "mae": None,
-        "r2": None,
+        **score(slice(None)),
+        "without_copies": None,
     }
-    if dataset.task == "classification":
-        report["labels"] = [*labels, *map(printable, other_classes)]
-        true = dataset.test.targets.new_tensor([*positions, *range(len(labels), len(report["labels"]))])[
-            dataset.test.targets
-        ]
-        report |= _classification_metrics(file, outputs, true, metadata, len(labels), len(other_classes))
-        if len(labels) == 2 and (is_known := true < 2).any():
-            groups = sample_groups(dataset.test, dataset.preparation)[is_known]
-            report["two_classes"] = _binary_metrics(
-                outputs[is_known], true[is_known], groups, metadata, labels, chosen_case
-            )
-    else:
-        report |= _regression_metrics(file, outputs, dataset.test.targets, dataset.preparation)
+    if rows.copies.any() and not rows.copies.all():
+        report["without_copies"] = dict.fromkeys(_SCORES) | score(torch.from_numpy(~rows.copies))
     if json:
         printing.print_json(report)
     else:
         print_report(
             report,
-            "test sample" if selection["selection"] == "test set" else row_noun(dataset),
+            "test sample" if report["selection"] == "test set" else row_noun(dataset),
             printing.console(False),
         )
 

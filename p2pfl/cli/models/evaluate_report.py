@@ -31,6 +31,10 @@ def print_report(report: Mapping[str, Any], unit_name: str, console: Console) ->
     line = Text(headline, style="bold")
     line.append(f"   {pluralize(report['examples'], unit_name)} from {printable(report['data'])}", style="not bold")
     console.print(line)
+    if report["without_copies"] is not None:
+        copies = pluralize(report["copies"], unit_name)
+        scores = _format_main_scores(report["without_copies"])
+        console.print(Text(f"Without the {copies} whose values also occur in the training data: {scores}"))
     if report["confusion"] is None:
         console.print(Text(f"Always predicting the median gives MAE {format_digits(report['trivial'], 4)}{unit}."))
         if report["r2"] is not None:
@@ -55,6 +59,16 @@ def print_report(report: Mapping[str, Any], unit_name: str, console: Console) ->
     else:
         console.print(Text("confusion matrix (rows: true class, columns: predicted class)", style="dim"))
         console.print(table)
+
+
+def _format_main_scores(scores: Mapping[str, Any]) -> str:
+    if scores["accuracy"] is None:
+        error = f"MAE {format_digits(scores['mae'], 4)}"
+        return error if scores["r2"] is None else f"{error}, R² {scores['r2']:.3f}"
+    accuracy = f"accuracy {format_percent(scores['accuracy'])}"
+    if scores["two_classes"] is None:
+        return accuracy
+    return f"{accuracy}, AUC {format_metric('AUC', scores['two_classes']['auc'])}"
 
 
 def _format_binary_metrics(metrics: Mapping[str, Any]) -> str:

@@ -1,24 +1,41 @@
 """Selects the rows that `p2pfl evaluate` uses: by default, those that the model was not trained on."""
 
-from dataclasses import replace
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any
 
+import numpy as np
 import typer
 
 from p2pfl.data.examples import Data
 from p2pfl.data.sources.load import BUNDLED, load_data
-from p2pfl.data.sources.seen_rows import chance_warning, match_rows, record_split, select
+from p2pfl.data.sources.row_pairing import Mask
+from p2pfl.data.sources.seen_rows import match_rows, record_split, select
 from p2pfl.errors import DataError
 from p2pfl.printable import pluralize, printable
 from p2pfl.storage.models.model_metadata import ModelMetadata
 from p2pfl.storage.models.training_records import TrainingRecord
 
 
+@dataclass(frozen=True)
+class EvaluationRows:
+    """The rows to evaluate.
+
+    Attributes:
+        data: The dataset, with these rows as its test set.
+        entries: The entries of the report that describe the selection.
+        copies: Which of the rows equal a training row. Empty if the rows were not compared.
+    """
+
+    data: Data
+    entries: dict[str, Any]
+    copies: Mask = field(default_factory=lambda: np.zeros(0, dtype=np.bool_))
+
+
 def select_evaluation_rows(
     file: Path, metadata: ModelMetadata, name: str, data: Data, *, is_whole: bool, use_all: bool
-) -> tuple[Data, dict[str, Any]]:
-    """Return the dataset with the rows to evaluate as its test set, and the report entries that describe them.
+) -> EvaluationRows:
+    """Leave out the rows of a training file and of trained groups, and find the other copies of training rows.
 
     Args:
         is_whole: Whether the test set of `data` holds all rows. Otherwise it is used as it is.
@@ -26,16 +43,17 @@ def select_evaluation_rows(
     Raises:
         DataError: The model was trained on every row.
     """
-    entries: dict[str, Any] = {"selection": "all" if use_all else "test set", "left_out": 0, "left_out_by_group": 0}
+    selection = "all" if use_all else "test set"
+    entries: dict[str, Any] = {"selection": selection, "left_out": 0, "left_out_by_group": 0, "copies": 0}
     if use_all and not is_whole:
-        return replace(data, test=data.train.followed_by(data.test)), entries
+        return EvaluationRows(replace(data, test=data.train.followed_by(data.test)), entries)
     if not use_all and not is_whole and metadata.fold:
         _warn(
             f"{file} was trained on all of its dataset except fold {metadata.fold}. If that dataset is {name}, the "
             "model has already seen most of these test samples and will perform worse on new data."
         )
     if use_all or not is_whole:
-        return data, entries
+        return EvaluationRows(data, entries)
     record = TrainingRecord(_warn)
     has_record = record.include_model(file, metadata)
     if not record.ids and metadata.data in BUNDLED and not metadata.fold:  # these are not recorded during the run
@@ -43,7 +61,7 @@ def select_evaluation_rows(
         has_record = True
         record_split(record, source.train, source.test)
     matches = match_rows(record, data.test)
-    is_seen = (matches.trained & ~matches.ambiguous) | matches.same_group
+    is_seen = matches.reused | matches.same_group
     if not has_record or record.has_failed:
         _warn(
             f"this machine has no record of the rows that {file} was trained on, so the model may have seen the rows "
@@ -51,8 +69,6 @@ def select_evaluation_rows(
         )
     for warning in matches.warnings:
         _warn(warning)
-    if count := int((matches.ambiguous & ~is_seen).sum()):
-        _warn(chance_warning(count, int((~is_seen).sum())))
     noun = row_noun(data)
     by_group = int(matches.same_group.sum())
     detail = f", {by_group} of them through other rows of their group (see --group)" if by_group else ""
@@ -61,7 +77,18 @@ def select_evaluation_rows(
             f"no {noun} of {name} is left to evaluate, because {file} was trained on all "
             f"{pluralize(len(is_seen), noun)}{detail}. Use new data, or add --all to evaluate on them anyway."
         )
-    entries = {"selection": "unseen" if record.ids else "all", "left_out": int(is_seen.sum())}
+    copies = matches.copies[~is_seen]
+    entries = {
+        "selection": "unseen" if record.ids else "all",
+        "left_out": int(is_seen.sum()),
+        "left_out_by_group": by_group,
+        "copies": int(copies.sum()),
+    }
+    if copies.all():
+        _warn(
+            f"every evaluated {noun} of {name} equals a {noun} that the model was trained on. Unless they are new "
+            f"{noun}s with the same values, the scores are too high."
+        )
     if is_seen.any():
         _warn(f"left out {entries['left_out']} of {len(is_seen)} {noun}s that the model was trained on{detail}")
         data = replace(data, test=select(data.test, ~is_seen))
@@ -71,7 +98,7 @@ def select_evaluation_rows(
             f"the {len(groups)} {noun}s belong to {pluralize(len({*groups}), 'group')}. The scores are less certain "
             f"than the number of {noun}s suggests. Confidence intervals count each group as one unit."
         )
-    return data, {**entries, "left_out_by_group": by_group}
+    return EvaluationRows(data, entries, copies)
 
 
 def row_noun(data: Data) -> str:

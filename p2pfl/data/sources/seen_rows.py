@@ -5,6 +5,7 @@ in common. Any other sample counts as a row with one cell. An image is recorded 
 in another file format, and by its file, which is the same at another input size.
 """
 
+from collections.abc import Iterator
 from dataclasses import dataclass
 from itertools import repeat
 from typing import TYPE_CHECKING, Any
@@ -17,9 +18,8 @@ import torch
 from p2pfl.data.examples import Examples, is_sequences
 from p2pfl.data.lazy_examples import LazyExamples
 from p2pfl.data.source_rows import SourceRows
-from p2pfl.data.sources.chance_matches import covers_beyond_chance, find_chance_matches, has_copies_beyond_chance
+from p2pfl.data.sources.row_pairing import Mask, RowKeys, count_among, keys_without_a_column, pair_rows, tell_rows_apart
 from p2pfl.data.sources.row_values import hash_column, round_at_precisions, round_half_up
-from p2pfl.data.sources.similar_rows import Mask, TrainedInputs, count_among
 from p2pfl.data.tables.interpreting.personal import find_group_column
 from p2pfl.data.tables.splitting.split import group_keys
 from p2pfl.printable import pluralize, shell_quote
@@ -38,6 +38,7 @@ _FILE = 1
 _MAX_ROUNDED_CELLS = 1 << 18  # a larger table is recorded at its finest precision only
 _MAX_CELLS, _MIN_COLUMNS = 1 << 21, 8  # a larger table is recorded by the columns with the most distinct values
 _MIN_KNOWN_IDS = 10
+_MIN_CONTAINED = 0.9  # the fraction of a split's trained rows that a file must contain to count as its export
 
 
 @dataclass(frozen=True)
@@ -45,18 +46,30 @@ class RowMatches:
     """Masks of shape [n] that state which samples occur in a training record.
 
     Attributes:
-        trained: The rows that were trained on.
-        held_out: The rows that were held out.
-        same_group: The rows of a group that was trained on.
-        ambiguous: The rows that equal or nearly equal a trained row, if as many new rows could do so by chance.
+        trained: The rows that are paired with a trained row.
+        held_out: The rows that are paired with a held-out row.
+        reused: The trained rows that are certain, because the data is an export of their training file.
+        same_group: The other rows of a group that was trained on.
+        copies: The other rows that equal a trained row. They may be new rows with the same values.
         warnings: Messages for the user about what could not be compared.
     """
 
     trained: Mask
     held_out: Mask
+    reused: Mask
     same_group: Mask
-    ambiguous: Mask
+    copies: Mask
     warnings: tuple[str, ...]
+
+
+@dataclass(frozen=True)
+class _SplitMatches:
+    """The samples that are paired with the rows of one recorded split, and those that equal a trained row."""
+
+    trained: Mask
+    held_out: Mask
+    equal: Mask
+    is_export: bool
 
 
 def record_split(
@@ -82,24 +95,34 @@ def match_rows(record: TrainingRecord, examples: Examples, stage: str = "test", 
     Args:
         per_row: Whether a sample's result must not depend on other samples, as differential privacy requires.
     """
-    masks, warnings = np.zeros((4, len(examples)), dtype=np.bool_), set()
-    is_certain = np.zeros(len(examples), dtype=np.bool_)  # a chance match with another split does not undo this
+    trained, held_out, reused, own_test_rows, same_group, copies = np.zeros((6, len(examples)), dtype=np.bool_)
+    warnings = set()
     with record.guarded():
         for own in (True, False):
             # Another peer's rows and group IDs may equal this peer's held-out ones by chance.
-            is_open = np.True_ if own else ~masks[1]
+            is_open = np.True_ if own else ~own_test_rows
             for split in (split for split in record.splits(own=own) if stage in split.stages):
-                found = _match_split(split, examples, record.hasher, per_row) & is_open
-                masks |= found
-                is_certain |= found[0] & ~found[3]
+                groups = _hash_groups(split, examples, record.hasher)
+                if len(groups):
+                    same_group |= np.isin(groups, _words(split.groups)[: split.trained]) & is_open
                 if own and split.groups and _lacks_groups(examples):
                     warnings.add(_ungrouped_warning(_find_column(examples, split.group_column, record.hasher)))
-    trained, held_out, same_group, ambiguous = masks
-    ambiguous &= ~is_certain
-    if (groups := _groups(examples)) is not None and not per_row:
-        same_group |= np.isin(groups, groups[trained & ~ambiguous])
-        held_out = np.isin(groups, groups[held_out])
-    return RowMatches(trained, held_out & ~trained & ~same_group, same_group & ~trained, ambiguous, tuple(warnings))
+                if (found := _match_split(split, examples, groups, record.hasher, per_row)) is None:
+                    continue
+                trained |= found.trained & is_open
+                held_out |= found.held_out & is_open
+                if found.is_export:
+                    reused |= found.trained & is_open
+                else:
+                    copies |= found.equal
+                if own and found.is_export:
+                    own_test_rows |= found.held_out
+    if (own_groups := _groups(examples)) is not None and not per_row:
+        same_group |= np.isin(own_groups, own_groups[reused])
+        held_out = np.isin(own_groups, own_groups[held_out])
+    held_out &= ~trained & ~same_group
+    same_group &= ~reused
+    return RowMatches(trained, held_out, reused, same_group, copies & ~reused & ~same_group, tuple(warnings))
 
 
 def keep_sides(
@@ -111,18 +134,19 @@ def keep_sides(
     examples = train.followed_by(held_out)
     matches = match_rows(record, examples, stage, per_row)
     before = np.arange(len(examples)) >= len(train)
-    after = before & ~matches.trained & ~matches.same_group
+    is_trained = matches.trained | matches.same_group
+    if (groups := _groups(examples)) is not None and not per_row:
+        is_trained = np.isin(groups, groups[is_trained])
+    after = before & ~is_trained
     is_by_time = examples.rows is not None and bool(examples.rows.schema.names("time"))
     if not is_by_time and not (after | matches.held_out).all():  # with --time, the held-out period moves on
-        after |= matches.held_out
+        after |= matches.held_out & ~is_trained
     notes = matches.warnings if stage == "test" else ()
-    if stage == "test" and (known := int((matches.trained | matches.same_group).sum())) < len(examples) / 4:
+    if stage == "test" and (known := int(is_trained.sum())) < len(examples) / 4:
         notes += (
             f"{known} of {len(examples)} rows are known to have been trained on. If others were too, and their values "
             "have changed since, they may now be test rows.",
         )
-    if stage == "test" and (kept := int((matches.ambiguous & after).sum())):
-        notes += (chance_warning(kept, int(after.sum())),)
     if (before == after).all():
         return train, held_out, notes
     to_train, back = (pluralize(int(moved.sum()), "row") for moved in (before & ~after, after & ~before))
@@ -131,14 +155,6 @@ def keep_sides(
         f"{back} held out earlier moved back. The {stage} set now has {pluralize(int(after.sum()), 'row')}."
     )
     return select(examples, ~after), select(examples, after), (*notes, note)
-
-
-def chance_warning(count: int, rows: int) -> str:
-    """Return the message for ambiguous rows that are evaluated."""
-    return (
-        f"{count} of {rows} test rows equal a training row or differ from one in a single column. They are used, "
-        "because this many matches can occur by chance. If they were trained on, the scores may be too high."
-    )
 
 
 def select(examples: Examples, mask: Mask) -> Examples:
@@ -181,83 +197,61 @@ def _hash_split(stages: tuple[str, ...], parts: list[Examples], identity: int, h
         hasher.column_id(match_key(name)): _hash_ids(rows, name, hasher).tobytes() for name in filter(None, [id_name])
     }
     reading = msgspec.to_builtins(rows.rules)
-    return HashedSplit(
-        stages, len(parts[0]), columns, targets, groups, group_column, ids, reading, excludes_chance=True
-    )
+    return HashedSplit(stages, len(parts[0]), columns, targets, groups, group_column, ids, reading)
 
 
-def _match_split(split: HashedSplit, examples: Examples, hasher: CellHasher, per_row: bool) -> Mask:
-    """Return the four masks of `RowMatches` for one recorded split, shape [4, n]."""
-    masks, n = np.zeros((4, len(examples)), dtype=np.bool_), split.trained
-    pairs = _comparable_columns(split, examples, hasher, per_row)
-    groups = _hash_integers(_groups(examples), hasher)
+def _hash_groups(split: HashedSplit, examples: Examples, hasher: CellHasher) -> Words:
+    """Hash each sample's group, which may be in the split's group column. The result is empty without groups."""
     if examples.rows and _lacks_groups(examples) and (name := _find_column(examples, split.group_column, hasher)):
-        groups = _hash_ids(examples.rows, name, hasher)
-    if len(groups):
-        masks[2] = np.isin(groups, _words(split.groups)[:n])
-    if not pairs:
-        return masks
-    old_cells, new_cells = (np.array(side) for side in zip(*pairs, strict=True))
-    old, new = old_cells.sum(axis=0) + _words(split.targets), new_cells.sum(axis=0) + _hash_targets(examples, hasher)
-    if is_grouped := bool(len(groups) and split.groups):
-        old, new = old + _words(split.groups), new + groups
-    in_trained, in_held_out = count_among(new, old[:n]), count_among(new, old[n:])
+        return _hash_ids(examples.rows, name, hasher)
+    return _hash_integers(_groups(examples), hasher)
+
+
+def _match_split(
+    split: HashedSplit, examples: Examples, groups: Words, hasher: CellHasher, per_row: bool
+) -> _SplitMatches | None:
+    """Pair the samples with the rows of a recorded split, or return None if they have no input in common."""
+    inputs = _comparable_columns(split, examples, hasher, per_row)
+    if not inputs:
+        return None
+    columns = [*inputs, RowKeys(_words(split.targets), _hash_targets(examples, hasher))]
+    if len(groups) and split.groups:
+        columns.append(RowKeys(_words(split.groups), groups))
+    recorded, new = (np.array(side) for side in zip(*columns, strict=True))
+    exact = RowKeys(recorded.sum(axis=0), new.sum(axis=0))
+    may_change = range(1 if len(inputs) == 1 else 0, len(columns))  # a single input is the sample itself
+    corrected = [*keys_without_a_column(recorded, new, may_change)]
+    n = split.trained
+    equal = np.isin(exact.new, exact.recorded[:n])
     if per_row:  # a row that was on both sides stays where the split puts it
-        trained, held_out = (in_trained > 0) & (in_held_out == 0), (in_held_out > 0) & (in_trained == 0)
-    else:
-        trained = _occurrence(new) < in_trained
-        held_out = ~trained & (_occurrence(new[::-1])[::-1] < in_held_out)
-    inputs = TrainedInputs(old_cells[:, :n])
-    near = inputs.equal_without_column(new_cells, detect_changed_column=not per_row and trained.sum() < n / 2)
-    similar = inputs.equal(new_cells, inputs.is_distinctive) | near.any(axis=0)
-    is_reused = bool(trained.sum() >= 0.9 * n)
-    by_chance = np.zeros_like(similar)
-    if split.excludes_chance and _can_match_by_chance(split, len(pairs)) and not per_row:
-        is_export = is_reused and (
-            not inputs.has_few_distinct_rows or covers_beyond_chance(old, new) or covers_beyond_chance(old[:n], new)
-        )
-        is_reused = is_export or has_copies_beyond_chance(old[:n], new)
-        is_known = (trained | held_out) & is_reused
-        if is_export:  # a row that resembles a missing row is its correction
-            is_known |= inputs.resembles(new_cells, among=~np.isin(old[:n], new))
-        is_equal = inputs.equal(new_cells)
-        by_chance[~is_known] = find_chance_matches(inputs, is_equal[~is_known], (near & ~is_equal)[:, ~is_known])
-        if not is_reused and by_chance[is_equal].all():
-            held_out &= ~find_chance_matches(inputs, held_out, np.zeros_like(near))
-    chance_similar, similar = similar & by_chance, similar & ~by_chance
-    if not per_row and (positions := _positions_by_id(split, examples, pairs, hasher)) is not None:
-        similar |= (positions >= 0) & (positions < n)
-        held_out |= (positions >= n) & ~trained
-    similar &= (in_held_out == 0) if per_row else ~held_out
-    may_be_new = by_chance | (inputs.has_few_distinct_rows and not is_reused)
-    chance_copies = trained & may_be_new & (not is_grouped)
-    masks[0], masks[1] = trained | similar, held_out
-    masks[3] = (chance_copies | (chance_similar & ~trained & ~held_out)) & ~similar
-    return masks
+        was_held_out = np.isin(exact.new, exact.recorded[n:])
+        similar = np.any([equal, *(np.isin(keys.new, keys.recorded[:n]) for keys in corrected)], axis=0)
+        return _SplitMatches(similar & ~was_held_out, was_held_out & ~equal, equal, is_export=True)
+    trained, held_out = pair_rows([exact, *corrected, *_confirmed_ids(split, examples, inputs, hasher)], n)
+    if _CELLS not in _identities(examples) and tell_rows_apart(inputs[0].recorded):  # an equal image is a copy
+        trained |= np.isin(inputs[0].new, inputs[0].recorded[:n]) & ~held_out
+        return _SplitMatches(trained, held_out, equal, is_export=True)
+    return _SplitMatches(trained, held_out, equal, is_export=bool(trained.sum() >= _MIN_CONTAINED * n))
 
 
-def _can_match_by_chance(split: HashedSplit, common_columns: int) -> bool:
-    """Return whether the samples are table rows with several inputs or a number. Equal texts or images are copies."""
-    return common_columns > 1 or any(_EXACT not in levels for levels in split.columns.values())
-
-
-def _positions_by_id(
-    split: HashedSplit, examples: Examples, pairs: list[tuple[Words, Words]], hasher: CellHasher
-) -> npt.NDArray[np.int64] | None:
-    """Return the position of each row's ID in a split or -1, if equal IDs mean the same person in both exports.
+def _confirmed_ids(
+    split: HashedSplit, examples: Examples, inputs: list[RowKeys], hasher: CellHasher
+) -> Iterator[RowKeys]:
+    """Yield the IDs of the rows, if equal IDs mean the same person in both exports.
 
     Row numbers also look like IDs. The IDs therefore count only if a column agrees far more often than by chance.
     """
     for column, stored in split.ids.items():
         if examples.rows is not None and (name := _find_column(examples, column, hasher)):
+            ids = _hash_ids(examples.rows, name, hasher)
             by_id = {key: position for position, key in enumerate(_words(stored).tolist()) if key}
-            positions = np.array([by_id.get(key, -1) for key in _hash_ids(examples.rows, name, hasher).tolist()])
+            positions = np.array([by_id.get(key, -1) for key in ids.tolist()])
             known = np.flatnonzero(positions >= 0)
-            for old, new in pairs if len(known) >= _MIN_KNOWN_IDS else ():
+            for old, new in inputs if len(known) >= _MIN_KNOWN_IDS else ():
                 chance = count_among(new[known], old).mean() / len(old)
                 if (old[positions[known]] == new[known]).mean() > 0.5 + chance:
-                    return positions
-    return None
+                    yield RowKeys(_words(stored), np.where(ids == 0, np.uint64(1), ids))  # empty cells are no pair
+                    break
 
 
 def _find_column(examples: Examples, column: int, hasher: CellHasher) -> str:
@@ -282,13 +276,11 @@ def _ungrouped_warning(name: str) -> str:
     )
 
 
-def _comparable_columns(
-    split: HashedSplit, examples: Examples, hasher: CellHasher, per_row: bool
-) -> list[tuple[Words, Words]]:
+def _comparable_columns(split: HashedSplit, examples: Examples, hasher: CellHasher, per_row: bool) -> list[RowKeys]:
     """Return the recorded and the new cell hashes of each common input column, at their common precision."""
     if examples.rows is None or _CELLS not in _identities(examples):
         common = split.columns.keys() & _identities(examples)
-        return [(_words(split.columns[key][_EXACT]), _hash_samples(examples, key, hasher)) for key in common]
+        return [RowKeys(_words(split.columns[key][_EXACT]), _hash_samples(examples, key, hasher)) for key in common]
     pairs = []
     for column, cells in _columns_by_id(examples.rows.frame.iloc[:, :-1], hasher).items():
         if (stored := split.columns.get(column)) and (per_row or cells.notna().any()):
@@ -297,7 +289,7 @@ def _comparable_columns(
                 numbers = _numbers(cells)
                 exact = (places for places in sorted(stored) if places != _EXACT and _has_places(numbers, places))
                 level = next(exact, level)
-            pairs.append((_words(stored[level]), _hash_cells(cells, column, level, hasher)))
+            pairs.append(RowKeys(_words(stored[level]), _hash_cells(cells, column, level, hasher)))
     return pairs
 
 
@@ -361,9 +353,3 @@ def _lacks_groups(examples: Examples) -> bool:
 
 def _words(stored: bytes) -> Words:
     return np.frombuffer(stored, dtype=np.uint64)
-
-
-def _occurrence(values: Words) -> npt.NDArray[np.int64]:
-    """Return the number of earlier values that equal each value."""
-    order = np.argsort(values, kind="stable")
-    return (np.arange(len(values)) - np.searchsorted(values[order], values[order]))[np.argsort(order)]

@@ -36,8 +36,6 @@ class HashedSplit(msgspec.Struct, frozen=True):
         group_column: The column ID of the groups.
         ids: The hash of each row's value in an ID column with unique values, by column ID, if there is such a column.
         reading: The `ReadingRules` of a table.
-        excludes_chance: Whether matches that chance explains are ignored. False in the records of earlier releases,
-            whose models keep the scores that those releases reported.
     """
 
     stages: tuple[str, ...]
@@ -48,7 +46,6 @@ class HashedSplit(msgspec.Struct, frozen=True):
     group_column: int = 0
     ids: dict[int, bytes] = {}
     reading: dict[str, Any] | None = None
-    excludes_chance: bool = False
 
 
 class TrainingRecord:
