@@ -5,7 +5,7 @@ from collections.abc import Callable, Collection, Mapping
 from contextlib import nullcontext, suppress
 from functools import partial
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from torch import nn
 
@@ -35,6 +35,9 @@ from p2pfl.specs.arguments import FLAG, FUNCTION
 from p2pfl.telemetry.peer_warnings import WarningLog
 from p2pfl.telemetry.progress import create_progress_display as shown_progress
 from p2pfl.types import Setting
+
+if TYPE_CHECKING:
+    import pandas as pd
 
 _ROUND_TIMEOUT_S = 86_400.0
 _POLL_INTERVAL_S = 0.1
@@ -100,7 +103,7 @@ class LocalNetwork:
         self,
         name: str,
         model: nn.Module | Build | str,
-        train: DatasetLike | str | Path,
+        train: "DatasetLike | str | Path | pd.DataFrame",
         test: DatasetLike | None = None,
         **more: Any,
     ) -> Peer:

@@ -5,7 +5,7 @@ import threading
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import nullcontext
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import torch
 from torch import nn
@@ -15,6 +15,7 @@ from p2pfl.budget.account import Account
 from p2pfl.budget.gate import ReleaseAccount, ReleasePolicy
 from p2pfl.budget.source import random_id
 from p2pfl.data.examples import JSON, Data, Task
+from p2pfl.data.frames import frame_as_file
 from p2pfl.errors import IdentityTaken, UsageError
 from p2pfl.events import Sink
 from p2pfl.learning.devices import explain_device_errors
@@ -56,6 +57,9 @@ from p2pfl.types import Missing, PeerId, RunOrder, RunStatus, Setting
 from p2pfl.vectors.layout import Vector
 from p2pfl.vectors.state import State
 
+if TYPE_CHECKING:
+    import pandas as pd
+
 __all__ = ["Build", "Peer", "Result", "no_discovery", "run_sync"]
 
 
@@ -83,7 +87,7 @@ class Peer:
         self,
         name: str,
         model: nn.Module | Build | str,
-        train: DatasetLike | str | Path | None = None,
+        train: "DatasetLike | str | Path | pd.DataFrame | None" = None,
         test: DatasetLike | None = None,
         *,
         target: str | None = None,
@@ -143,7 +147,7 @@ class Peer:
                 a learner from the network's recipe.
             train: The training data, which stays on this machine. It can be an (inputs, targets) pair of tensors,
                 arrays or DataFrames, a Dataset, a DataLoader, or the result of `load_data`. If `model` is a name, it
-                can also be a file name.
+                can also be a file name, or a pandas DataFrame with the target column.
             test: The test data, in the same forms as `train` except for a file name.
             target: The column to predict, if `train` is a table.
             task: Whether the table is used for classification or regression. See `p2pfl.load_data`.
@@ -230,7 +234,7 @@ class Peer:
             name=name,
             seat=seat,
             data=DataArguments(
-                train=train,
+                train=frame_as_file(train),
                 test=test,
                 target=target,
                 task=task,

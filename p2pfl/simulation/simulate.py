@@ -5,7 +5,7 @@ from contextlib import ExitStack, contextmanager, nullcontext
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import msgspec
 import numpy as np
@@ -13,6 +13,7 @@ import torch
 from torch import nn
 
 from p2pfl.averaging.method import CustomComponent
+from p2pfl.data.frames import with_frames_as_files
 from p2pfl.data.lazy_examples import stop_loader_workers
 from p2pfl.data.sources.fields import check_read_options
 from p2pfl.data.sources.load import check_default_model, mixed_writers
@@ -61,6 +62,9 @@ from p2pfl.telemetry.trackers.resolve import resolve_tracker
 from p2pfl.telemetry.trackers.tracker import Tracker
 from p2pfl.types import Setting
 
+if TYPE_CHECKING:
+    import pandas as pd
+
 _STOPPING_MESSAGE = "stopping after this round and saving progress (press Ctrl-C again to quit immediately)"
 _BASELINE_LABELS = {"alone": "each peer alone", "pooled": "all data in one place", "fedavg": "exact average (FedAvg)"}
 
@@ -72,7 +76,7 @@ def simulate(
     *,
     out: str | Path | None = None,
     model: nn.Module | Builder | str | None = None,
-    train: DatasetLike | str | Path | None = None,
+    train: "DatasetLike | str | Path | pd.DataFrame | None" = None,
     test: DatasetLike | None = None,
     clients: Any = None,
     loss: Loss | str | None = None,
@@ -101,12 +105,13 @@ def simulate(
             with a keyword argument. If None, the defaults are used.
         out: The folder for the run's files. If None, nothing is written.
         model: A module whose weights all peers start from, a function that builds a module, or a model name.
-        train: Custom training data to use instead of the recipe's dataset, in any form that `Peer` accepts. A name or
-            a path is the same as the setting `data`.
+        train: Custom training data to use instead of the recipe's dataset, in any form that `Peer` accepts. A name, a
+            path or a pandas DataFrame is the same as the setting `data`.
         test: Custom test data, in any form that `Peer` accepts.
         clients: Your own clients, each of which becomes a named peer. This is a list or dict of `Client` objects,
-            Datasets, (inputs, targets) pairs, files or lists of indices, a key of the data such as "writer_id", a
-            partitioning function, or a partitioner of Flower Datasets. See the manual page "Simulate your own clients".
+            Datasets, (inputs, targets) pairs, files, DataFrames or lists of indices, a key of the data such as
+            "writer_id", a partitioning function, or a partitioner of Flower Datasets. See the manual page "Simulate
+            your own clients".
         loss: A function (outputs, targets) -> scalar mean, or a loss name. By default, the loss is chosen from the
             targets.
         topology: A name, a file, a networkx graph, a matrix, a p2pfl object, or a function that returns a topology.
@@ -217,7 +222,7 @@ def _combine_arguments(
         keywords: The arguments that `simulate` declares.
         settings: Its other keyword arguments, for which None removes the recipe's value, as it does in `sweep`.
     """
-    given = {key: value for key, value in {**keywords, **settings}.items() if value is not None}
+    given = {key: value for key, value in with_frames_as_files({**keywords, **settings}).items() if value is not None}
     unset = dict.fromkeys(settings.keys() - given.keys())
     if isinstance(recipe, str | Path) and is_sweep_file(Path(recipe)):
         recipe = read_sweep(Path(recipe))
@@ -227,7 +232,7 @@ def _combine_arguments(
         recipe = recipe_to_settings(recipe)
     if not isinstance(recipe, Mapping):
         return recipe, given
-    recipe, arguments = split_arguments({**recipe, **unset})
+    recipe, arguments = split_arguments(with_frames_as_files({**recipe, **unset}))
     return recipe, arguments | given
 
 

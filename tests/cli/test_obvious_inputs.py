@@ -249,3 +249,10 @@ def test_equal_rows_do_not_change_a_score_but_get_a_second_score(run, has_classe
     assert mixed["copies"] >= 100  # four fifths of the 150 reused rows were trained on
     assert mixed["without_copies"]["loss"] == pytest.approx(expected["loss"]) != mixed["loss"]
     assert f"Without the {mixed['copies']} rows" in run("evaluate", "run", "--data", "mixed.csv")[1]
+
+
+@pytest.mark.parametrize("second", [["--target", "cost"], ["--target=cost"]])
+def test_two_targets_are_refused(run, second):
+    status, _, error = run("simulate", "--data", "rows.csv", "--target", "ill", *second)
+    assert status
+    assert "(ill, cost)" in error

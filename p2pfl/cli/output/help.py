@@ -12,6 +12,7 @@ import re
 import sys
 from collections.abc import Callable, Collection, Iterable, Iterator
 from contextlib import contextmanager, redirect_stderr, redirect_stdout
+from itertools import pairwise
 from pathlib import Path
 from typing import Any, TypeVar
 
@@ -22,7 +23,7 @@ from rich.text import Text
 from typer.core import TyperCommand, TyperGroup
 
 from p2pfl.errors import UsageError
-from p2pfl.printable import escape_control_characters, pluralize
+from p2pfl.printable import escape_control_characters, format_names, pluralize
 from p2pfl.storage.run_layout import RECIPE_FILE
 from p2pfl.telemetry.streams import unescaped_stream
 
@@ -53,6 +54,8 @@ class TieredHelpCommand(TyperCommand):
         if os.name == "nt":
             options = [param for param in self.params if not getattr(param, "is_flag", True)]
             args = expand_paths(args, {flag for option in options for flag in option.opts} - {"--clients"})
+        if hasattr(self.callback, "setting_names"):  # in other commands, --target is a score
+            _check_single_target(args)
         return super().parse_args(ctx, _repeat_flag("--clients", args))
 
     def invoke(self, ctx: Any) -> Any:
@@ -255,6 +258,17 @@ def expand_paths(args: list[str], value_flags: Collection[str]) -> list[str]:
             matches = glob.glob(path.replace("[", "[[]"), recursive=True)  # noqa: PTH207 (the path may be absolute)
         expanded += sorted(matches) or [path]
     return expanded
+
+
+def _check_single_target(args: list[str]) -> None:
+    """Raise `UsageError` if --target names several columns. Click would keep the last, and the others became inputs."""
+    separate = [value for flag, value in pairwise(args) if flag == "--target"]
+    joined = [argument.removeprefix("--target=") for argument in args if argument.startswith("--target=")]
+    if len(targets := dict.fromkeys([*separate, *joined])) > 1:
+        raise UsageError(
+            f"--target is given several times ({format_names([*targets])}), but a model predicts one column. Make one "
+            "run for each target, and exclude the other targets with --ignore."
+        )
 
 
 def _repeat_flag(flag: str, args: list[str]) -> list[str]:

@@ -2,7 +2,7 @@
 
 from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from os import PathLike
 from pathlib import Path
 from typing import Any
@@ -11,6 +11,7 @@ import numpy as np
 import torch
 
 from p2pfl.data.examples import Data
+from p2pfl.data.frames import frame_as_file, is_frame
 from p2pfl.data.partition import Indices
 from p2pfl.errors import DataError
 from p2pfl.lazy_torch import on_cpu
@@ -27,8 +28,8 @@ class Client:
 
     Attributes:
         name: The name of the peer in results, plots, link files and topology files.
-        train: The training data: a Dataset, a DataLoader, an (inputs, targets) pair, the path of a file or folder, or
-            indices into the training set of the run.
+        train: The training data: a Dataset, a DataLoader, an (inputs, targets) pair, the path of a file or folder, a
+            pandas DataFrame with the target column, or indices into the training set of the run.
         test: The client's own test data in the same form, or None. Indices that could select from both the
             training set and the test set must be passed as a Subset of one of them.
     """
@@ -68,14 +69,17 @@ def to_clients(given: Any) -> list[Client]:
     """
     is_hugging_face_dataset = hasattr(given, "column_names")
     is_dataset = isinstance(given, torch.utils.data.Dataset) or is_hugging_face_dataset
-    if is_dataset or not isinstance(given, Iterable):
+    if is_dataset or is_frame(given) or not isinstance(given, Iterable):
         raise DataError(
             f"clients is a single {type(given).__name__}. Pass a list or dict with the data or the sample indices of "
             "each client, a key such as 'writer_id', or a partitioning function."
         )
     clients = [_to_client(name, entry) for name, entry in _named_entries(given)]
     names = check_names(client.name for client in clients)
-    return [replace(client, name=name) for client, name in zip(clients, names, strict=True)]
+    return [
+        Client(name, frame_as_file(client.train), frame_as_file(client.test))
+        for client, name in zip(clients, names, strict=True)
+    ]
 
 
 def check_names(names: Iterable[object]) -> tuple[str, ...]:
@@ -141,6 +145,8 @@ def _is_train_test_pair(entry: Any) -> bool:
     first, second = entry
     if is_flat(entry) and not all(map(is_path, entry)):  # two indices
         return False
+    if is_frame(first) and is_frame(second):
+        return set(first.columns) == set(second.columns) and first.shape[1] > 1
     if hasattr(first, "ndim") and hasattr(second, "ndim"):
         # Two arrays are inputs and targets, unless both can select samples.
         return all(map(is_flat, entry)) and all(map(_is_mask_or_distinct_indices, entry))

@@ -10,13 +10,14 @@ import zipfile
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, TypeAlias, get_args
+from typing import TYPE_CHECKING, Any, TypeAlias, cast, get_args
 
 import numpy as np
 import torch
 
 from p2pfl.data.examples import JSON, Data, Examples, Task, assemble, fixed_fifth, hold_back
 from p2pfl.data.folds import Fold, with_fold
+from p2pfl.data.frames import frame_as_file
 from p2pfl.data.from_python import to_data
 from p2pfl.data.images.specification import DEFAULT_SHAPE, declared_shape, has_shape, image_preprocessing
 from p2pfl.data.partition import Indices, split_samples
@@ -40,6 +41,8 @@ from p2pfl.storage.run_layout import RECIPE_FILE
 from p2pfl.types import Missing
 
 if TYPE_CHECKING:
+    import pandas as pd
+
     from p2pfl.data.images.folders import LabeledImages
     from p2pfl.data.text.reading import TextSource
 
@@ -62,7 +65,7 @@ NAMES = (
 
 @PYTHON.entry_point
 def load_data(
-    name: str | Path,
+    name: "str | Path | pd.DataFrame",
     *,
     part: tuple[int, int] | None = None,
     alpha: float | None = None,
@@ -108,7 +111,8 @@ def load_data(
             Dataset, a DataLoader or a pair of arrays. A path may point to images (class folders or a label table),
             a table (.csv, .tsv, .xlsx or .parquet), an .npz file (arrays x and y, or x_train, y_train, x_test and
             y_test), a .txt file, or a folder of text files. A text column of a table is specified as
-            `reviews.csv:text=review` (see the manual page "Data formats").
+            `reviews.csv:text=review` (see the manual page "Data formats"). A pandas DataFrame is stored as a table in
+            the home folder, and read from there.
         part: A pair (I, N) that selects the I-th of N partitions, starting at 1. None keeps all training samples.
         alpha: The Dirichlet concentration of the classes in the partitions. Smaller values increase the label skew.
             None gives equal partitions.
@@ -155,6 +159,7 @@ def load_data(
         DataError: If the dataset does not exist, or the data, partition or options are invalid.
     """
     options = read_options(locals())
+    name = cast("str | Path", frame_as_file(name))
     unload_modified_files()  # loading the data marks the start of a run
     _check_arguments(missing, task, part, alpha)
     is_tabular = is_table_source(name, {**options, "preparation": encoding} if encoding else options)

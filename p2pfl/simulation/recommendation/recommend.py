@@ -6,7 +6,7 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import asdict, dataclass, field
 from functools import cache
 from pathlib import Path
-from typing import Any, Literal, TypeAlias
+from typing import TYPE_CHECKING, Any, Literal, TypeAlias
 
 import msgspec
 import numpy as np
@@ -15,6 +15,7 @@ from torch import nn
 from p2pfl.averaging.algorithms.named import ALGORITHMS
 from p2pfl.averaging.compression.named import make_compressor
 from p2pfl.command_lines import command_line, setting_arguments
+from p2pfl.data.frames import frame_as_file, with_frames_as_files
 from p2pfl.data.heterogeneity import Heterogeneity, measure_heterogeneity
 from p2pfl.data.lazy_examples import stop_loader_workers
 from p2pfl.errors import RecipeError, UsageError
@@ -41,6 +42,7 @@ from p2pfl.simulation.recommendation.explanation import (
 from p2pfl.simulation.recommendation.search import INITIAL_LEARNING_RATES, SearchResult, SearchSpace, SettingsSearch
 from p2pfl.simulation.recommendation.topologies import TopologyCandidate, select_topologies
 from p2pfl.simulation.recommendation.trials import Trial, TrialConfig, apply_trial_config
+from p2pfl.simulation.setup.arguments import with_named_data
 from p2pfl.simulation.setup.data_split import labels_of
 from p2pfl.simulation.setup.problem import OWN, Problem
 from p2pfl.simulation.setup.resolve import resolve
@@ -50,6 +52,9 @@ from p2pfl.simulation.training.batches import steps_per_round
 from p2pfl.specs import parse_name, split_names
 from p2pfl.types import Setting
 from p2pfl.vectors.layout import ModelLayout
+
+if TYPE_CHECKING:
+    import pandas as pd
 
 _COMPRESSORS = ("quantize:bits=8", "quantize:bits=4")
 _GRADIENT_TRACKING = "gradient-tracking"
@@ -225,7 +230,7 @@ def recommend(
     recipe: Recipe | Mapping[str, Setting] | str | Path | None = None,
     *,
     model: nn.Module | Builder | str | None = None,
-    train: DatasetLike | None = None,
+    train: "DatasetLike | str | Path | pd.DataFrame | None" = None,
     test: DatasetLike | None = None,
     clients: Any = None,
     loss: Loss | None = None,
@@ -273,6 +278,9 @@ def recommend(
     _check_positive(True, bandwidth=bandwidth, latency=latency, sacrifice=sacrifice)
     if isinstance(model, str):
         settings, model = {**settings, "model": model}, None
+    if isinstance(recipe, Mapping):
+        recipe = with_frames_as_files(recipe)
+    settings, samples = with_named_data(with_frames_as_files(settings), frame_as_file(train), test)
     settings, clients = with_clients(recipe, settings, clients)
     requested = merge_recipe(recipe, settings)
     if isinstance(recipe, Mapping):
@@ -285,7 +293,7 @@ def recommend(
     if requested.peers < 2:
         raise RecipeError("a recommendation requires at least 2 peers")
     base_recipe = msgspec.structs.replace(requested, topology="complete", algorithm="gossip", compressor="none")
-    problem = resolve(base_recipe, model=model, train=train, test=test, clients=clients, loss=loss)
+    problem = resolve(base_recipe, model=model, train=samples, test=test, clients=clients, loss=loss)
     fixed = "topology" in settings or requested.method.algorithm.topology  # some algorithms require a specific topology
     names = topologies or ((requested.topology,) if fixed else ())
     candidate_topologies = select_topologies(

@@ -11,6 +11,7 @@ from typing import Any
 
 import msgspec
 
+from p2pfl.data.frames import frame_as_file, with_frames_as_files
 from p2pfl.data.sources.load import check_default_model
 from p2pfl.errors import RecipeError, UsageError
 from p2pfl.graphs.schedule import Schedule
@@ -142,6 +143,11 @@ def build_plan(
     plugins.forget_components()
     start, common = (base, overrides) if isinstance(base, Sweep) else (Sweep({}), {**(base or {}), **overrides})
     common = {key: value for key, value in common.items() if value is not None and key not in grid}
+    common = with_frames_as_files(common)
+    if "data" in grid:
+        datasets = grid["data"]
+        is_list = isinstance(datasets, list | tuple)
+        grid = {**grid, "data": [*map(frame_as_file, datasets)] if is_list else frame_as_file(datasets)}
     watch([value for key, value in [*common.items(), *grid.items()] if key not in ("engine", "track")])
     if isinstance(common.get("train"), str | Path) and "data" in grid:
         raise UsageError(f"train is {common['train']}, but the grid varies data. Specify only one of them.")

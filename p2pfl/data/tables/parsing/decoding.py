@@ -75,7 +75,7 @@ class TableText:
     @classmethod
     def of_frame(cls, frame: "pd.DataFrame") -> "TableText":
         """Convert a DataFrame to CSV, with its index if that is named. An added column keeps every row non-empty."""
-        frame = _with_named_index(frame).assign(**{unused_name("(position)", frame): range(len(frame))})
+        frame = with_named_index(frame).assign(**{unused_name("(position)", frame): range(len(frame))})
         return cls(frame.to_csv(index=False, lineterminator="\r\n").encode(errors="replace"), "utf-8")
 
     def lines(self) -> Iterator[str]:
@@ -279,7 +279,7 @@ def _parquet_to_csv(path: Path) -> tuple[bytes, Mapping[int, str]]:
     except (ArrowException, ValueError) as error:
         reason = without_period(str(error).splitlines()[0])
         raise DataError(f"cannot read {path} as a Parquet file: {reason}. Copy or export it again.") from error
-    frame = _with_named_index(frame)
+    frame = with_named_index(frame)
     stored = (meta.schema.to_arrow_schema().pandas_metadata or {}).get("columns", [])
     categories = {column["name"] for column in stored if column["pandas_type"] == "categorical"}
     stored_types = {
@@ -290,7 +290,8 @@ def _parquet_to_csv(path: Path) -> tuple[bytes, Mapping[int, str]]:
     return frame.to_csv(index=False, lineterminator="\n").encode(), stored_types
 
 
-def _with_named_index(frame: "pd.DataFrame") -> "pd.DataFrame":
+def with_named_index(frame: "pd.DataFrame") -> "pd.DataFrame":
+    """Return a DataFrame with the levels of its index as columns, if they are named."""
     if copies := [name for name in frame.index.names if name in frame.columns]:
         frame = frame.reset_index(copies, drop=True)
     return frame.reset_index() if any(name is not None for name in frame.index.names) else frame

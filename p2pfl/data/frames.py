@@ -1,0 +1,58 @@
+"""Stores a pandas DataFrame as a CSV file in `P2PFL_HOME`, so that it can be used wherever a table's path can.
+
+Worker processes, saved recipes and the privacy ledger all read a table again by its path. The path depends only on the
+content, so equal frames are one dataset.
+"""
+
+import hashlib
+import logging
+import sys
+from collections.abc import Mapping
+from typing import TYPE_CHECKING, Any, TypeGuard
+
+from p2pfl.errors import DataError
+from p2pfl.storage.files.atomic_files import write
+from p2pfl.storage.files.home import PRIVATE_FILE_MODE, create_and_lock_folder, explain_write_errors, home
+
+if TYPE_CHECKING:
+    import pandas as pd
+
+_DATA_ARGUMENTS = ("data", "train")
+
+
+def is_frame(value: object) -> "TypeGuard[pd.DataFrame]":
+    """Return whether a value is a pandas DataFrame, without importing pandas."""
+    return isinstance(value, getattr(sys.modules.get("pandas"), "DataFrame", ()))
+
+
+def frame_as_file(value: Any) -> Any:
+    """Return the path of a file with the rows of a DataFrame, and with its index if that is named.
+
+    Any other value is returned unchanged.
+
+    Raises:
+        DataError: The columns have several levels of names.
+        UsageError: The file cannot be written.
+    """
+    if not is_frame(value):
+        return value
+    from p2pfl.data.tables.parsing.decoding import with_named_index
+    from p2pfl.storage.keys.row_key import load_or_create_key
+
+    if value.columns.nlevels > 1:
+        raise DataError("the columns of the DataFrame have several levels of names. Give each column a single name.")
+    content = with_named_index(value).to_csv(index=False, lineterminator="\r\n").encode(errors="replace")
+    folder = home() / "frames"
+    with create_and_lock_folder(folder):
+        key = load_or_create_key(folder)  # a model file states the name, which must not confirm a guessed table
+    path = folder / f"frame-{hashlib.blake2b(content, digest_size=10, key=key).hexdigest()}.csv"
+    if not path.exists():
+        with explain_write_errors(path):
+            write(path, content, mode=PRIVATE_FILE_MODE)
+        logging.getLogger("p2pfl").info("stored the DataFrame as %s", path)
+    return str(path.resolve())
+
+
+def with_frames_as_files(arguments: Mapping[str, Any]) -> dict[str, Any]:
+    """Return settings or arguments in which a DataFrame that is the dataset is replaced by a path."""
+    return {key: frame_as_file(value) if key in _DATA_ARGUMENTS else value for key, value in arguments.items()}

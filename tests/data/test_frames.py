@@ -1,0 +1,89 @@
+"""Tests that a pandas DataFrame gives the results of the same table in a file."""
+
+import numpy as np
+import pandas as pd
+import pytest
+import torch
+
+import p2pfl
+from p2pfl.errors import DataError
+from tests.support.patients import patients
+from tests.support.platforms import has_mode
+
+SETTINGS = {"target": "ill", "missing": "category", "model": "logistic"}
+
+
+def table(rows, seed):
+    frame = patients(rows, seed).assign(ward=np.random.default_rng(seed).choice(["Süd", "a, b", None], rows))
+    frame.loc[::9, "age"] = np.nan
+    return frame
+
+
+@pytest.fixture
+def forms(tmp_path):
+    """Return three tables as frames, and as the paths of files."""
+    frames = [table(rows, seed) for seed, rows in enumerate((90, 60, 50))]
+    paths = [str(tmp_path / f"{index}.csv") for index in range(3)]
+    for frame, path in zip(frames, paths, strict=True):
+        frame.to_csv(path, index=False)
+    return frames, paths
+
+
+def test_frame_is_loaded_like_its_file_and_stored_once(forms, home):
+    frames, paths = forms
+    expected = p2pfl.load_data(paths[0], target="ill", missing="category")
+    for frame in (frames[0], frames[0].set_axis(range(500, 590))):
+        data = p2pfl.load_data(frame, target="ill", missing="category")
+        assert data.preparation == expected.preparation
+        assert torch.equal(data.train.inputs, expected.train.inputs)
+    [stored] = home.glob("frames/*.csv")
+    assert has_mode(stored, 0o600)
+
+
+@pytest.mark.slow
+def test_named_index_is_a_column():
+    frame = patients(40).rename_axis("bed")
+    assert "bed" in [column["name"] for column in p2pfl.load_data(frame, target="ill").preparation["columns"]]
+
+
+def test_levels_of_column_names_are_refused():
+    with pytest.raises(DataError, match="levels"):
+        p2pfl.load_data(pd.concat({"site": patients(40)}, axis=1), target="ill")
+
+
+@pytest.mark.slow
+@pytest.mark.sampled(1)
+@pytest.mark.parametrize(
+    "arguments",
+    [
+        lambda tables: {"clients": dict(zip("abc", tables, strict=True))},
+        lambda tables: {"clients": {"a": (tables[0], tables[2]), "b": p2pfl.Client("b", tables[1], tables[2])}},
+        lambda tables: {"train": tables[0], "peers": 2},
+        lambda tables: {"recipe": {"data": tables[0], "peers": 2}},
+        lambda tables: {"data": tables[0], "peers": 2},
+    ],
+    ids=["clients", "test tables", "train", "recipe", "data"],
+)
+def test_simulation_has_the_loss_of_the_files(forms, arguments):
+    from_frames, from_files = (p2pfl.simulate(**arguments(tables), **SETTINGS, rounds=2).summary for tables in forms)
+    assert from_frames["mean_model"]["loss"] == from_files["mean_model"]["loss"]
+
+
+@pytest.mark.exhaustive
+def test_sweep_has_the_scores_of_the_files(forms, tmp_path):
+    from_frames, from_files = (
+        p2pfl.sweep(SETTINGS, {"data": tables[:2]}, out=tmp_path / name, peers=2, rounds=2, workers=2)
+        for name, tables in zip(("frames", "files"), forms, strict=True)
+    )
+    assert sorted(from_frames["loss_mean"]) == sorted(from_files["loss_mean"])
+
+
+@pytest.mark.exhaustive
+def test_peers_end_with_the_weights_of_the_files(forms):
+    weights = []
+    for tables in forms:
+        network = p2pfl.LocalNetwork()
+        for name, rows in zip("ab", tables, strict=False):
+            network.add(name, "logistic", rows, target="ill", missing="category")
+        weights.append(network.run(2)["a"].model.state_dict())
+    torch.testing.assert_close(*weights, rtol=0, atol=0)
