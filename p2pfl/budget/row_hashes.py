@@ -66,6 +66,13 @@ def store_row_hashes(
     _store_dataset_hashes(data, examples, spends)
 
 
+def update_row_hashes() -> None:
+    """If any dataset has a budget, store the hashes of the files that may share its rows."""
+    if budgets := counted():
+        for name in sorted(budgets | _unaccounted_datasets()):
+            _store_dataset_hashes(name, ())
+
+
 def _unaccounted_datasets() -> set[str]:
     """Return the datasets that were trained on without noise, whose rows another file may share."""
     try:

@@ -12,6 +12,7 @@ from torch import nn
 
 from p2pfl.averaging.shares.frozen_weights import complete_vector
 from p2pfl.budget.model_files import save_model_source
+from p2pfl.budget.module_origin import ModuleOrigin, add_origin, trained_module
 from p2pfl.budget.source import ReleaseSource
 from p2pfl.errors import ModelError, UsageError
 from p2pfl.learning.learner import Evaluation
@@ -54,6 +55,14 @@ def save_before_leaving(run: RunState, vector: Vector, metadata: ModelMetadata) 
         return run.saved_early.file is not None
 
 
+def _origin(run: RunState) -> ModuleOrigin:
+    """Return what the run has taught the model. Without a release gate, the ledger does not know the run."""
+    if run.gate is not None:
+        return ModuleOrigin(run.provenance.current.runs)
+    examples = getattr(run.driver.learner, "own_examples", None)
+    return ModuleOrigin(datasets=() if examples is None else (examples.origin,))
+
+
 def _build_result(run: RunState, outcome: RunOutcome) -> Result:
     peer, learner = run.config, run.driver.learner
     vector = _final_vector(run)
@@ -66,6 +75,8 @@ def _build_result(run: RunState, outcome: RunOutcome) -> Result:
     for extension in run.extensions.values():
         extension.on_model_saved(vector, outcome)
     module, tally = getattr(learner, "model", None), run.counters.totals(run.isolation.mixed_rounds)
+    if (trained := trained_module(learner)) is not None:
+        add_origin(trained, _origin(run))
     if isinstance(learner, TorchLearner):
         learner.release_model(restores_device=peer.training.restores_device)
     result = Result(
@@ -226,6 +237,10 @@ def record_model_source(run: RunState, model: Path | None) -> None:
             save_model_source(model, ReleaseSource(gate.source.data, run_id, pretrained=gate.source.pretrained))
         except UsageError as error:
             run.warn(f"cannot record which data {model} was trained on: {error}")
+    elif model is not None:
+        for data in filter(None, _origin(run).datasets):
+            with suppress(UsageError):  # a run without a ledger must work without a home folder
+                save_model_source(model, ReleaseSource(data))
 
 
 def _evaluate(run: RunState, model: Vector) -> Evaluation:

@@ -58,7 +58,7 @@ class LoopLearner:
     def __init__(
         self, model: nn.Module, wrapper_names: Mapping[str, str], defaults: Settings, optimizers: OptimizerWatcher
     ) -> None:
-        self._model = model
+        self.loop_module = model
         self._wrapper_names = wrapper_names
         self.others_layout = ""
         self.wrapped_layouts: set[str] = set()
@@ -101,7 +101,7 @@ class LoopLearner:
             return self._wrapper_names.get(name, name)
 
         recipe = self.recipe
-        weights = self.weights = LoopWeights(self._model, recipe.buffers)
+        weights = self.weights = LoopWeights(self.loop_module, recipe.buffers)
         self.wrapped_layouts = set()
         if weights.trained.renamed(wrapper_name) == weights.sent_layout:
             return

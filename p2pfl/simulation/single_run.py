@@ -14,6 +14,7 @@ from msgspec import structs
 from torch import nn
 
 from p2pfl.budget.model_cost import record_simulation
+from p2pfl.budget.module_origin import module_provenance
 from p2pfl.data.partition import union_of_partitions
 from p2pfl.data.sources.load import is_builtin_data
 from p2pfl.data.sources.seen_rows import record_split
@@ -49,12 +50,13 @@ from p2pfl.simulation.results.warning_output import WarningOutput, is_in_sweep
 from p2pfl.simulation.setup.engine_interface import Engine, FinalState, InitialState
 from p2pfl.simulation.setup.memory import check_models_fit
 from p2pfl.simulation.setup.pooled import with_pooled_steps
-from p2pfl.simulation.setup.problem import Problem
+from p2pfl.simulation.setup.problem import OWN, Problem
 from p2pfl.simulation.setup.round_topologies import is_adaptive
 from p2pfl.simulation.state import checkpoints
 from p2pfl.simulation.state.function_memory import unpack_memories, unsaved_state, without_memories
 from p2pfl.simulation.state.resuming import churn_resume_error, emitted_event_count, read_replay_position
 from p2pfl.simulation.training.state_trial import find_hidden_state
+from p2pfl.specs import is_function_reference
 from p2pfl.storage.models.model_files import constant_buffers, read_checkpoint_metadata
 from p2pfl.storage.models.training_records import TrainingRecord
 from p2pfl.storage.run_layout import EVENTS_FILE
@@ -346,11 +348,13 @@ def _with_training_record(problem: Problem, options: SimulationOptions) -> tuple
         if problem.validation is not None:
             validation = data.train.subset(torch.from_numpy(union_of_partitions(problem.parts))), problem.validation
         record_split(record, data.train, data.test, validation)
-    paths = {each.train.origin for each in problem.files or (data,)} - {""}
     provenance = None
-    if options.folder is not None and paths:
+    if options.folder is not None:
         with record.guarded():
-            provenance = record_simulation(paths)
+            known = record_simulation(problem.data_paths)
+            if problem.recipe.model == OWN or is_function_reference(problem.recipe.model):
+                known |= module_provenance(problem.build())
+            provenance = known if known.runs else None
     return replace(problem, record_ids=record.ids, provenance=provenance), [] if options.baseline else warnings
 
 

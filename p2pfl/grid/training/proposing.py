@@ -13,6 +13,7 @@ import torch
 from safetensors.torch import load_file
 from torch import nn
 
+from p2pfl.budget.module_origin import add_origin, check_may_leave, file_origin, module_provenance
 from p2pfl.data.tables.declarations.column import Range
 from p2pfl.errors import ModelError, ProposalWarning, RecipeError, SuspectData, UsageError
 from p2pfl.grid.catalog.cards import DatasetCard
@@ -38,6 +39,7 @@ from p2pfl.learning.modules import module_on_cpu
 from p2pfl.printable import format_names, without_period
 from p2pfl.recipe.from_settings import RequestedSettings
 from p2pfl.safe_graph.export import export, export_loss
+from p2pfl.storage.models.model_files import read_model_metadata
 from p2pfl.telemetry.run_folder.outcome import Outcome
 from p2pfl.types import AUTO, PeerId, Setting
 
@@ -183,7 +185,10 @@ class ProposedRun:
         path = self.fetch()
         if self._record.state == "incomplete":
             warnings.warn(incomplete_report(self._record), stacklevel=2)
-        return load_model(path) if self._model is None else _load_parameters(self._model, load_file(path))
+        if self._model is None:
+            return load_model(path)
+        add_origin(self._model, file_origin(path, read_model_metadata(path)))
+        return _load_parameters(self._model, load_file(path))
 
     def __repr__(self) -> str:
         detail = describe_participation(self._record)
@@ -229,6 +234,8 @@ def propose(
     settings: Mapping[str, Setting | None],
 ) -> ProposedRun:
     """Build a training proposal and send it to the owners of the selected datasets. See `Network.propose`."""
+    if isinstance(model, nn.Module):
+        check_may_leave(module_provenance(model))
     matches = search(session, data) if isinstance(data, str) else data
     data = data if isinstance(data, str) else ", ".join(sorted({entry.name for entry in matches}))
     online, entries, schema = _select_datasets(session, matches, data)

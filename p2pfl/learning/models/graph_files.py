@@ -12,6 +12,7 @@ from safetensors import SafetensorError
 from safetensors.torch import load_file
 from torch import nn
 
+from p2pfl.budget.module_origin import add_origin, file_origin
 from p2pfl.errors import ModelError, ProtocolError
 from p2pfl.learning.models import load
 from p2pfl.safe_graph.cost import check_cost
@@ -87,9 +88,10 @@ def load_model(path: str | Path, model: nn.Module | None = None) -> nn.Module:
     path = Path(path)
     with open_tensor_file(path) as file:
         graph = _parse_graph(path, file) if model is None else None
-        if graph is not None:
-            return SafeModule(graph, _read_weights(path, file, graph)).eval()
-    return load.load_model(path, model)
+        module = None if graph is None else SafeModule(graph, _read_weights(path, file, graph)).eval()
+    loaded = load.load_model(path, model) if module is None else module
+    add_origin(loaded, file_origin(path, read_model_metadata(path)))
+    return loaded
 
 
 def _parse_graph(path: Path, file: TensorFile) -> SafeGraph | None:

@@ -12,6 +12,7 @@ from p2pfl.budget.model_files import (
     load_model_source,
     resolve_model_source,
 )
+from p2pfl.budget.module_origin import check_may_leave, module_provenance, trained_module
 from p2pfl.budget.source import ReleaseSource
 from p2pfl.errors import UsageError
 from p2pfl.learning.learner import Learner
@@ -52,6 +53,10 @@ def open_release_gate(
     for text in filter(None, (ledger.shared_budget_note(dataset_name), ledger.separate_budget_hint(dataset_name))):
         warn(text)
     check_initial_model(peer, dataset_name)
+    if (module := trained_module(learner)) is not None:
+        known_runs = module_provenance(module)
+        check_may_leave(known_runs)
+        provenance.adopt(known_runs)
     pretrained = peer.pretrained
     account = (
         Account(ledger, dataset_name, access.peer, release.run_name, plan, own=pretrained)

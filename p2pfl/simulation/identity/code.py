@@ -19,6 +19,7 @@ from typing import Any
 import numpy as np
 import torch
 
+from p2pfl.budget.module_origin import ORIGIN_ATTRIBUTE
 from p2pfl.recipe.user_code.source_digests import MAX_STATEMENTS, canonical_form, dependency_statements
 from p2pfl.simulation.identity.files import MAX_READ_BYTES, FileHasher, hash_parts
 from p2pfl.specs.plugins import is_library_file
@@ -146,7 +147,9 @@ class ObjectHasher:
             getter = getattr(value, "fget", None) or getattr(value, "func", None)
             return [getter]
         if isinstance(value, torch.nn.Module):  # calling train() or eval() does not make it another model
-            attributes = {name: item for name, item in vars(value).items() if name != "training"}
+            attributes = {
+                name: item for name, item in vars(value).items() if name not in ("training", ORIGIN_ATTRIBUTE)
+            }
             return [type(value), attributes]
         if _is_function_wrapper(value):
             return [value.__wrapped__]

@@ -8,6 +8,7 @@ from dataclasses import dataclass
 from torch import nn
 from torch.utils.hooks import RemovableHandle
 
+from p2pfl.budget.module_origin import ORIGIN_ATTRIBUTE
 from p2pfl.learning.models.named import Builder, build_model
 from p2pfl.recipe.user_code.fresh_state import isolated, without_traces
 from p2pfl.runtime.opened_files import watch_calls
@@ -68,7 +69,7 @@ def _describe_layers(model: nn.Module) -> Iterator[object]:
     PyTorch's own bookkeeping and attributes that cannot be hashed are left out.
     """
     hasher = ObjectHasher(FileHasher())
-    bookkeeping = _bookkeeping_attributes()
+    bookkeeping = _bookkeeping_attributes() | {ORIGIN_ATTRIBUTE}
     for layer_name, layer in model.named_modules():
         yield layer_name, type(layer).__qualname__
         for name, value in vars(layer).items():

@@ -11,6 +11,7 @@ from msgspec.structs import asdict
 from torch import nn
 
 from p2pfl.averaging.shares.frozen_weights import complete_vector
+from p2pfl.budget.module_origin import ModuleOrigin, add_origin
 from p2pfl.errors import UsageError
 from p2pfl.recipe.recipe import Recipe
 from p2pfl.simulation.results.csv_rows import edges_frame, metrics_frame
@@ -173,6 +174,7 @@ class SimulatedRun:
         layout = self.layout if peer is None else self.trained[1]
         load_vector_into_module(module, layout, vector)
         load_constants(module, integer_buffers(self.memory, int(index)))
+        add_origin(module, ModuleOrigin(datasets=self.problem.data_paths))
         return module.to(self.problem.model_device).eval()
 
     @cached_property

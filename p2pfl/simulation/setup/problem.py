@@ -218,6 +218,11 @@ class Problem:
             self.data.train, len(self.parts[peer]), recipe.batch_size
         )
 
+    @property
+    def data_paths(self) -> set[str]:
+        """The files and folders that the training samples were read from."""
+        return {each.train.origin for each in self.files or (self.data,)} - {""}
+
     def build_as(self, dtype: torch.dtype) -> nn.Module:
         """Return a new module with the initial weights in the given dtype."""
         return cast_module(self.build(), dtype)
