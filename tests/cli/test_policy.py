@@ -232,6 +232,7 @@ def test_log_lists_releases_and_detects_tampering(run: Run) -> None:
 def test_disclosed_accuracy_is_logged(run: Run, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("COLUMNS", "200")  # keeps each table row on one line
     approved = ApprovedRun(RequestQueue(), queue_request(NO_NOISE_POLICY), proposal(), SCIENTIST, 1000)
-    assert 0.8 < approved.disclose_accuracy(2, 0.9, 1000)["accuracy"] <= 1
-    assert approved.disclose_accuracy(2, 0.9, 99) == {}  # too few test samples
-    assert run("log")[1].count("the model's test accuracy") == 1
+    outputs, targets = torch.tensor([[1.0, 0.0]]).repeat(1000, 1), (torch.arange(1000) < 100).long()
+    assert 0.8 < approved.disclose_scores(2, outputs, targets)["accuracy"] <= 1
+    assert approved.disclose_scores(2, outputs[:99], targets[:99]) == {}  # too few test samples
+    assert run("log")[1].count("the model's test scores") == 1

@@ -316,7 +316,7 @@ def incomplete_run(monkeypatch: pytest.MonkeyPatch) -> proposing.ProposedRun:
     session = OfflineSession()
     monkeypatch.setattr(proposing, "refresh_run", lambda node, record: record)
     monkeypatch.setattr(proposing, "fetch_model", lambda node, record: record.model_path)
-    monkeypatch.setattr(runs_command, "_connect", lambda *where: session)
+    monkeypatch.setattr(runs_command, "connect_as_proposer", lambda *where: session)
     return proposing.ProposedRun(cast(Any, session), record)
 
 

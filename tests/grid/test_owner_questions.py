@@ -6,6 +6,7 @@ import msgspec
 import pytest
 
 from p2pfl.errors import Denied, UsageError
+from p2pfl.grid.catalog.published_datasets import withdraw_dataset
 from p2pfl.grid.messages.training import Ask, Clarify, ProposalStatus
 from p2pfl.grid.node.node import GridNode
 from p2pfl.grid.policy.queue import MAX_QUESTIONS, RequestQueue
@@ -15,7 +16,7 @@ from p2pfl.grid.training.run_records import OwnerReply, RunRecord, refresh_run
 from p2pfl.types import PeerId
 from tests.support.grid_lan import GridLan
 from tests.support.messages import mentions, naming
-from tests.support.proposals import WEIGHTS, proposal, request
+from tests.support.proposals import WEIGHTS, proposal, publish_scans, request
 from tests.support.transports import run
 
 MANUAL_APPROVAL_POLICY = 'recipes = ["train"]\nnoise = false\n'
@@ -29,7 +30,9 @@ def submitted_run(scientist: GridNode, *owners: GridNode) -> RunRecord:
     return RunRecord(id=id, network="clinics", scientist="sue", proposal=proposal(), answers=tuple(replies))
 
 
-def test_question_reaches_proposer_and_answer_reaches_owner() -> None:
+def test_question_reaches_proposer_and_answer_reaches_owner(tmp_path) -> None:
+    publish_scans(tmp_path)
+
     async def scenario() -> None:
         lan = GridLan()
         async with lan.node("ann") as ann, lan.node("sue", observer=True) as sue, training_service(ann):
@@ -71,7 +74,9 @@ def test_other_member_cannot_answer_question() -> None:
     run(scenario())
 
 
-def test_undecided_request_expires_when_other_owners_finish() -> None:
+def test_undecided_request_expires_when_other_owners_finish(tmp_path) -> None:
+    publish_scans(tmp_path)
+
     async def report_done(peer: PeerId, query: Ask) -> ProposalStatus:
         return ProposalStatus(state="done")
 
@@ -129,3 +134,21 @@ def test_questions_are_sequential_and_limited_in_number() -> None:
     RequestQueue().approve(id, now)
     with pytest.raises(UsageError, match="is approved"):
         RequestQueue().add_question(id, "too late", now)
+
+
+def test_waiting_proposal_reports_that_its_dataset_was_removed(tmp_path) -> None:
+    publish_scans(tmp_path)
+
+    async def scenario() -> None:
+        lan = GridLan()
+        async with lan.node("ann") as ann, lan.node("sue", observer=True) as sue, training_service(ann):
+            await lan.wait_until(lambda: bool(sue.peers))
+            RequestQueue().put(request(MANUAL_APPROVAL_POLICY, proposer=sue.id, now=datetime.now(UTC)), WEIGHTS)
+            record = await refresh_run(sue, submitted_run(sue, ann))
+            assert record.state == "waiting"
+            withdraw_dataset("scans")
+            record = await refresh_run(sue, record)
+            assert record.state == "failed"
+            assert mentions(record.answers[0].standing.why, "removed", "dataset")
+
+    run(scenario())

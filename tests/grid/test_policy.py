@@ -1,7 +1,6 @@
 """Tests for parsing, applying and explaining an owner's policy. Nothing is released unless a rule allows it."""
 
 import math
-import random
 from datetime import date
 from pathlib import Path
 
@@ -10,7 +9,6 @@ import pytest
 
 from p2pfl.errors import UsageError
 from p2pfl.grid.policy.decision import Decision, ReleaseHistory, RequestTerms, decide_request
-from p2pfl.grid.policy.disclosure import noisy_accuracy
 from p2pfl.grid.policy.explanations import explain_epsilon, explain_policy, list_presets
 from p2pfl.grid.policy.policy import DatasetPolicy, parse_policy, read_policy
 from p2pfl.grid.policy.presets import PRESETS
@@ -271,17 +269,3 @@ class TestExplanations:
         assert "at most 73 of 100" in explain_epsilon(4.0, 1e-3)
         assert "at most 52 of 100" in explain_epsilon(4.0, spends=[Spend(0.5, 0.05, 1)])
         assert "nearly 100 of 100" in explain_epsilon(100.0)
-
-
-class TestAccuracyDisclosure:
-    def test_disclosed_accuracy_is_noisy_and_rounded_to_two_digits(self) -> None:
-        assert noisy_accuracy(0.98765, 100, 100, lambda: 0.5) == 0.99
-        assert noisy_accuracy(0.5, 100, 100, iter([0.0, 0.99]).__next__) == 0.55  # noise of ln(100) samples
-        assert noisy_accuracy(0.98, 100, 100, iter([0.0, 0.99]).__next__) == 1.0
-        assert noisy_accuracy(0.98, 99, 100, lambda: 0.5) is noisy_accuracy(0.98, 99, 0, lambda: 0.5) is None
-
-    def test_accuracy_noise_has_laplace_distribution(self) -> None:
-        rng = random.Random(1)
-        accuracies = [noisy_accuracy(0.5, 1, 1, rng.random) for _ in range(4000)]
-        unclipped_fraction = sum(accuracy is not None and 0 < accuracy < 1 for accuracy in accuracies) / len(accuracies)
-        assert unclipped_fraction == pytest.approx(1 - math.exp(-0.5), abs=0.03)  # noise of less than half a sample

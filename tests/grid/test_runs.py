@@ -1,8 +1,11 @@
 """Tests for the records of proposed runs, which combine the states and metrics of several owners."""
 
+from pathlib import Path
+
 import msgspec
 import pytest
 
+from p2pfl.cli.options.run_folders import select_model_file
 from p2pfl.errors import UsageError
 from p2pfl.grid.catalog.cards import DatasetCard
 from p2pfl.grid.catalog.schemas import Schema
@@ -127,3 +130,14 @@ def test_offline_owner_receives_proposal_after_reconnecting(monkeypatch: pytest.
             assert find_run(record.id) == record
 
     run_scenario(scenario())
+
+
+def test_commands_take_a_proposal_for_its_downloaded_model(tmp_path, monkeypatch) -> None:
+    monkeypatch.chdir(tmp_path)
+    run = make_run(ProposalStatus(state="done"))
+    run.save()
+    run.model_path.write_bytes(b"")
+    assert select_model_file(Path(run.id[:8])) == run.model_path
+    assert select_model_file(Path("unknown")) == Path("unknown")
+    Path(run.id[:8]).touch()
+    assert select_model_file(Path(run.id[:8])) == Path(run.id[:8])

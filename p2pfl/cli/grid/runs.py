@@ -1,7 +1,6 @@
 """Implements `p2pfl runs`, which shows the status of proposed training runs and downloads their models."""
 
 import time
-from collections.abc import Sequence
 from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any
@@ -11,16 +10,16 @@ from rich.console import Console
 from rich.text import Text
 
 from p2pfl.cli.options import common as options
+from p2pfl.cli.options.proposals import connect_as_proposer, identity_in_use_message
 from p2pfl.cli.output import printing
 from p2pfl.cli.output.help import CommandApp
 from p2pfl.cli.output.printing import print_line
 from p2pfl.cli.output.tables import number_column, print_table, text_column
 from p2pfl.command_lines import command_line
 from p2pfl.errors import ModelError, UsageError
-from p2pfl.printable import format_percent, pluralize, printable, shell_quote, without_period
+from p2pfl.printable import pluralize, printable, shell_quote, without_period
 
 if TYPE_CHECKING:
-    from p2pfl.grid.client import Network
     from p2pfl.grid.training.proposing import ProposedRun
     from p2pfl.grid.training.run_records import RunRecord
     from p2pfl.storage.models.model_metadata import ModelPrivacy
@@ -63,13 +62,18 @@ def list_(context: typer.Context, json: options.Json = False) -> None:
             Text("The results of demo, start and simulate are in runs/. To inspect them, run:  p2pfl analyze runs/…")
         )
         return
+    from p2pfl.telemetry.run_folder.outcome import format_score
+
     rows = []
     for run in records:
         cells = (run.id[:8], run.proposal.name, run.proposal.data, run.state, format_owner_count(run))
-        count = run.metric_owners.get("accuracy", 0)
+        metric = run.outcome.metric or ""
+        count = run.metric_owners.get(metric, 0)
         reporters = pluralize(count, "owner") if count else ""
-        rows.append((*map(printable, cells), format_percent(run.metrics.get("accuracy")), reporters))
-    columns = ("id", "name", text_column("data"), "state", "owners", number_column("accuracy"), "reported by")
+        scores = (format_score(metric, run.metrics.get(name)) for name in (metric, f"trivial_{metric}"))
+        rows.append((*map(printable, (*cells, metric)), *scores, reporters))
+    score_columns = ("metric", number_column("score"), number_column("trivial"))
+    columns = ("id", "name", text_column("data"), "state", "owners", *score_columns, "reported by")
     print_table(console, columns, rows)
     for run in records:
         if run.state == "incomplete":
@@ -102,7 +106,7 @@ def show(
 
     record = find_run(id)
     console = printing.console(json)
-    if in_use_message := _identity_in_use_message(record):
+    if in_use_message := identity_in_use_message(record):
         if wait or model is not None:
             raise UsageError(in_use_message)
         print_run(console, record, json)
@@ -111,7 +115,7 @@ def show(
     with console.status("requesting the status from the owners …"):
         from p2pfl.grid.training.proposing import get_proposed_run
 
-        client = _connect(record, peer, interface)
+        client = connect_as_proposer(record, peer, interface)
     with client:
         run = get_proposed_run(client, record.id)
         record = follow_run(console, run) if wait else run.refresh()
@@ -147,36 +151,16 @@ def answer(
 
     record = find_run(id)
     console = printing.console(json)
-    if in_use_message := _identity_in_use_message(record):
+    if in_use_message := identity_in_use_message(record):
         raise UsageError(in_use_message)
     with console.status("connecting to the owner …"):
         from p2pfl.grid.training.proposing import get_proposed_run
 
-        with _connect(record, peer, interface) as client:
+        with connect_as_proposer(record, peer, interface) as client:
             run = get_proposed_run(client, record.id)
             run.answer(text, owner)
             record = run.refresh()
     print_run(console, record, json)
-
-
-def _connect(run: "RunRecord", peers: Sequence[str] | None, interface: str | None) -> "Network":
-    """Connect to the network with the identity that proposed a training run."""
-    from p2pfl.grid.client import connect
-
-    return connect(run.network, name=run.scientist, peers=tuple(peers or ()), interface=interface, wait_s=3.0)
-
-
-def _identity_in_use_message(run: "RunRecord") -> str:
-    """Return an error message if another process is using the proposer's identity, or "" otherwise."""
-    from p2pfl.storage.keys.identities import find_running_peer
-
-    holder = find_running_peer(run.network, run.scientist)
-    if holder is None:
-        return ""
-    return (
-        f"another of your processes (PID {holder.pid}) is connected to the network as {run.scientist}, and only that "
-        "process can contact the owners. Follow the run in that process, or stop it first."
-    )
 
 
 def follow_run(console: Console, run: "ProposedRun", poll_interval_s: float = _POLL_INTERVAL_S) -> "RunRecord":
@@ -214,8 +198,7 @@ def _poll_until_finished(console: Console, run: "ProposedRun", poll_interval_s: 
             )
             participants = describe_participation(record)
             line = (
-                f"run {record.id[:8]}: "
-                f"{progress}{_accuracy_suffix(record)}{f'; {participants}' if participants else ''}"
+                f"run {record.id[:8]}: {progress}{_score_suffix(record)}{f'; {participants}' if participants else ''}"
             )
             status.update(Text(printable(f"{line} (Ctrl-C stops this display, but training continues)")))
             tenth = max((10 * owner_status.round // max(1, owner_status.rounds) for owner_status in running), default=0)
@@ -247,7 +230,7 @@ def print_run(console: Console, run: "RunRecord", json: bool, model: Path | None
         printing.print_json(run_to_json(run))
         return
     print_line(
-        console, printable(f"run {run.id[:8]} ({run.proposal.name}): {run.state}{_accuracy_suffix(run)}"), style="bold"
+        console, printable(f"run {run.id[:8]} ({run.proposal.name}): {run.state}{_score_suffix(run)}"), style="bold"
     )
     if participants := describe_participation(run):
         print_line(console, printable(participants))
@@ -302,12 +285,13 @@ def _model_privacy(run: "RunRecord") -> "ModelPrivacy | None":
     return None
 
 
-def _accuracy_suffix(run: "RunRecord") -> str:
-    """Format a run's accuracy and the number of owners reporting it as a line suffix, or "" if unknown."""
+def _score_suffix(run: "RunRecord") -> str:
+    """Format a run's scores and the number of owners reporting them as a line suffix, or "" if there are none."""
     from p2pfl.grid.training.participation import describe_accuracy_source
+    from p2pfl.grid.training.scores import describe_scores
 
-    accuracy = run.metrics.get("accuracy")
-    return "" if accuracy is None else f", accuracy {format_percent(accuracy)} ({describe_accuracy_source(run)})"
+    scores = describe_scores(run.metrics)
+    return scores and f", {scores} ({describe_accuracy_source(run)})"
 
 
 def _print_questions(console: Console, run: "RunRecord", first_step: str = "") -> None:

@@ -43,7 +43,7 @@ _SCORES = ("loss", "accuracy", "confusion", "two_classes", "trivial", "mse", "ma
 
 ModelFile = Annotated[
     Path,
-    typer.Argument(metavar="MODEL", help="Model file or run folder.", show_default=False),
+    typer.Argument(metavar="MODEL", help="Model file, run folder, or ID of a finished proposal.", show_default=False),
 ]
 CustomModelOption = Annotated[
     str | None,

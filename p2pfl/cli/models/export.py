@@ -19,7 +19,12 @@ p2pfl export runs/demo/models/alice.safetensors --card-only"""
 
 
 def command(
-    file: Annotated[Path, typer.Argument(metavar="MODEL", help="Model file or run folder.", show_default=False)],
+    file: Annotated[
+        Path,
+        typer.Argument(
+            metavar="MODEL", help="Model file, run folder, or ID of a finished proposal.", show_default=False
+        ),
+    ],
     out: Annotated[Path | None, typer.Option(help="ONNX file or folder.", show_default="the model's folder")] = None,
     model: CustomModelOption = None,
     card_only: Annotated[bool, typer.Option("--card-only", help="Write only the model card.")] = False,

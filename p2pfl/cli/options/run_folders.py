@@ -9,8 +9,10 @@ from pathlib import Path
 
 import typer
 
+from p2pfl.cli.options.proposals import find_proposal_model
 from p2pfl.errors import UsageError
 from p2pfl.printable import format_names, printable
+from p2pfl.storage.files.home import home
 from p2pfl.storage.run_layout import EVENTS_FILE, MEAN_MODEL
 from p2pfl.storage.run_lock import lock_run_folder
 
@@ -80,9 +82,13 @@ def safe_file_name(name: str) -> str:
 def select_model_file(path: Path) -> Path:
     """Return a model file unchanged. For a run folder, return and report its final model, or a simulation's average.
 
+    For the ID or name of a proposal, return its trained model.
+
     Raises:
-        UsageError: The folder has no such model, or several.
+        UsageError: The folder has no such model or several, or the proposal has none.
     """
+    if not path.exists() and not path.suffix and (home() / "proposals").is_dir():
+        return find_proposal_model(str(path)) or path
     if not path.is_dir():
         return path
     from p2pfl.telemetry.run_folder.folder import RunFolder

@@ -11,6 +11,7 @@ from p2pfl.grid.training.participation import (
     describe_participation,
 )
 from p2pfl.grid.training.run_records import FINAL_STATES, OwnerReply, RunRecord
+from p2pfl.grid.training.scores import describe_scores
 from p2pfl.grid.training.training_records import display_reason
 from p2pfl.printable import without_period
 
@@ -31,6 +32,7 @@ def describe_run(run: RunRecord) -> dict[str, Any]:
 
         - "says", "brief": A sentence on the overall status, with and without details about individual owners.
         - "accuracy", "accuracy_source": The test accuracy (None if unreported), and how many owners reported it.
+        - "scores": The scores that suit the task, in words and beside the trivial baseline, or "".
         - "advice": The suggested fix for an incomplete run.
         - "over", "epsilon": Whether the run has ended, and the requested privacy budget.
         - "owners": A list of {id, name, dataset, state, says, averaging, exact}, where "exact" is the original reason
@@ -51,6 +53,7 @@ def describe_run(run: RunRecord) -> dict[str, Any]:
         "rounds": int(run.proposal.settings.get("rounds") or 0),
         "epsilon": run.proposal.settings.get("epsilon") or 0,
         "accuracy": run.metrics.get("accuracy"),
+        "scores": describe_scores(run.metrics),
         "accuracy_source": describe_accuracy_source(run),
         "advice": INCOMPLETE_ADVICE if run.state == "incomplete" else _sentence(run.epsilon_warning),
         "over": run.state in FINAL_STATES,

@@ -175,7 +175,7 @@ def describe_log_entry(entry: ReleaseLogEntry) -> str:
         "init": "the initial weights",
         "model": "the trained model",
         "upload": f"an encrypted model, via {entry.via}",
-        "accuracy": "the model's test accuracy",
+        "accuracy": "the model's test scores",
         "validation": "the validation loss of each round",
         "scores": entry.columns or "the test scores, trained together and alone",
         "totals": f"totals of {entry.columns}",
@@ -217,7 +217,7 @@ def _summarize_training(
         notes.append("Your policy allows the model to be published to any member of the network")
     if any(entry.what == "accuracy" for entry in entries):
         notes.append(
-            f"The model's test accuracy on your data was sent to {names.peer(proposer)}, with separately added noise"
+            f"The model's test scores on your data were sent to {names.peer(proposer)}, with separately added noise"
         )
     runs = {entry.run for entry in entries if entry.noise}
     epsilon = sum(map(run_epsilon, runs)) or None  # a request has several runs only if its checkpoint was lost

@@ -2,7 +2,7 @@
 
 import { html, useState } from "../lib/preact.js";
 import { TrySingleModel } from "../try.js";
-import { capitalize, percent } from "../format.js";
+import { capitalize } from "../format.js";
 import { useActionState, ErrorMessage } from "../action_state.js";
 import { ViewHeader } from "./learn_datasets.js";
 
@@ -40,7 +40,7 @@ export function Trainings({ trainings, show }) {
 
 /** Displays one run (see trainings.describe_run). `again` reopens the proposal form, or is null if not applicable. */
 export function Training({ training, act, back, again }) {
-  const { id, name, purpose, state, brief, round, rounds, accuracy, owners, questions, trouble, model } = training;
+  const { id, name, purpose, state, brief, round, rounds, scores, owners, questions, trouble, model } = training;
   const { accuracy_source: source, advice } = training;
   return html`
     <div class="learn">
@@ -53,9 +53,9 @@ export function Training({ training, act, back, again }) {
           <progress max=${rounds || 1} value=${round} />
         </label>
       `}
-      ${accuracy !== null && html`
+      ${Boolean(scores) && html`
         <p>
-          Test accuracy: <strong>${percent(accuracy)}</strong> on the owners’ held-out data (${source}).
+          On the owners’ held-out data: <strong>${scores}</strong> (${source}).
         </p>
       `}
       <ul class="owners-say">

@@ -8,6 +8,7 @@ import secrets
 from collections.abc import Callable, Sequence
 from datetime import UTC, datetime
 from functools import cached_property
+from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
 
@@ -18,7 +19,7 @@ from p2pfl.budget.log import ReleaseLogEntry, open_release_log
 from p2pfl.budget.source import ReleaseSource
 from p2pfl.grid.policy.checks import ApprovedRunState, LoopSettings, TrainedRound, check_approval, first_check_failure
 from p2pfl.grid.policy.decision import RequestTerms
-from p2pfl.grid.policy.disclosure import noisy_accuracy
+from p2pfl.grid.policy.disclosure import NOISE, noise_level, noisy_class_scores, noisy_regression_scores
 from p2pfl.grid.policy.proposal import Proposal
 from p2pfl.grid.policy.quantization import quantization_step, quantize
 from p2pfl.grid.policy.queue import RequestQueue
@@ -30,6 +31,9 @@ from p2pfl.privacy.release_chain import release_spends, releases_visible_to
 from p2pfl.privacy.secure_random import KEY_BYTES, SecureGenerator
 from p2pfl.types import PeerId
 from p2pfl.vectors.layout import Vector, vector_digest
+
+if TYPE_CHECKING:
+    import torch
 
 _AUDIENCE_DESCRIPTIONS = {"owners": "the participating owners", "proposer": "the participating owners and the proposer"}
 
@@ -105,23 +109,34 @@ class ApprovedRun(ReleasePolicy):
         gate = self._open_results_gate(None if recipient == self._proposer else provenance)
         gate.release_model("model", {recipient: ""}, round=round)
 
-    def disclose_accuracy(self, round: int, accuracy: float | None, samples: int) -> dict[str, float]:
-        """Add noise to the test accuracy, log its release to the proposer, and return it as a metrics dict.
+    def disclose_scores(
+        self, round: int, outputs: "torch.Tensor", targets: "torch.Tensor", unit: float = 1.0
+    ) -> dict[str, float]:
+        """Return noisy scores of a model's outputs for the test samples, and log their release to the proposer.
 
-        Call this only once per run, because each call reveals more.
+        The result is empty if the policy withholds them. Call this only once per run, because each call reveals more.
 
         Args:
-            samples: The number of test samples.
+            unit: For a regression, the size of 1 in the standardized targets.
 
         Raises:
             UsageError: If the release log cannot be written.
         """
-        draws = self._secret_rng.uniform(2).tolist()
-        noisy = noisy_accuracy(accuracy, samples, self._request.policy.metrics, draws.pop)
-        if noisy is None:
+        samples = len(targets)
+        if not 0 < self._request.policy.metrics <= samples:
+            return {}
+
+        def draw() -> float:
+            return float(self._secret_rng.uniform(1)[0])
+
+        if not targets.is_floating_point():
+            scores = noisy_class_scores(outputs, targets, draw) | {NOISE: noise_level(samples)}
+        elif outputs.numel() == targets.numel():
+            scores = noisy_regression_scores(outputs, targets, unit, draw) | {NOISE: noise_level(samples, unit)}
+        else:  # only the proposal's own loss knows what these outputs mean
             return {}
         self._open_results_gate().release("accuracy", {self._proposer: ""}, round=round, samples=samples)
-        return {"accuracy": noisy}
+        return scores
 
     def _open_results_gate(self, provenance: Provenance | None = None) -> ReleaseGate:
         """Open a release gate for the run's results, which may be requested days after training has ended."""

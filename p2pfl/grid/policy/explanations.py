@@ -237,8 +237,8 @@ def _explain_protection(policy: DatasetPolicy) -> Iterator[str]:
     )
     if policy.metrics:
         yield (
-            "The test accuracy is reported with added noise and rounded to two digits, provided that it was measured "
-            f"on at least {policy.metrics} rows."
+            "The test accuracy or error is reported with added noise, beside that of a constant prediction, provided "
+            f"that it was measured on at least {policy.metrics} rows."
         )
     else:
-        yield "The test accuracy is not reported."
+        yield "No test score is reported."

@@ -53,7 +53,7 @@ class DatasetPolicy(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fi
             models. Statistics always use secure sums over at least 3 owners.
         model: The recipients of the trained model: the participating owners ("owners"), also the proposer ("proposer"),
             or all members ("members").
-        metrics: The minimum number of test samples required to disclose the accuracy, or 0 to never disclose it.
+        metrics: The minimum number of test samples required to disclose scores, or 0 to never disclose them.
         days: The number of days for which an approval is valid.
         expires: The first day on which nothing is released anymore, or None for no expiry.
     """

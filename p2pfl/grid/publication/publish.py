@@ -32,6 +32,7 @@ from p2pfl.grid.policy.proposal import Proposal
 from p2pfl.grid.policy.queue import RequestQueue, TrainingRequest
 from p2pfl.grid.training.participation import model_contributors
 from p2pfl.grid.training.run_records import OwnerReply, find_run, read_run_records
+from p2pfl.grid.training.scores import pool_scores
 from p2pfl.grid.training.status import build_proposal_status
 from p2pfl.grid.training.training_records import read_training, read_trainings, trained_model_file
 from p2pfl.learning.models.graph_files import join_weights, load_model, read_graph, write_model
@@ -161,8 +162,9 @@ def _load_from_run(id: str) -> _TrainedModel:
         if reason := provenance_refusal_reason(source, Ledger()):
             raise UsageError(reason)
         status = build_proposal_status(request, training, request.received)
+        scores = {name: score.mean for name, score in pool_scores([status.metrics]).items()}
         trained = _assemble_joint_model(
-            request.proposal, [status], status.metrics, file, queue.weights_path(request.id), request.id
+            request.proposal, [status], scores, file, queue.weights_path(request.id), request.id
         )
         return replace(trained, owners=1) if training.never_averaged else trained
     try:

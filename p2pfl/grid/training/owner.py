@@ -10,7 +10,7 @@ import msgspec
 from p2pfl.command_lines import command_line
 from p2pfl.errors import Denied, NetworkError, UsageError
 from p2pfl.events import Finished, Listening, RoundFinished, RunEvent, Started, Warned
-from p2pfl.grid.catalog.published_datasets import CatalogWatcher
+from p2pfl.grid.catalog.published_datasets import CatalogWatcher, read_published_datasets
 from p2pfl.grid.child.jobs import CheckProposalJob, JobFailed, ReleaseModelJob, StatusReply, TrainJob
 from p2pfl.grid.child.process import run_job, start_job
 from p2pfl.grid.child.rendezvous import Rendezvous
@@ -22,6 +22,7 @@ from p2pfl.grid.policy.review import check_limits
 from p2pfl.grid.questions.owner import register_query_handlers
 from p2pfl.grid.training.status import build_proposal_status
 from p2pfl.grid.training.training_records import (
+    DATASET_REMOVED,
     ENDED_BEFORE_JOINING,
     FINISHED_ELSEWHERE,
     TrainingRecord,
@@ -147,6 +148,8 @@ class _TrainingService:
         if request is None or request.proposer != peer:  # other peers must not learn that the request exists
             raise Denied("unknown request", "this owner never received your proposal, or it was withdrawn")
         proposal_status = build_proposal_status(request, read_training(id), datetime.now(UTC))
+        if proposal_status.state in ("waiting", "approved") and request.dataset not in read_published_datasets():
+            return msgspec.structs.replace(proposal_status, state="failed", why=DATASET_REMOVED, question="")
         if id in self._failed and proposal_status.state in ("approved", "running"):
             return msgspec.structs.replace(proposal_status, state="failed", why=explain_reason(self._failed[id]))
         return proposal_status

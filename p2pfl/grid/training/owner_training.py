@@ -5,8 +5,11 @@ from collections.abc import Callable
 from threading import Event as Flag
 
 import msgspec
+import torch
 from safetensors.torch import load
 
+from p2pfl.data.examples import Examples
+from p2pfl.data.tables.declarations.specification import decode_table_preprocessing
 from p2pfl.errors import FolderInUse, P2pflError, RecipeError, TopologyError
 from p2pfl.events import Finished, Listening, RoundFinished, RunEvent, Started
 from p2pfl.graphs import named
@@ -93,15 +96,25 @@ async def run_approved_training(job: TrainJob, emit: Callable[[RunEvent], None],
     if result.round >= progress.training.rounds:
         if scores := result.outcome.scores:  # there are none if a resumed run had no round left
             progress.update(metrics=progress.training.metrics | {name: each.mean for name, each in scores.items()})
-        accuracy = progress.training.metrics.get("accuracy")
-        progress.update(told=approved.disclose_accuracy(result.round - 1, accuracy, len(data.test)))
-        progress.finish("done", result.not_saved)
         recipe = build_network_recipe(request.proposal.recipe)
+        if result.model is not None and len(data.test):
+            outputs = _test_outputs(result.model, data.test, recipe.batch_size)
+            unit = decode_table_preprocessing(data.preparation).target_std if published.schema.columns else 1.0
+            progress.update(told=approved.disclose_scores(result.round - 1, outputs, data.test.targets, unit))
+        progress.finish("done", result.not_saved)
         nice(_LOW_PRIORITY)  # no other owner waits for the local-only baseline
         baseline_metrics = await asyncio.to_thread(_train_local_baseline, checked, recipe, stopped)
         progress.update(alone=baseline_metrics)
     elif not stopped.is_set():
         progress.finish("failed", approved.last_refusal or "the training ended before all rounds were finished")
+
+
+def _test_outputs(model: torch.nn.Module, samples: Examples, batch_size: int) -> torch.Tensor:
+    """Return a model's outputs. The memory use of its graph was checked for this batch size."""
+    parameter = next(model.eval().parameters())
+    with torch.no_grad():
+        batches = torch.split(torch.arange(len(samples)), batch_size)
+        return torch.cat([model(samples.batch(batch)[0].to(parameter)).cpu() for batch in batches])
 
 
 def check_recipe_approved(recipe: NetworkRecipe, request: TrainingRequest) -> NetworkRecipe:

@@ -3,7 +3,7 @@
 from collections.abc import Collection
 
 from p2pfl.grid.training.run_records import TRAINED_STATES, OwnerReply, RunRecord
-from p2pfl.grid.training.training_records import ENDED_BEFORE_DECISION
+from p2pfl.grid.training.training_records import DATASET_REMOVED, ENDED_BEFORE_DECISION
 from p2pfl.types import PeerId
 
 _MAX_LAG_ROUNDS = 2  # maximum number of rounds that an owner may lag behind and still count as finished
@@ -99,8 +99,8 @@ def incomplete_report(run: RunRecord) -> str:
 
 
 def describe_accuracy_source(run: RunRecord) -> str:
-    """Describe how many owners the reported accuracy is based on, or return "" if no accuracy was reported."""
-    count = run.metric_owners.get("accuracy", 0)
+    """Describe how many owners the reported score is based on, or return "" if none was reported."""
+    count = run.metric_owners.get(run.outcome.metric or "", 0)
     if not count:
         return ""
     separate = ", each measured on its own model" if count > 1 and run.state == "incomplete" else ""
@@ -148,6 +148,8 @@ def _describe_absence(reply: OwnerReply, *, has_ended: bool) -> str:
             return f"{name} denied the proposal"
         case "failed" if status.why == ENDED_BEFORE_DECISION:
             return f"{name} did not decide in time"
+        case "failed" if status.why == DATASET_REMOVED:
+            return f"{name} has removed the dataset"
         case "failed":
             return f"{name} did not take part in the training"
         case "waiting":

@@ -22,13 +22,14 @@ from p2pfl.grid.policy.owner_errors import OwnersRefused
 from p2pfl.grid.policy.proposal import Proposal
 from p2pfl.grid.training.common_schema import explain_refusal
 from p2pfl.grid.training.contributions import Contributions
+from p2pfl.grid.training.scores import pool_scores
 from p2pfl.grid.training.training_records import ENDED_BEFORE_DECISION, ENDED_BEFORE_JOINING, display_reason
 from p2pfl.printable import format_names
 from p2pfl.storage.files import atomic_files
 from p2pfl.storage.files.home import PRIVATE_FILE_MODE, explain_write_errors, home
 from p2pfl.storage.files.json_file import JsonFile, read_json_files
 from p2pfl.telemetry.run_folder.endings import End
-from p2pfl.telemetry.run_folder.outcome import Outcome, Participant, SavedModel, choose_metric, combine_scores
+from p2pfl.telemetry.run_folder.outcome import Outcome, Participant, SavedModel, choose_metric
 from p2pfl.types import PeerId
 
 State: TypeAlias = Literal["waiting", "denied", "approved", "running", "done", "incomplete", "failed"]
@@ -174,7 +175,7 @@ class RunRecord(msgspec.Struct, frozen=True, kw_only=True):
         statuses = {self.names[answer.owner]: answer.standing for answer in self.answers}
         rounds = max((status.round for status in statuses.values()), default=0)
         planned = max((status.rounds for status in statuses.values()), default=0)
-        scores = combine_scores(status.metrics for status in statuses.values())
+        scores = pool_scores([status.metrics for status in statuses.values()])
         has_model = any(status.state == "done" or status.metrics for status in statuses.values())
         end = _ENDS.get(self.state, "unfinished")
         return Outcome(
@@ -190,7 +191,7 @@ class RunRecord(msgspec.Struct, frozen=True, kw_only=True):
     @property
     def metric_owners(self) -> dict[str, int]:
         """The number of owners that each value in `metrics` is averaged over."""
-        return dict(Counter(name for answer in self.answers for name in answer.standing.metrics))
+        return dict(Counter(name for answer in self.answers for name in pool_scores([answer.standing.metrics])))
 
     @property
     def model_owner(self) -> PeerId | None:
@@ -229,11 +230,16 @@ def read_run_records() -> list[RunRecord]:
     return read_json_files(paths, RunRecord)
 
 
-def find_run(text: str) -> RunRecord:
-    """Return the proposed run with the given ID, unique ID prefix or name, or raise `UsageError`."""
+def matching_runs(text: str) -> list[RunRecord]:
+    """Return the newest proposed run with the given ID or name, or else those whose ID starts with the text."""
     records = read_run_records()
     exact = [run for run in records if text in (run.id, run.proposal.name)]
-    matches = exact[:1] or [run for run in records if len(text) >= 4 and run.id.startswith(text.lower())]
+    return exact[:1] or [run for run in records if len(text) >= 4 and run.id.startswith(text.lower())]
+
+
+def find_run(text: str) -> RunRecord:
+    """Return the proposed run with the given ID, unique ID prefix or name, or raise `UsageError`."""
+    matches = matching_runs(text)
     if len(matches) == 1:
         return matches[0]
     if matches:

@@ -1,0 +1,59 @@
+"""Combines the scores that the owners disclose, and describes them beside the trivial baseline."""
+
+import math
+from collections.abc import Mapping, Sequence
+
+from p2pfl.grid.policy.disclosure import NOISE, SECOND_CLASS, SECOND_CLASS_FOUND
+from p2pfl.printable import format_digits, format_percent
+from p2pfl.telemetry.run_folder.outcome import Score, combine_scores
+
+_STANDARD_ERRORS = 2.0  # in a margin
+_MAX_RECALL_MARGIN = 0.5  # a less certain share says nothing
+
+
+def pool_scores(disclosed: Sequence[Mapping[str, float]]) -> dict[str, Score]:
+    """Return the mean of each score over the owners. The shares of two classes become the usual scores."""
+    scores = combine_scores(disclosed)
+    for name in (SECOND_CLASS, SECOND_CLASS_FOUND):
+        scores.pop(name, None)
+    if levels := [own[NOISE] for own in disclosed if NOISE in own]:
+        scores[NOISE] = Score(math.hypot(*levels) / len(levels))  # of the mean over the owners
+    needed = ("accuracy", SECOND_CLASS, SECOND_CLASS_FOUND)
+    shares = combine_scores(own for own in disclosed if own.keys() >= {*needed})  # earlier releases send no shares
+    if not shares.keys() >= {*needed}:
+        return scores
+    accuracy, second, found = (shares[name].mean for name in needed)
+    derived = {"trivial_accuracy": max(second, 1 - second)}
+    if 0 < second < 1:
+        first_recall, second_recall = _clip((accuracy - found) / (1 - second)), _clip(found / second)
+        derived["balanced_accuracy"] = (first_recall + second_recall) / 2
+        derived["rare_class_recall"] = second_recall if second < 0.5 else first_recall
+    return scores | {name: Score(round(_clip(value), 3)) for name, value in derived.items()}
+
+
+def describe_scores(scores: Mapping[str, float]) -> str:
+    """Describe pooled scores beside those of the best constant prediction, or return "" if there are none."""
+    margin = _STANDARD_ERRORS * scores.get(NOISE, 0.0)
+    if "mae" in scores:
+        error, trivial, noise = (
+            format_digits(each, 3) for each in (scores["mae"], scores.get("trivial_mae", 0), margin)
+        )
+        return f"mean absolute error {error}, against {trivial} for always predicting the median (noise ± {noise})"
+    if "accuracy" not in scores:
+        return ""
+    text = f"accuracy {format_percent(scores['accuracy'])}"
+    if "trivial_accuracy" not in scores:
+        return text
+    trivial = format_percent(scores["trivial_accuracy"])
+    sums = 2 if "balanced_accuracy" in scores else 1  # with two classes, an accuracy adds two noisy shares
+    text += f", against {trivial} for always predicting the most frequent class"
+    text += f" (noise ± {format_percent(math.sqrt(sums) * margin)})"
+    rare_share = 1 - scores["trivial_accuracy"]
+    if "rare_class_recall" in scores and margin < _MAX_RECALL_MARGIN * rare_share:
+        recall = f"{100 * scores['rare_class_recall']:.0f} ± {100 * margin / rare_share:.0f} %"
+        text += f"; finds {recall} of the rarer class"
+    return text
+
+
+def _clip(value: float) -> float:
+    return min(1.0, max(0.0, value))
