@@ -64,11 +64,13 @@ def is_image_shape(shape: Sequence[int]) -> bool:
 
 
 def unbiased_clip(data: DataProfile) -> float:
-    """Return a clipping norm that keeps the predicted risk of a table's rare class right, or 0 for other data."""
-    if data.kind != "table" or data.outputs == 1:
+    """Return a clipping norm that keeps a table's rare risks and skewed totals right, or 0 for other data."""
+    if data.kind != "table":
         return 0.0
-    # The gradient of a misclassified row has a norm of about the root of twice its number of columns.
     columns = data.columns or data.input_shape[0]
+    if data.outputs == 1:  # the gradient of a row whose error is three standard deviations
+        return float(round(6 * sqrt(1 + columns)))
+    # The gradient of a misclassified row has a norm of about the root of twice its number of columns.
     return float(max(5, round(1.55 * sqrt(1 + columns))))
 
 
@@ -76,10 +78,11 @@ def _for_tables(data: DataProfile, is_private: bool) -> dict[str, Setting]:
     is_regression = data.outputs == 1
     if is_private:
         private: dict[str, Setting] = {"model": "logistic", "lr": 0.3 if is_regression else 1.0, "batch_size": 128}
-        if is_regression or not data.is_current:
+        if not data.is_current:
             return private
         clip = unbiased_clip(data)
-        return private | {"lr": float(f"{7.5 / clip**2:.2g}"), "clip": clip}
+        lr = min(0.05, 50 / clip**2) if is_regression else 7.5 / clip**2
+        return private | {"lr": float(f"{lr:.2g}"), "clip": clip}
     lr = 0.004 if is_regression else 0.01
     if data.is_current:  # Adam moves every weight by about the same amount, so the outputs move more in a wide table
         lr = float(f"{lr * min(1, max(0.02, _NARROW_TABLE / data.input_shape[0])):.1g}")

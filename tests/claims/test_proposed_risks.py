@@ -1,6 +1,7 @@
-"""Checks that a private proposal of `auto` predicts the right mean risk, with the owners' own training loop."""
+"""Checks that a private proposal of `auto` predicts the right mean, with the owners' own training loop."""
 
 import numpy as np
+import pandas as pd
 import pytest
 import torch
 from safetensors.torch import load
@@ -77,3 +78,24 @@ def test_observed_rate_matches_mean_predicted_risk(sizes, rate, tmp_path):
     print(f"claim: observed/expected {np.mean(ratios):.2f} {np.round(ratios, 2)}, AUC {np.mean(aucs):.3f}")
     assert 0.8 <= np.mean(ratios) <= 1.25
     assert np.mean(aucs) > 0.6  # a constant risk would have the right mean too
+
+
+def publish_costs(path, rows, seed):
+    rng = np.random.default_rng(seed)
+    age, smokes = rng.integers(18, 90, rows), rng.random(rows) < 0.2
+    cost = np.exp(6 + 0.025 * age + 0.9 * smokes + rng.normal(0, 1.1, rows)).clip(max=60_000).round()
+    pd.DataFrame({"age": age, "smokes": np.where(smokes, "yes", "no"), "cost": cost}).to_csv(path, index=False)
+    columns = {"age": (18, 90), "smokes": ("no", "yes"), "cost": (0, 60_000)}
+    return infer_schema(make_dataset_source(str(path), target="cost", task="regression", columns=columns))[1:]
+
+
+@pytest.mark.exhaustive
+def test_predicted_total_of_skewed_costs_matches_the_true_total(tmp_path):
+    schema, new = publish_costs(tmp_path / "new.csv", 10000, seed=99)
+    inputs, costs = new.train.batch(torch.arange(len(new.train)))
+    datasets = [publish_costs(tmp_path / f"{rows}.csv", rows, rows)[1] for rows in (4000, 2000, 1000)]
+    predicted = train_proposal(schema, datasets, seed=0)(inputs).detach()
+    ratio = float((predicted + 2).sum() / (costs + 2).sum())  # the declared range starts at -2
+    print(f"claim: predicted/true total {ratio:.2f}")
+    assert 0.85 <= ratio <= 1.15
+    assert (predicted - costs).square().mean() < costs.var()

@@ -80,10 +80,11 @@ def test_many_owners_get_a_topology_of_the_first_release():
     assert choose(TABLE, *["research"] * 13)[2]["topology"] == "random-regular:k=8"
 
 
-def test_larger_clip_is_recommended_only_for_clipped_classes_of_a_table():
+def test_larger_clip_is_recommended_only_for_a_clipped_table():
     assert clip_to_recommend(TABLE, {"epsilon": 4.0}) == 5
     assert clip_to_recommend(WIDE_TABLE, {"epsilon": 4.0, "clip": 5.0}) == 9
     assert clip_to_recommend(TABLE, choose(TABLE, "train-clip")[2]) == 5
     assert not clip_to_recommend(WIDE_TABLE, choose(WIDE_TABLE, "research")[2])
-    assert not clip_to_recommend(REGRESSION, {})
+    assert clip_to_recommend(REGRESSION, {}) == 8
+    assert not clip_to_recommend(REGRESSION, choose(REGRESSION, "research")[2])
     assert not clip_to_recommend(IMAGES, {})

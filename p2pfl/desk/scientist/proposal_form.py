@@ -9,11 +9,11 @@ from p2pfl.desk.scientist.datasets import DatasetGroup, policy_permissions
 from p2pfl.errors import UsageError
 from p2pfl.grid.catalog.schemas import Schema
 from p2pfl.grid.training.auto_proposal import (
-    BIASED_RISKS,
     DEFAULT_EPSILON,
     DEFAULT_ROUNDS,
     choose_for_proposal,
     clip_to_recommend,
+    clipping_bias,
 )
 from p2pfl.limits import MIN_OWNERS
 from p2pfl.printable import format_names, pluralize
@@ -162,10 +162,10 @@ def preview_for_owners(form: ProposalForm, schema: Schema, proposer: str) -> lis
 
 
 def warning_for_scientist(form: ProposalForm, schema: Schema) -> str:
-    """Return a warning if the proposed model will predict biased risks, or else ""."""
+    """Return a warning if the proposed model will make biased predictions, or else ""."""
     if not clip_to_recommend(schema, _model_and_settings(form, schema)[1]):
         return ""
-    return f"{BIASED_RISKS}. If you need the probabilities, select “{_AUTO_MODEL.title}” and a privacy budget."
+    return f"{clipping_bias(schema)}. To avoid that, select “{_AUTO_MODEL.title}” and a privacy budget."
 
 
 def _model_and_settings(form: ProposalForm, schema: Schema) -> tuple[str, Mapping[str, Setting]]:

@@ -34,7 +34,7 @@ from p2pfl.grid.catalog.cards import DatasetCard
 from p2pfl.grid.catalog.comparison import DIFFERENCE_FIXES, schema_differences
 from p2pfl.grid.catalog.schemas import Schema
 from p2pfl.grid.policy.owner_errors import OwnersError
-from p2pfl.grid.training.auto_proposal import BIASED_RISKS
+from p2pfl.grid.training.auto_proposal import clipping_bias
 from p2pfl.grid.training.common_schema import compatible_schema
 from p2pfl.printable import printable
 from p2pfl.runtime.poller import Poller
@@ -230,10 +230,10 @@ class ScientistTab:
         """Send a training proposal, and return the run's "id" once the owners' nodes have checked the proposal."""
         from p2pfl.grid.training.table_preprocessing import MissingRanges
 
-        form, cards, _ = self._parse_form(payload)
+        form, cards, schema = self._parse_form(payload)
         session = self._session()
         try:
-            with suppress_warnings(BIASED_RISKS):  # the preview has shown it
+            with suppress_warnings(clipping_bias(schema)):  # the preview has shown it
                 run = session.propose(
                     form.model,
                     data=self._to_search_result(cards),

@@ -13,7 +13,8 @@ from p2pfl.types import AUTO, Setting
 
 DEFAULT_ROUNDS = 20  # every preset allows several such runs
 DEFAULT_EPSILON = 4.0
-BIASED_RISKS = "If a class is rare, the model will underestimate its risk, often by half or more"
+_BIASED_RISKS = "If a class is rare, the model will underestimate its risk, often by half or more"
+_BIASED_TOTALS = "If the target is skewed, as costs are, the model will underestimate it, often by a third or more"
 
 
 def choose_for_proposal(
@@ -36,10 +37,15 @@ def choose_for_proposal(
     return model, optimizer or chosen_optimizer, chosen
 
 
-def clip_to_recommend(schema: Schema, settings: Mapping[str, Setting]) -> float:
-    """Return the clipping norm that a table needs if the proposed one leads to `BIASED_RISKS`, or else 0.
+def clipping_bias(schema: Schema) -> str:
+    """Return a sentence, without its period, about the effect of a small clipping norm on a table's predictions."""
+    return _BIASED_RISKS if schema.labels else _BIASED_TOTALS
 
-    The class frequencies are private, so the result depends only on the schema.
+
+def clip_to_recommend(schema: Schema, settings: Mapping[str, Setting]) -> float:
+    """Return the clipping norm that a table needs if the proposed one leads to `clipping_bias`, or else 0.
+
+    The distribution of the target is private, so the result depends only on the schema.
     """
     needed = unbiased_clip(_profile(schema)) if schema.columns else 0.0
     return needed if float(settings.get("clip", SETTINGS["clip"].default)) < needed else 0.0

@@ -23,7 +23,7 @@ from p2pfl.grid.catalog.schemas import Schema
 from p2pfl.grid.node.session import Session
 from p2pfl.grid.policy.proposal import SCHEMA_KEY, Proposal
 from p2pfl.grid.questions.found_datasets import FoundDatasets, search
-from p2pfl.grid.training.auto_proposal import BIASED_RISKS, DEFAULT_ROUNDS, choose_for_proposal, clip_to_recommend
+from p2pfl.grid.training.auto_proposal import DEFAULT_ROUNDS, choose_for_proposal, clip_to_recommend, clipping_bias
 from p2pfl.grid.training.common_schema import are_equivalent, compatible_schema
 from p2pfl.grid.training.initial_weights import encode_weights
 from p2pfl.grid.training.losses_and_optimizers import LOSSES, default_optimizer_and_settings, parse_optimizer_options
@@ -279,7 +279,7 @@ def propose(
         else {**run_settings, SCHEMA_KEY: msgspec.json.encode(schema).decode()},
     )
     if clip := clip_to_recommend(schema, run_settings):
-        warnings.warn(_biased_risks_warning(clip, is_private=is_private), ProposalWarning, stacklevel=4)
+        warnings.warn(_clipping_warning(schema, clip, is_private=is_private), ProposalWarning, stacklevel=4)
     run = ProposedRun(session, session.run_coroutine(lambda: ask_owners(node, proposal, weights, chosen)), model)
     if is_automatic:
         run.choices = {"model": default_name, "optimizer": optimizer, "rounds": rounds, **explicit_settings}
@@ -394,12 +394,12 @@ def _select_datasets(
     return online, entries, schema
 
 
-def _biased_risks_warning(clip: float, *, is_private: bool) -> str:
+def _clipping_warning(schema: Schema, clip: float, *, is_private: bool) -> str:
     """Return the warning about a proposal whose clipping norm is below `clip`."""
     fix = f"set clip to {clip:g}, as the model auto does"
     if not is_private:
         fix = f"use the model auto with an epsilon, or set clip to {clip:g} if the owners' policies allow that"
-    return f"{BIASED_RISKS}, because the owners clip each row's gradient. If you need the probabilities, {fix}."
+    return f"{clipping_bias(schema)}, because the owners clip each row's gradient. To avoid that, {fix}."
 
 
 def _too_few_owners_message(min_owners: int, data: str, owners: list[DatasetCard]) -> str:
