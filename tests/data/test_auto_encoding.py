@@ -141,11 +141,34 @@ def test_column_that_gives_away_the_target_is_named(load, columns):
     assert mentions(notes[0], "--ignore leak")
 
 
+def suggested_groups(data):
+    return [name for name in data.train.rows.table if f"add --group {name}" in " ".join(data.notes)]
+
+
+@pytest.mark.sampled(1)
+@pytest.mark.parametrize("has_classes", [True, False])
+@pytest.mark.parametrize(("visits", "spell"), [(5, int), (2, "K{}".format), (20, int)])
+def test_repeated_id_under_any_name_gets_a_warning_but_is_not_grouped(load, visits, spell, has_classes):
+    person = np.arange(600) // visits
+    outcome = NOISE[person] > 0 if has_classes else NOISE[person] + X / 10
+    data = load({"akte": [spell(7 * number) for number in person], "y": outcome})
+    assert suggested_groups(data) == ["akte"]
+    assert data.train.rows.groups is None
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("has_classes", [True, False])
+def test_measurements_and_unrelated_ids_get_no_warning(load, has_classes):
+    columns = {f"shop {size}": np.arange(600) // size for size in range(2, 30)} | {"area": (40 * X).round().astype(int)}
+    outcome = X + NOISE / 5
+    assert suggested_groups(load(columns | {"y": outcome > 1 if has_classes else outcome})) == []
+
+
 @pytest.mark.slow
 def test_further_id_is_named_unless_it_lies_within_the_group(load):
     rows = np.arange(600)
-    data = load({"patient": rows // 4, "stay_id": rows // 2, "family": rows // 12})
-    assert [name for name in ("stay_id", "family") if f"--group {name}" in " ".join(data.notes)] == ["family"]
+    data = load({"patient": rows // 4, "stay_id": rows // 2, "family": rows // 12, "y": NOISE[rows // 12]})
+    assert suggested_groups(data) == ["family"]
 
 
 @pytest.mark.slow

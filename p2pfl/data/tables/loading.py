@@ -77,9 +77,8 @@ def load_table(
     )
     if other_classes:
         encoding = with_other_classes(encoding, frame)
-    if not whole:
-        notes += [*repeated_id_warnings(train, test, table.noted_id)]
     if not whole and encoding.target in frame:
+        notes += repeated_id_warnings(train, test, table.noted_id, has_classes=bool(encoding.labels))
         notes += giveaway_warnings(frame.iloc[train.positions], encoding.target, has_classes=bool(encoding.labels))
     parts = []
     for rows in (train, test):

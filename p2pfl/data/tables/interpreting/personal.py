@@ -130,14 +130,12 @@ def find_group_column(frame: "pd.DataFrame", names: Iterable[str], *, repeated: 
     return next(iter(find_id_columns(frame, names, repeated=repeated)), None)
 
 
-def find_id_columns(
-    frame: "pd.DataFrame", names: Iterable[str], *, repeated: bool = True, keywords: frozenset[str] = frozenset()
-) -> list[str]:
-    """Return all candidates for `find_group_column`, best first. `keywords` are further words that name an ID."""
+def find_id_columns(frame: "pd.DataFrame", names: Iterable[str], *, repeated: bool = True) -> list[str]:
+    """Return all candidates for `find_group_column`, best first."""
     candidates = []
     for name in names:
         is_person = is_person_id(name)
-        if not (is_person or split_column_name(name) & (_ID_KEYWORDS | keywords)):
+        if not (is_person or split_column_name(name) & _ID_KEYWORDS):
             continue
         cells = frame[name].dropna()
         is_measurement = column_kind(cells) == "number" and (cells % 1 != 0).any()

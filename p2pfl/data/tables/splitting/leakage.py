@@ -1,20 +1,22 @@
 """Warns about columns that may inflate a test score: repeated identifiers, and inputs that give away the target."""
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from typing import TYPE_CHECKING, Any
 
 import numpy as np
+import numpy.typing as npt
 
 from p2pfl.data.source_rows import SourceRows
 from p2pfl.data.tables.interpreting.codes import has_code_name
-from p2pfl.data.tables.interpreting.personal import find_id_columns, has_id_word
+from p2pfl.data.tables.interpreting.personal import has_id_word, is_person_id
 from p2pfl.data.tables.parsing.notes import OptionHint
 from p2pfl.printable import shell_quote
 
 if TYPE_CHECKING:
     import pandas as pd
 
-_UNIT_KEYWORDS = frozenset(("family", "familie", "household", "haushalt", "serial", "specimen", "nr", "nummer"))
+_MIN_ROWS_PER_ID, _MAX_ROWS_PER_ID = 1.25, 30  # on average
+_MAX_VARIATION = 0.5  # see `_variation_within_values`
 _MIN_ROWS, _MAX_ROWS = 40, 2000
 _MIN_CHANCE_MISMATCHES = 15  # with fewer, sorting by one of many unrelated columns could separate the classes
 _MAX_MISMATCH = {False: 0.02, True: 0.1}  # by whether the target has classes; see `_neighbor_mismatch`
@@ -28,14 +30,21 @@ def _neighbor_mismatch(cells: "pd.Series[Any]", target: "pd.Series[Any]", has_cl
     Source: von Neumann, "Distribution of the ratio of the mean square successive difference to the variance", 1941.
     """
     codes = cells.factorize(sort=cells.dtype.kind in "iuf")[0]
-    order = np.argsort(codes, kind="stable")
+    differences = _adjacent_differences(target, np.argsort(codes, kind="stable"), has_classes)
     if has_classes:
-        classes = target.factorize()[0][order]
-        differences, chance = np.diff(classes) != 0, 1 - np.square(np.bincount(classes) / len(classes)).sum()
+        chance = 1 - np.square(target.value_counts(normalize=True)).sum()
     else:
-        ranks = target.rank().to_numpy(np.float64)[order]
-        differences, chance = np.square(np.diff(ranks)), 2 * ranks.var()
+        chance = 2 * target.rank().to_numpy(np.float64).var()
     return float(differences.mean() / chance) if chance else 1.0
+
+
+def _adjacent_differences(
+    target: "pd.Series[Any]", order: npt.NDArray[np.intp], has_classes: bool
+) -> npt.NDArray[np.float64]:
+    """Return for adjacent rows in an order whether their classes differ, or the squared difference of their ranks."""
+    if has_classes:
+        return np.asarray(np.diff(target.factorize()[0][order]) != 0, np.float64)
+    return np.square(np.diff(target.rank().to_numpy(np.float64)[order]))
 
 
 def giveaway_warnings(train: "pd.DataFrame", target: str, *, has_classes: bool) -> Iterator[str]:
@@ -50,23 +59,62 @@ def giveaway_warnings(train: "pd.DataFrame", target: str, *, has_classes: bool) 
             )
 
 
-def repeated_id_warnings(train: SourceRows, test: SourceRows, noted: str | None) -> Iterator[str]:
-    """Yield a warning for each repeated ID, other than `noted`, that is an input or is on both sides of the split."""
+def repeated_id_warnings(train: SourceRows, test: SourceRows, noted: str | None, *, has_classes: bool) -> Iterator[str]:
+    """Yield a warning for the column that behaves most like a repeated ID, and for inputs that are named like one.
+
+    Args:
+        noted: An ID column that has been reported already.
+    """
     schema, table = train.schema, train.table
     inputs = schema.names("input")
-    names = [name for name in (*inputs, *schema.names("ignored")) if name != noted and not has_code_name(name)]
-    ids = find_id_columns(table, names, keywords=_UNIT_KEYWORDS)
-    for name in names:
-        if name not in ids and not (has_id_word(name) and 2 < table[name].nunique() < table[name].count()):
-            continue
-        shared = int(table[name].iloc[test.positions].isin(table[name].iloc[train.positions].dropna()).sum())
-        exclusion = f"The model uses it as an input. To exclude it, add --ignore {shell_quote(name)}."
-        if shared and schema.detect_group and name in ids:
-            warning = (
-                f"column {name!r} is an ID, and {shared} of {len(test.positions)} test rows share their value with a "
-                f"training row. If the model is to work for new IDs, the test score may be too high. To keep the rows "
-                f"of each ID together, add --group {shell_quote(name)}."
+    names = [name for name in (*inputs, *schema.names("ignored")) if name != noted]
+    suspect = _find_repeated_id(train, test, names, has_classes) if schema.detect_group else None
+    if suspect is not None:
+        yield OptionHint(
+            f"column {suspect!r} has few rows per value, within which the target hardly varies. If these values are "
+            "IDs and the model is to work for new ones, the test score is too high. To test on new values, add "
+            f"--group {shell_quote(suspect)}."
+        )
+    for name in (name for name in inputs if name not in (noted, suspect)):
+        is_named_id = (has_id_word(name) or is_person_id(name)) and not has_code_name(name)
+        if is_named_id and 2 < table[name].nunique() < table[name].count():
+            yield OptionHint(
+                f"column {name!r} is an ID with repeated values. The model uses it as an input. To exclude it, add "
+                f"--ignore {shell_quote(name)}."
             )
-            yield OptionHint(f"{warning} {exclusion}" if name in inputs else warning)
-        elif name in inputs:
-            yield OptionHint(f"column {name!r} is an ID with repeated values. {exclusion}")
+
+
+def _find_repeated_id(train: SourceRows, test: SourceRows, names: Sequence[str], has_classes: bool) -> str | None:
+    """Return the column with few rows per value within which the target varies least, if the test rows repeat them."""
+    target = train.table[train.schema.names("target")[0]].iloc[train.positions]
+    variation = {}
+    for name in names:
+        if train.table[name].dtype.kind == "f" and (train.table[name] % 1 > 0).any():
+            continue
+        cells = train.table[name].iloc[train.positions]
+        has_few_rows = _MIN_ROWS_PER_ID <= cells.count() / max(1, cells.nunique()) <= _MAX_ROWS_PER_ID
+        if has_few_rows and test.table[name].iloc[test.positions].isin(cells.dropna()).any():
+            variation[name] = _variation_within_values(cells, target, has_classes)
+    suspects = [name for name, ratio in variation.items() if ratio < _MAX_VARIATION]
+    return min(suspects, key=variation.__getitem__, default=None)
+
+
+def _variation_within_values(cells: "pd.Series[Any]", target: "pd.Series[Any]", has_classes: bool) -> float:
+    """Return how much the targets of rows with one value differ, relative to rows with neighboring values.
+
+    The result is about 1 for a measurement, however well it predicts, and 0 for an ID. It includes a margin for chance.
+    """
+    is_filled = cells.notna().to_numpy()
+    codes = cells[is_filled].factorize(sort=cells.dtype.kind in "iuf")[0]
+    order = np.argsort(codes, kind="stable")
+    differences = _adjacent_differences(target[is_filled], order, has_classes)
+    is_same_value = np.diff(codes[order]) == 0
+    within, between = differences[is_same_value], differences[~is_same_value]
+    if not between.any():
+        return 1.0
+    rate = between.mean() if has_classes else 1.0  # of the pairs that differ
+    # The root of a count has a standard error of 0.5, so these margins are three standard errors.
+    within_margin, between_margin = (1.5 / np.sqrt(rate * len(pairs)) for pairs in (within, between))
+    if between_margin >= 1:
+        return 1.0
+    return float(((np.sqrt(within.mean() / between.mean()) + within_margin) / (1 - between_margin)) ** 2)
