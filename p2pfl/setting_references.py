@@ -16,11 +16,9 @@ import traceback
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from dataclasses import dataclass, field, replace
-from typing import Any, TypeVar, cast
+from typing import Any, cast
 
 from p2pfl.errors import P2pflError, RecipeError
-
-Function = TypeVar("Function", bound=Callable[..., Any])
 
 SWITCHES = (  # the settings in messages whose flag takes no value
     *("auto_encoding", "common_model", "fair_baselines", "hold", "if_present", "insecure", "overlap", "personalize"),
@@ -86,7 +84,7 @@ class Interface:
             error.args = tuple(self.render(part) if isinstance(part, str) else part for part in error.args)
             raise
 
-    def entry_point(self, function: Function) -> Function:
+    def entry_point[Function: Callable[..., Any]](self, function: Function) -> Function:
         """Decorate a public function, so that it renders its errors unless p2pfl itself has called it."""
 
         def boundary() -> AbstractContextManager[None]:

@@ -1,6 +1,5 @@
 """Tests for creating components from `name:option=value` specs, and for describing them from their docstrings."""
 
-import sys
 from dataclasses import dataclass
 
 import pytest
@@ -125,7 +124,6 @@ def test_did_you_mean_ignores_case_and_dashes() -> None:
     assert did_you_mean_suffix("xyz", ["age"]) == ""
 
 
-@pytest.mark.skipif(sys.version_info < (3, 14), reason="earlier Pythons evaluate annotations at once")
 def test_custom_factory_may_be_annotated_with_names_that_only_type_checkers_import() -> None:
     def pie(tin: Tin, layers: int = 2) -> Pie:  # noqa: F821
         return tin, layers

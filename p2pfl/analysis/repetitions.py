@@ -2,7 +2,7 @@
 
 import math
 from collections.abc import Collection, Hashable, Iterable
-from typing import TYPE_CHECKING, TypeVar
+from typing import TYPE_CHECKING
 
 import numpy as np
 
@@ -11,7 +11,6 @@ from p2pfl.analysis.loading.interface import Measured, repetition_of
 if TYPE_CHECKING:
     import pandas as pd
 
-_T = TypeVar("_T")
 REPETITIONS_NOTE = (
     "Repetitions of a seed are averaged first, so they count as one seed in means and tests. In a row with only one "
     "seed, ± is the standard deviation over its repetitions"
@@ -48,14 +47,14 @@ def aggregate_over_seeds(curves: Collection["pd.DataFrame"], statistic: str) -> 
     return aggregated.where(by_round.count() == has_metric.sum())[by_round.size() == len(curves)]
 
 
-def _sampling_units(runs: Collection[Measured], values: Iterable[_T]) -> list[list[_T]]:
+def _sampling_units[T](runs: Collection[Measured], values: Iterable[T]) -> list[list[T]]:
     """Group the values into observations: by seed, or one by one if there is only one seed."""
     units = list(_by_seed(runs, values).values())
     return [[value] for value in units[0]] if len(units) == 1 else units
 
 
-def _by_seed(runs: Iterable[Measured], values: Iterable[_T]) -> dict[Hashable, list[_T]]:
-    grouped: dict[Hashable, list[_T]] = {}
+def _by_seed[T](runs: Iterable[Measured], values: Iterable[T]) -> dict[Hashable, list[T]]:
+    grouped: dict[Hashable, list[T]] = {}
     for run, value in zip(runs, values, strict=True):
         grouped.setdefault(repetition_of(run), []).append(value)
     return grouped

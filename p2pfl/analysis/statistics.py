@@ -4,7 +4,7 @@ import math
 from collections.abc import Hashable, Mapping, Sequence
 from dataclasses import dataclass
 from itertools import permutations
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any
 
 import numpy as np
 import numpy.typing as npt
@@ -14,7 +14,6 @@ from p2pfl.errors import UsageError
 if TYPE_CHECKING:
     import pandas as pd
 
-_K = TypeVar("_K", bound=Hashable)
 FEW = 6  # fewest pairs for which a two-sided Wilcoxon test can give p < 0.05 (its minimum p is 2 / 2^n)
 
 
@@ -81,9 +80,9 @@ def mean_std(values: npt.ArrayLike) -> MeanStd:
     return MeanStd(float(array.mean()), float(array.std(ddof=1)) if len(array) > 1 else None, len(array))
 
 
-def paired(
-    a: "Mapping[_K, float] | pd.Series[float]",
-    b: "Mapping[_K, float] | pd.Series[float]",
+def paired[K: Hashable](
+    a: "Mapping[K, float] | pd.Series[float]",
+    b: "Mapping[K, float] | pd.Series[float]",
     folds: int = 1,
     selection_factor: float = 1.0,
 ) -> Paired:
@@ -114,7 +113,7 @@ def paired(
             "seeds."
         )
     left, right = np.array([a[seed] for seed in seeds]), np.array([b[seed] for seed in seeds])
-    if not np.isfinite([left, right]).all():
+    if not np.isfinite(np.stack([left, right])).all():
         return Paired(len(seeds), math.nan, None, None, None, None, "no test is possible with an infinite result")
     differences = left - right
     n, mean = len(seeds), float(differences.mean())

@@ -127,7 +127,7 @@ def audit(
         say("training the model for the membership inference attack …")
         membership_scores = _run_membership_inference(problem, learner, held, budget.start_attack())
     return Report(
-        tuple(map(canary_set.compare, range(canaries), inferred_targets, reconstructions)),
+        tuple(map(canary_set.compare, range(canaries), inferred_targets, reconstructions, strict=False)),
         mean=canary_set.mean,
         span=canary_set.span,
         samples=len(held),

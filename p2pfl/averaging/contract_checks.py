@@ -56,7 +56,7 @@ def _check_rounds(algorithm: Algorithm) -> bool:
     halves = [
         _run_round(algorithm, before[:, part], trained[:, part]) for part in (slice(midpoint), slice(midpoint, None))
     ]
-    return all(map(_is_close, batched, per_peer)) and all(
+    return all(map(_is_close, batched, per_peer, strict=False)) and all(
         _is_close(expected, torch.cat(parts, 1) if expected.shape[1] == _SIZE else parts[0])
         for expected, *parts in zip(batched, *halves, strict=True)
     )

@@ -24,7 +24,7 @@ from p2pfl.privacy.accounting import Spend, compute_epsilon
 from p2pfl.privacy.release_chain import Release, release_spends
 from p2pfl.storage.files.home import explain_write_errors, home, lock_folder, make_private_folder
 from p2pfl.storage.files.json_file import JsonFile
-from p2pfl.storage.files.signed_log import OFFSET_FILE, E, LogOffset, SignedLog, readable_entries
+from p2pfl.storage.files.signed_log import OFFSET_FILE, HashedEntry, LogOffset, SignedLog, readable_entries
 
 _LOG_NAME = "releases"
 _FILES = (f"{_LOG_NAME}.jsonl", "key", OFFSET_FILE, SHOWN)  # files that are replaced together
@@ -78,7 +78,7 @@ def _count_entries(folder: Path) -> int:
     return offset.count + (len(path.read_bytes().splitlines()) if path.exists() else 0)
 
 
-def rebuild_log(folder: Path, entry_type: type[E]) -> None:
+def rebuild_log[E: HashedEntry](folder: Path, entry_type: type[E]) -> None:
     """Rebuild a damaged signed log from its readable entries. Raises UsageError if the files cannot be replaced."""
 
     def make(new_folder: Path) -> None:

@@ -138,7 +138,7 @@ def _hash_path(path: Path, hashes: CellHasher) -> HashedRows | None:
         from p2pfl.data.sources.load import load_data
 
         data = load_data(path)
-    except (OSError, ValueError, DataError):  # pandas errors are subclasses of ValueError
+    except OSError, ValueError, DataError:  # pandas errors are subclasses of ValueError
         return None
     return _hash_samples((data.train, data.test), hashes)
 

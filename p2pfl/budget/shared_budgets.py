@@ -36,7 +36,7 @@ def _is_data_path(name: str) -> bool:
     try:
         path = Path(name).expanduser()
         return path.exists() and not (path / RECIPE_FILE).exists()
-    except (OSError, RuntimeError):  # the name is too long, or ~user names an unknown user
+    except OSError, RuntimeError:  # the name is too long, or ~user names an unknown user
         return False
 
 

@@ -169,7 +169,7 @@ class Examples(Dataset[tuple[torch.Tensor, torch.Tensor]]):
         batches_per_copy = max(1, _GATHERED_BYTES // (batch_size * max(1, self.inputs[:1].nbytes)))
         for indices in torch.split(order, batches_per_copy * batch_size):
             inputs, targets = (torch.split(values, batch_size) for values in self.batch(indices))
-            yield from map(Batch, inputs, targets, map(len, targets))
+            yield from map(Batch, inputs, targets, map(len, targets), strict=False)
 
     def fingerprint(self) -> str:
         """Return a platform-independent hash (32 hex digits) of the shapes, dtypes and values of the samples."""

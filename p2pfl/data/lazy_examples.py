@@ -189,7 +189,10 @@ class LazyExamples(Examples):
         if self._keeps_workers:
             positions = [self.indices[indices].tolist() for indices in index_batches]
             return map(
-                self._replace_targets, self._load_persistently(self.samples, positions, generator), index_batches
+                self._replace_targets,
+                self._load_persistently(self.samples, positions, generator),
+                index_batches,
+                strict=False,
             )
         return self._load(index_batches, generator, self._read, batch_size=None)
 

@@ -136,7 +136,7 @@ def _forward_parameters(model: nn.Module) -> list[inspect.Parameter]:
     """Return the parameters of the model's `forward` method, or of its base model if it is a forwarding adapter."""
     try:
         parameters = list(read_signature(model.forward).parameters.values())
-    except (TypeError, ValueError):  # a compiled function has no inspectable signature
+    except TypeError, ValueError:  # a compiled function has no inspectable signature
         return []
     get_base_model = getattr(model, "get_base_model", None)
     has_names = any(p.kind not in (p.VAR_POSITIONAL, p.VAR_KEYWORD) for p in parameters)

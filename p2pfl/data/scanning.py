@@ -160,7 +160,7 @@ def _try_array(value: Any) -> npt.NDArray[Any] | None:
         return _try_concatenate([item if item is None else item[None] for item in items])
     try:
         array = _to_array(value)
-    except (ValueError, TypeError, RuntimeError):
+    except ValueError, TypeError, RuntimeError:
         return None
     return None if array.dtype == object or hasattr(value, "keys") else array
 

@@ -97,7 +97,7 @@ def parse_packet(data: bytes) -> list[tuple[str, str, int | None]]:
     try:
         incoming = DNSIncoming(data)
         answers = incoming.answers() if incoming.valid else []
-    except (zeroconf.Error, ValueError, IndexError, struct.error, RecursionError):
+    except zeroconf.Error, ValueError, IndexError, struct.error, RecursionError:
         return []
     entries: list[tuple[str, str, int | None]] = []
     for record in answers:

@@ -141,5 +141,5 @@ def check_membership_limit(num_interfaces: int, limit: int | None) -> list[Findi
 def _read_membership_limit() -> int | None:
     try:
         return int(_MAX_MEMBERSHIPS_PATH.read_text())
-    except (OSError, ValueError):  # the file only exists on Linux
+    except OSError, ValueError:  # the file only exists on Linux
         return None

@@ -10,7 +10,7 @@ from collections.abc import Callable, Iterator, Mapping
 from dataclasses import replace
 from difflib import get_close_matches
 from functools import partial
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any
 
 from p2pfl.command_lines import command_line
 from p2pfl.errors import RecipeError, TopologyError
@@ -21,8 +21,6 @@ from p2pfl.graphs.topology import Topology, check_node_limit
 from p2pfl.old_names import renamed_getattr
 from p2pfl.specs import convert_options, create_from_spec, parse, parse_name, plugins, spec_has_name
 from p2pfl.specs.calling import seeded
-
-_TopologyOrSchedule = TypeVar("_TopologyOrSchedule", Topology, Schedule)
 
 _BUILDERS: Mapping[str, Callable[..., Topology | Schedule]] = {
     "ring": builders.ring,
@@ -277,7 +275,9 @@ def describe(name: str) -> str:
     return f"{summary} Options: {option_text}." if option_text else summary
 
 
-def check_node_count(topology: _TopologyOrSchedule, nodes: int) -> _TopologyOrSchedule:
+def check_node_count[TopologyOrSchedule: (Topology, Schedule)](
+    topology: TopologyOrSchedule, nodes: int
+) -> TopologyOrSchedule:
     """Return the topology or schedule unchanged, or raise `TopologyError` if it does not have `nodes` nodes."""
     if topology.nodes != nodes:
         raise TopologyError(

@@ -3,7 +3,7 @@
 from collections.abc import Callable
 from dataclasses import dataclass, field, replace
 from functools import lru_cache
-from typing import TYPE_CHECKING, ParamSpec, TypeVar
+from typing import TYPE_CHECKING
 
 import numpy as np
 
@@ -22,11 +22,8 @@ _MIN_PREVIOUS_DEVIATION = (
 )
 _MAX_MATRIX_POWER = 64  # a static directed topology that is not exact after this many rounds is assumed never to be
 
-_Params = ParamSpec("_Params")
-_Result = TypeVar("_Result")
 
-
-def cache_schedules(make: Callable[_Params, "Schedule"]) -> Callable[[int], Callable[_Params, "Schedule"]]:
+def cache_schedules[**Params](make: Callable[Params, "Schedule"]) -> Callable[[int], Callable[Params, "Schedule"]]:
     """Wrap a schedule-building function in an LRU cache that stores 16 results, or only one for large networks.
 
     Returns a function that takes the number of nodes and returns the cached function to call.
@@ -142,7 +139,7 @@ class Schedule:
     settled = with_exact_consensus_rounds  # name in release 0.1.0
 
 
-def cache_per_topology(schedule: Schedule, make: Callable[[Topology], _Result]) -> Callable[[int], _Result]:
+def cache_per_topology[Result](schedule: Schedule, make: Callable[[Topology], Result]) -> Callable[[int], Result]:
     """Return a function that maps a round index to the cached result of `make` for that round's topology.
 
     All results are cached for a periodic schedule. Otherwise, only the latest result is cached.

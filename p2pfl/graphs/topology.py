@@ -6,7 +6,7 @@ from dataclasses import dataclass
 from functools import cached_property
 from numbers import Integral
 from operator import index
-from typing import TYPE_CHECKING, Any, Self, TypeAlias, TypeVar
+from typing import TYPE_CHECKING, Any, Self, TypeAlias
 
 import numpy as np
 import numpy.typing as npt
@@ -23,7 +23,6 @@ SUM_TOLERANCE = 1e-9  # tolerance for the row sums, column sums and symmetry of 
 
 Ints: TypeAlias = npt.NDArray[np.int64]
 Floats: TypeAlias = npt.NDArray[np.float64]
-_Array = TypeVar("_Array", Ints, Floats)
 
 
 def check_node_limit(nodes: int) -> None:
@@ -491,7 +490,7 @@ class Topology:
     weights_on = incoming_weights  # name in release 0.1.0
 
 
-def _make_read_only(array: _Array) -> _Array:
+def _make_read_only[Array: (Ints, Floats)](array: Array) -> Array:
     array.setflags(write=False)
     return array
 

@@ -12,12 +12,10 @@ import math
 import re
 import secrets
 from dataclasses import dataclass, field
-from typing import cast
 
 from cryptography.hazmat.primitives.serialization import Encoding
 
 from p2pfl.errors import ProtocolError
-from p2pfl.network.http.connection_loss import abort
 from p2pfl.network.http.tls import TlsCredentials, create_peer_certificate
 from p2pfl.trust.identity import SECRET_BYTES, Identity
 from p2pfl.trust.network_key import KeyRing, NetworkKey
@@ -109,4 +107,4 @@ class InvitationChannel:
             async with asyncio.timeout(_CLOSE_TIMEOUT_S):
                 await self._writer.wait_closed()
         except OSError:  # includes TimeoutError
-            abort(cast(asyncio.Transport, self._writer.transport))
+            self._writer.transport.abort()

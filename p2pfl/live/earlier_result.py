@@ -21,7 +21,7 @@ def find_earlier_outcome(
     try:
         if summary["peer"] != result.name or not _describes_same_model(summary, result, checkpoint_round):
             return None
-    except (AttributeError, KeyError, TypeError):  # the summary is missing or has a foreign format
+    except AttributeError, KeyError, TypeError:  # the summary is missing or has a foreign format
         return None
     return read_outcome(summary, settings, model_files(folder))
 

@@ -2,12 +2,9 @@
 
 import gc
 from collections.abc import Callable
-from typing import TypeVar
-
-_T = TypeVar("_T")
 
 
-def find_instance(kind: type[_T], matches: Callable[[_T], bool]) -> _T | None:
+def find_instance[T](kind: type[T], matches: Callable[[T], bool]) -> T | None:
     """Return a live instance of a class that meets a condition. The search can take a second."""
     gc.collect()
     # `isinstance` would run the code of lazy proxies.

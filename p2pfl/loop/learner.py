@@ -14,7 +14,7 @@ from dataclasses import replace
 from functools import partial
 from math import inf
 from queue import Empty, SimpleQueue
-from typing import Literal, TypeVar
+from typing import Literal
 
 from torch import nn
 
@@ -37,7 +37,6 @@ from p2pfl.vectors.wire import round_to_dtypes
 
 _POLL_S = 0.5  # for stop requests, and for Ctrl-C on Windows
 _OVERLAP_PULL = 0.25  # with overlap, an update takes effect a round late, so a full one would oscillate
-_T = TypeVar("_T")
 
 
 class LoopLearner:
@@ -204,9 +203,9 @@ class LoopLearner:
             return self._replies.get(timeout=_POLL_S)
         return None
 
-    def _ask_loop(self, work: Callable[[], _T]) -> _T:
+    def _ask_loop[T](self, work: Callable[[], T]) -> T:
         """Run a function in the loop's thread. An exception is raised there, and the loop then calls `close`."""
-        done: Future[_T] = Future()
+        done: Future[T] = Future()
 
         def request() -> None:
             done.set_result(work())

@@ -102,7 +102,7 @@ def make_lr_schedule(spec: str) -> LrSchedule:
         result: object = create_from_spec(_SCHEDULE_LABEL, spec, {}, seeding=seeded("schedule", round), **arguments)
         try:
             multiplier = float(result)  # type: ignore[arg-type]  # also accepts NumPy and PyTorch scalars
-        except (TypeError, ValueError):
+        except TypeError, ValueError:
             multiplier = math.nan
         if not 0 < multiplier < math.inf:
             raise RecipeError(

@@ -261,6 +261,6 @@ def _try_fused_kernel(name: str, *tensors: Any, **settings: Any) -> bool:
         return False
     try:
         kernel(*tensors, **settings)
-    except (NotImplementedError, TypeError):
+    except NotImplementedError, TypeError:
         return False
     return True

@@ -5,7 +5,7 @@ from dataclasses import dataclass, field
 from heapq import nlargest, nsmallest
 from math import fsum
 from statistics import median
-from typing import Any, Generic, TypeAlias, TypeVar
+from typing import Any, TypeAlias
 
 from p2pfl.seeds import hash_seat
 
@@ -15,7 +15,6 @@ MAX_GAPS = 8  # only the longest gaps between recorded rounds are remembered
 LOCAL = ""  # the key of this peer's own loss, if it is also part of a sum under another key
 MIN_IMPROVEMENT = 1e-3  # a smaller relative decrease of the loss does not count as an improvement
 MAX_REPORTERS = 12  # the number of members whose validation losses decide when a larger network stops
-_Model = TypeVar("_Model")
 
 
 def reporting_seats(seats: Sequence[str]) -> frozenset[str]:
@@ -27,7 +26,7 @@ def reporting_seats(seats: Sequence[str]) -> frozenset[str]:
 
 
 @dataclass
-class StoppingRule(Generic[_Model]):
+class StoppingRule[Model]:
     """Early stopping on losses from a changing set of peers.
 
     A round is compared with the best round only on the peers that have a loss for both, or else on the `LOCAL` loss. If
@@ -48,13 +47,13 @@ class StoppingRule(Generic[_Model]):
     patience: int
     is_robust: bool = False
     best_round: int = -1
-    best_model: _Model | None = None
+    best_model: Model | None = None
     best_losses: Losses = field(default_factory=dict)
     has_converged: bool = False
     next_round: int = 0
     gaps: Sequence[RoundSpan] = ()
 
-    def record(self, round: int, losses: Losses, model: _Model) -> None:
+    def record(self, round: int, losses: Losses, model: Model) -> None:
         """Record the finite losses and the model of a round. Rounds must be recorded in increasing order."""
         if round > self.next_round:
             self.gaps = nlargest(MAX_GAPS, [*self.gaps, (self.next_round, round)], key=lambda gap: gap[1] - gap[0])

@@ -32,7 +32,7 @@ from aiohttp import web
 from p2pfl.errors import NetworkError, P2pflError, is_port_taken
 from p2pfl.network.addresses.host_port import join_address
 from p2pfl.network.addresses.interfaces import local_addresses
-from p2pfl.network.http.connection_loss import abort, enable_keepalive
+from p2pfl.network.http.connection_loss import enable_keepalive
 from p2pfl.network.http.web_server import WebRunner, should_log_record
 from p2pfl.page.guard import SECURITY_HEADERS, NotFoundError, RequestGuard
 from p2pfl.page.runs.run_view import RunView
@@ -272,7 +272,7 @@ class _Server:
             : max(0, len(open_connections) + 1 - _MAX_CONNECTIONS)
         ]:  # several may have arrived together
             if transport := transports[connection]:
-                abort(transport)
+                transport.abort()
         return self._runner.server()
 
     async def _redirect_to_root(self, request: web.Request) -> web.StreamResponse:
@@ -385,9 +385,9 @@ class _Server:
             if (payload := await next_update()) is not None:
                 await _send(response, b"data: " + payload + b"\n\n")
             await _send(response, b"event: end\ndata: \n\n")
-        except (ConnectionError, TimeoutError, P2pflError):  # the client stopped reading, or the run was deleted
+        except ConnectionError, TimeoutError, P2pflError:  # the client stopped reading, or the run was deleted
             if request.transport is not None:
-                abort(request.transport)
+                request.transport.abort()
         finally:
             self._streams.discard(request.protocol)
             stopping.cancel()

@@ -318,7 +318,7 @@ def _step_rdp(noise: float, rate: float, order: float) -> float:
     with np.errstate(all="ignore"):
         try:
             cost = float(_load_rdp_module().compute_rdp(q=rate, noise_multiplier=noise, steps=1, orders=float(order)))
-        except (OverflowError, ValueError):
+        except OverflowError, ValueError:
             return math.inf
     return math.inf if math.isnan(cost) else cost
 

@@ -40,7 +40,7 @@ def decode_provenance(data: bytes) -> Provenance:
     """Decode another peer's statement. A malformed one says nothing about the origin."""
     try:
         return msgspec.msgpack.decode(data, type=Provenance)
-    except (msgspec.MsgspecError, RecursionError, UnicodeDecodeError):
+    except msgspec.MsgspecError, RecursionError, UnicodeDecodeError:
         return UNKNOWN_ORIGIN
 
 

@@ -11,7 +11,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Any, Generic, Literal, Protocol, TypeAlias, TypeVar
+from typing import TYPE_CHECKING, Any, Literal, Protocol, TypeAlias
 
 from p2pfl.averaging.timetable import RoundPlan
 from p2pfl.events import RunEvent
@@ -28,7 +28,6 @@ if TYPE_CHECKING:
     from p2pfl.privacy.release_chain import HashChainSuffix
     from p2pfl.vectors.layout import Vector
 
-_Result = TypeVar("_Result")
 LinkId: TypeAlias = int  # ID of a control connection, assigned by the driver
 SettingsMismatch: TypeAlias = Literal[
     "others differ", "run differs", "cannot begin"
@@ -553,11 +552,11 @@ class AverageSlice:
 
 
 @dataclass(frozen=True)
-class Compute(Generic[_Result]):
+class Compute[Result]:
     """An effect that runs an extension's slow function in another thread. The driver replies with `Computed`."""
 
-    work: Callable[[], _Result]  # must not use the learner or the state of the protocol
-    on_result: Callable[[_Result], None]  # called by the participant
+    work: Callable[[], Result]  # must not use the learner or the state of the protocol
+    on_result: Callable[[Result], None]  # called by the participant
 
 
 @dataclass(frozen=True)

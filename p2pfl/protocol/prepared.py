@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Collection, Mapping
 from dataclasses import dataclass, field
 from functools import lru_cache
-from typing import TYPE_CHECKING, Any, TypeAlias, TypeVar
+from typing import TYPE_CHECKING, Any, TypeAlias
 
 from p2pfl.averaging.timetable import Timetable
 from p2pfl.limits import DEFAULT_MAX_WAIT_S
@@ -25,7 +25,6 @@ if TYPE_CHECKING:
     from p2pfl.vectors.state import State
 
 Seats: TypeAlias = tuple[Seat, ...]
-_Result = TypeVar("_Result")
 _MAX_SLOWDOWN = 30  # by default, a run waits for a working member that is up to this many times slower
 _CACHE_SIZE = 32  # maximum number of results cached by `ProtocolRules.cached`
 
@@ -108,9 +107,9 @@ class ProtocolRules:
     def __post_init__(self) -> None:
         object.__setattr__(self, "_cached_call", lru_cache(_CACHE_SIZE)(lambda compute, key: compute(self, key)))
 
-    def cached(self, compute: Callable[[ProtocolRules, Seats], _Result], seats: Seats) -> _Result:
+    def cached[Result](self, compute: Callable[[ProtocolRules, Seats], Result], seats: Seats) -> Result:
         """Call the pure function `compute` with these rules and the members' seats, and cache the result."""
-        result: _Result = self._cached_call(compute, seats)
+        result: Result = self._cached_call(compute, seats)
         return result
 
     def topology_for(self, seats: Seats, round: int) -> Topology:

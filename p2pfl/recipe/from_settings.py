@@ -4,7 +4,7 @@ import math
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any, TypeVar, get_args, get_type_hints
+from typing import Any, get_args, get_type_hints
 
 import msgspec
 
@@ -50,7 +50,6 @@ _STRING_SETTINGS = (
     "download_limit",
 )
 MAX_SETTING_LENGTH = 1 << 14  # maximum characters per setting, as limited by the `Hello` message
-_R = TypeVar("_R", bound=NetworkRecipe)
 
 
 @dataclass(frozen=True)
@@ -257,7 +256,7 @@ def _names_custom_function(settings: Mapping[str, Any]) -> bool:
     return any(plugins.split_function_spec(str(settings.get(key, ""))) is not None for key in PLUGIN_SETTINGS)
 
 
-def convert_types(settings: Mapping[str, Any], recipe_type: type[_R]) -> _R:
+def convert_types[R: NetworkRecipe](settings: Mapping[str, Any], recipe_type: type[R]) -> R:
     """Convert settings to a recipe, checking types and ranges but not whether the settings are compatible.
 
     Raises:
@@ -297,7 +296,7 @@ def _to_setting(name: str, value: Any) -> Any:
     return str(value) if is_number or isinstance(value, Path) else value
 
 
-def _convert_and_check(settings: Mapping[str, Any], recipe_type: type[_R]) -> _R:
+def _convert_and_check[R: NetworkRecipe](settings: Mapping[str, Any], recipe_type: type[R]) -> R:
     """Convert settings to a recipe, and raise `RecipeError` if any are invalid or incompatible."""
     recipe = convert_types(settings, recipe_type)
     check_compatibility(recipe, recipe.method)

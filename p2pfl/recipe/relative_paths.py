@@ -72,7 +72,7 @@ def _resolve_path(folder: Path, name: str, prefer_folder: bool) -> str | None:
     try:
         is_in_recipe_folder = not Path(name).expanduser().is_absolute() and (folder / name).exists()
         is_in_cwd = Path(name).exists()
-    except (OSError, ValueError):  # not a path, for example a long edge list
+    except OSError, ValueError:  # not a path, for example a long edge list
         return None
     if not is_in_recipe_folder or (is_in_cwd and not prefer_folder):
         return None

@@ -13,7 +13,7 @@ import re
 import secrets
 from dataclasses import dataclass
 from functools import cached_property
-from typing import Annotated, TypeVar
+from typing import Annotated
 
 import msgspec
 from cryptography.exceptions import InvalidTag
@@ -36,7 +36,6 @@ _EXCHANGE_DOMAIN = b"p2pfl relay exchange 1 "
 _AUTH_SCHEME = "P2pfl "
 _HASH_BYTES = 32
 _MAX_NAME_BYTES = 64
-_T = TypeVar("_T")
 
 PublicKey = Annotated[bytes, Meta(min_length=PUBLIC_KEY_BYTES, max_length=PUBLIC_KEY_BYTES)]
 Signature = Annotated[bytes, Meta(min_length=SIGNATURE_BYTES, max_length=SIGNATURE_BYTES)]
@@ -113,7 +112,7 @@ class RelayGroup:
         """Decrypt the name in a member's key record, or return a prefix of the member's address on failure."""
         try:
             return self._name_cipher.decrypt(card.name[:12], card.name[12:], card.peer).decode()
-        except (InvalidTag, ValueError):
+        except InvalidTag, ValueError:
             return address_from_key(card.peer)[:8]
 
     def verify_card(self, item: SignedItem) -> MemberCard:
@@ -134,7 +133,7 @@ class RelayGroup:
         """Decrypt the provenance of a member's model. It is unknown if it is missing or belongs to another round."""
         try:
             return decode_provenance(self._provenance_cipher.decrypt(data[:12], data[12:], opening_hash))
-        except (InvalidTag, ValueError):
+        except InvalidTag, ValueError:
             return UNKNOWN_ORIGIN
 
     @cached_property
@@ -215,7 +214,7 @@ def verify_header(path: str, header: str) -> SignedHeader:
             if header.startswith(_AUTH_SCHEME)
             else b""
         )
-    except (binascii.Error, ValueError):
+    except binascii.Error, ValueError:
         data = b""
     if len(data) != PUBLIC_KEY_BYTES + SIGNATURE_BYTES + _HASH_BYTES:
         raise ProtocolError("not signed")
@@ -229,7 +228,7 @@ def _signature_input(path: str, digest: bytes) -> bytes:
     return _DOMAIN + path.encode() + b" " + digest
 
 
-def decode(data: bytes, kind: type[_T]) -> _T:
+def decode[T](data: bytes, kind: type[T]) -> T:
     """Decode MessagePack data as type `kind`, or raise `ProtocolError` if the data is malformed."""
     try:
         return msgspec.msgpack.decode(data, type=kind)

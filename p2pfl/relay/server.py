@@ -16,7 +16,6 @@ import socket
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import AsyncExitStack, asynccontextmanager
 from pathlib import Path
-from typing import TypeVar
 
 import msgspec
 from aiohttp import web
@@ -62,7 +61,6 @@ _STATUS_BY_REASON = {
     "busy": 503,
     "full": 507,
 }
-_T = TypeVar("_T")
 
 LogCallback = Callable[[str], None]
 
@@ -268,7 +266,7 @@ class RelayServer:
             raise ProtocolError("another body")
         return item
 
-    async def _call_store(self, method: Callable[..., _T], *args: object) -> _T:
+    async def _call_store[T](self, method: Callable[..., T], *args: object) -> T:
         """Call a storage method under the lock in a worker thread, because adding large ciphertexts is slow."""
         async with self._lock:
             return await asyncio.to_thread(method, *args)

@@ -203,14 +203,14 @@ def _on_call(frame: FrameType, event: str, _: object) -> None:
 def _absolute_path(name: Any) -> Path | None:
     try:
         return Path(os.fsdecode(name)).absolute()
-    except (TypeError, OSError):  # a file descriptor, or a working directory that was deleted
+    except TypeError, OSError:  # a file descriptor, or a working directory that was deleted
         return None
 
 
 def _real_path(path: Path) -> Path:
     try:
         return path.resolve()
-    except (OSError, RuntimeError, ValueError):  # the user's call reports an invalid path
+    except OSError, RuntimeError, ValueError:  # the user's call reports an invalid path
         return path
 
 

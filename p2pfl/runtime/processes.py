@@ -288,7 +288,7 @@ def read_messages(pipe: Connection) -> Iterator[bytes]:
     while True:
         try:
             message = pipe.recv_bytes()
-        except (EOFError, OSError):
+        except EOFError, OSError:
             return
         yield message
 

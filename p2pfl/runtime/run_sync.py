@@ -10,18 +10,16 @@ import threading
 from collections.abc import Callable, Coroutine
 from contextlib import suppress
 from functools import wraps
-from typing import Any, ParamSpec, TypeAlias, TypeVar
+from typing import Any, TypeAlias
 
 from p2pfl.runtime.forked_sockets import new_event_loop
 
-_T = TypeVar("_T")
-_P = ParamSpec("_P")
 _Main: TypeAlias = Callable[[asyncio.Event, Callable[[], None]], Coroutine[Any, Any, None]]
 _POLL_INTERVAL_S = 1.0  # interval for checking that the loop still runs (on Windows, Ctrl-C is noticed only then)
 _CLEANUP_TIMEOUT_S = 0.5  # time allowed for abandoned tasks to close their connections
 
 
-def run_sync(work: Callable[[], Coroutine[Any, Any, _T]]) -> _T:
+def run_sync[T](work: Callable[[], Coroutine[Any, Any, T]]) -> T:
     """Run a coroutine to completion, using a separate thread if an event loop is already running, as in notebooks."""
     try:
         asyncio.get_running_loop()
@@ -92,13 +90,13 @@ class LoopThread:
             self.loop.call_soon_threadsafe(self._stopped.set)
         self._thread.join(timeout_s)
 
-    def run(self, work: Callable[[], Coroutine[Any, Any, _T]]) -> _T:
+    def run[T](self, work: Callable[[], Coroutine[Any, Any, T]]) -> T:
         """Run a coroutine on the thread's event loop, and block until its result is available.
 
         Raises:
             asyncio.CancelledError: The event loop stopped before the coroutine finished.
         """
-        tasks: list[asyncio.Task[_T]] = []
+        tasks: list[asyncio.Task[T]] = []
         finished = threading.Event()
 
         def begin() -> None:
@@ -126,14 +124,14 @@ class LoopThread:
         return tasks[0].result()
 
 
-def _run_in_current_thread(work: Callable[[], Coroutine[Any, Any, _T]]) -> _T:
+def _run_in_current_thread[T](work: Callable[[], Coroutine[Any, Any, T]]) -> T:
     """Run a coroutine in the current thread like `asyncio.run`, but stop waiting for it after a second Ctrl-C."""
     runner = asyncio.Runner(loop_factory=asyncio.new_event_loop)  # with a factory, the thread keeps its current loop
-    loop, tasks = runner.get_loop(), list[asyncio.Task[_T]]()
+    loop, tasks = runner.get_loop(), list[asyncio.Task[T]]()
     # if True, the runner cancels the task on the first Ctrl-C
     runner_cancels = signal.getsignal(signal.SIGINT) is signal.default_int_handler
 
-    async def whole() -> _T:
+    async def whole() -> T:
         tasks.append(loop.create_task(work()))
         return await tasks[0]
 
@@ -166,11 +164,11 @@ def _force_close_loop(loop: asyncio.AbstractEventLoop) -> None:
     loop.close()
 
 
-def make_sync(work: Callable[_P, Coroutine[Any, Any, _T]]) -> Callable[_P, _T]:
+def make_sync[**P, T](work: Callable[P, Coroutine[Any, Any, T]]) -> Callable[P, T]:
     """Wrap a coroutine function in a blocking function that takes the same arguments."""
 
     @wraps(work)
-    def wait(*args: _P.args, **kwargs: _P.kwargs) -> _T:
+    def wait(*args: P.args, **kwargs: P.kwargs) -> T:
         return run_sync(lambda: work(*args, **kwargs))
 
     wait.__name__ = wait.__qualname__ = work.__name__.removesuffix("_async")

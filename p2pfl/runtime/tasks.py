@@ -4,9 +4,7 @@ import asyncio
 from collections.abc import Callable, Coroutine, Hashable
 from contextlib import suppress
 from types import TracebackType
-from typing import Self, TypeVar
-
-_T = TypeVar("_T")
+from typing import Self
 
 
 class NamedTaskGroup:
@@ -80,7 +78,7 @@ class NamedTaskGroup:
             task.cancel()
 
 
-async def await_shielded(task: asyncio.Future[_T]) -> _T:
+async def await_shielded[T](task: asyncio.Future[T]) -> T:
     """Await a task without passing on a cancellation. The caller must then retrieve the task's error itself.
 
     Since Python 3.14, `asyncio.shield` would also log that error with a traceback.
@@ -102,7 +100,7 @@ async def run_uncancelable(work: Coroutine[object, object, None]) -> None:
         raise asyncio.CancelledError
 
 
-async def run_with_graceful_stop(work: Coroutine[object, object, _T], request_stop: Callable[[], None]) -> _T:
+async def run_with_graceful_stop[T](work: Coroutine[object, object, T], request_stop: Callable[[], None]) -> T:
     """Await a coroutine, and on cancellation call `request_stop` to stop it gracefully and wait for it to finish.
 
     A second cancellation cancels the coroutine itself.

@@ -8,10 +8,6 @@ from concurrent.futures import Executor, Future
 from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
 from functools import partial
 from queue import SimpleQueue
-from typing import ParamSpec, TypeVar
-
-_P = ParamSpec("_P")
-_T = TypeVar("_T")
 
 # In a process with many peers, every system call of a thread would wait 5 ms for the GIL, which is Python's default.
 _MANY_THREADS, _SWITCH_INTERVAL_S = 12, 0.0005
@@ -61,9 +57,9 @@ class DaemonExecutor(Executor):
         self._is_started = False
         self.last_task: Future[None] | None = None  # completes with the last submitted task, but holds no result
 
-    def submit(self, fn: Callable[_P, _T], /, *args: _P.args, **kwargs: _P.kwargs) -> Future[_T]:
+    def submit[**P, T](self, fn: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> Future[T]:
         """Schedule a function to run after all previously submitted tasks, and return a future for its result."""
-        future: Future[_T] = Future()
+        future: Future[T] = Future()
         finished: Future[None] = Future()
         finished.set_running_or_notify_cancel()  # a waiter that gives up cannot cancel this future
 
@@ -100,7 +96,7 @@ class DaemonExecutor(Executor):
                 del work  # free the models that the task references
 
 
-async def run_in_daemon_thread(function: Callable[[], _T]) -> _T:
+async def run_in_daemon_thread[T](function: Callable[[], T]) -> T:
     """Call a blocking function in a new daemon thread, and return its result or raise its exception."""
     loop, finished = asyncio.get_running_loop(), asyncio.Event()
 

@@ -9,7 +9,7 @@ from collections.abc import Callable, Iterable, Mapping
 from contextlib import AbstractContextManager
 from dataclasses import dataclass
 from difflib import get_close_matches
-from typing import Any, TypeVar
+from typing import Any
 
 import msgspec
 
@@ -129,7 +129,6 @@ def load_function(text: str) -> Callable[..., Any]:
     return function  # type: ignore[no-any-return]  # callable() narrows to a callable of unknown signature
 
 
-_T = TypeVar("_T")
 _KEYWORD_KINDS = (inspect.Parameter.POSITIONAL_OR_KEYWORD, inspect.Parameter.KEYWORD_ONLY)
 _EXPECTED_TYPE_HINTS: Mapping[object, str] = {
     int: "expected an integer",
@@ -141,16 +140,16 @@ _EXPECTED_TYPE_HINTS: Mapping[object, str] = {
 }
 
 
-def create_from_spec(
+def create_from_spec[T](
     component_kind: str,
     spec: str,
-    factories: Mapping[str, Callable[..., _T]],
+    factories: Mapping[str, Callable[..., T]],
     *,
     disabled_name: str | None = None,
     seeding: AbstractContextManager[None] | None = None,
     offered: Iterable[str] = (),
     **fixed_arguments: object,
-) -> _T:
+) -> T:
     """Create a component by calling the built-in or custom factory named in a spec string with its options.
 
     Args:
@@ -169,7 +168,7 @@ def create_from_spec(
     custom = plugins.split_function_spec(spec) if parse_name(spec) not in factories else None
     if custom is not None:
         with seeding or seeded(component_kind):
-            result: _T = _call_custom_factory(component_kind, *custom, fixed_arguments, offered)
+            result: T = _call_custom_factory(component_kind, *custom, fixed_arguments, offered)
         return result
     parsed = parse(spec)
     if parsed.name not in factories:
@@ -203,7 +202,7 @@ def _call_custom_factory(
     factory = plugins.get_function(component_kind, name)
     try:
         parameters = inspect.signature(factory, eval_str=True).parameters
-    except (NameError, TypeError, ValueError):
+    except NameError, TypeError, ValueError:
         parameters = read_signature(factory).parameters
     typed_parameters = {
         key: parameter.replace(annotation=_infer_option_type(parameter.default))

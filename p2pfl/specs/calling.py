@@ -10,14 +10,12 @@ from contextlib import AbstractContextManager, contextmanager, nullcontext
 from contextvars import ContextVar
 from dataclasses import dataclass
 from difflib import get_close_matches
-from typing import TypeVar
 
 from p2pfl.seeds import derive_seed
 from p2pfl.specs.signatures import read_signature
 
 # The names that have the same meaning in every kind of function, and therefore never get another value by position.
 COMMON_INPUTS = ("seed", "peers", "peer", "round", "rounds", "train", "test", "memory")
-_T = TypeVar("_T")
 _VARIADIC_KINDS = (inspect.Parameter.VAR_POSITIONAL, inspect.Parameter.VAR_KEYWORD)
 
 
@@ -62,7 +60,7 @@ def seeded(purpose: str, *parts: object, seed: int | None = None) -> AbstractCon
     return seeding.fork(derive_seed(seeding.seed if seed is None else seed, "user code", purpose, *parts))
 
 
-def call_and_notice_draws(call: Callable[[], _T]) -> tuple[_T, bool]:
+def call_and_notice_draws[T](call: Callable[[], T]) -> tuple[T, bool]:
     """Return the result of a trial call, and whether it has used a global generator that a simulation would seed."""
     seeding = SEEDING.get()
     if seeding is None:
@@ -76,7 +74,7 @@ def required_parameters(function: Callable[..., object], skipped: int = 0) -> li
     """Return the names of the parameters without a default, after the first `skipped` parameters."""
     try:
         parameters = list(read_signature(function).parameters.values())
-    except (TypeError, ValueError):  # some functions written in C have no signature
+    except TypeError, ValueError:  # some functions written in C have no signature
         return []
     named = [each for each in parameters[skipped:] if each.kind not in _VARIADIC_KINDS]
     return [each.name for each in named if each.default is each.empty]

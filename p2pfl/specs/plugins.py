@@ -10,7 +10,7 @@ import re
 import traceback
 from collections.abc import Callable, Iterable, Mapping
 from functools import lru_cache, wraps
-from typing import Any, ParamSpec, TypeVar
+from typing import Any
 
 from p2pfl.errors import RecipeError
 from p2pfl.printable import shell_quote
@@ -21,8 +21,6 @@ _FUNCTION_SPEC = re.compile(r"([^\n]*[^\n/\\]\.py:[A-Za-z_]\w*|[A-Za-z_][\w.]*:[
 # flags not named after the kind
 _FLAGS: Mapping[str, str] = {"rule": "robust", "learning rate schedule": "lr-schedule"}
 _LIBRARY_PATHS = (__file__.rpartition("specs")[0], inspect.__file__.removesuffix("inspect.py"))
-_Params = ParamSpec("_Params")
-_Result = TypeVar("_Result")
 _functions: dict[str, Callable[..., Any]] = {}
 _passed_as_objects: set[str] = set()  # names of the functions that were passed as Python objects
 _revision = 0
@@ -88,21 +86,23 @@ def revision() -> int:
     return _revision
 
 
-def cache_per_revision(max_size: int) -> Callable[[Callable[_Params, _Result]], Callable[_Params, _Result]]:
+def cache_per_revision[**Params, Result](
+    max_size: int,
+) -> Callable[[Callable[Params, Result]], Callable[Params, Result]]:
     """Return an LRU cache decorator whose entries are invalidated when `revision` increases.
 
     Args:
         max_size: Maximum number of cached results.
     """
 
-    def decorate(factory: Callable[_Params, _Result]) -> Callable[_Params, _Result]:
-        def call_for_revision(revision: int, *args: Any, **kwargs: Any) -> _Result:
+    def decorate(factory: Callable[Params, Result]) -> Callable[Params, Result]:
+        def call_for_revision(revision: int, *args: Any, **kwargs: Any) -> Result:
             return factory(*args, **kwargs)
 
-        cached_call: Callable[..., _Result] = lru_cache(maxsize=max_size)(call_for_revision)
+        cached_call: Callable[..., Result] = lru_cache(maxsize=max_size)(call_for_revision)
 
         @wraps(factory)
-        def wrapper(*args: _Params.args, **kwargs: _Params.kwargs) -> _Result:
+        def wrapper(*args: Params.args, **kwargs: Params.kwargs) -> Result:
             return cached_call(_revision, *args, **kwargs)
 
         return wrapper

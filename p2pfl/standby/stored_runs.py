@@ -59,7 +59,7 @@ class StoredRun:
         """Return the ID of the member that has started the run, or an empty string if it is unknown."""
         try:
             return msgspec.json.decode((self.folder / REQUEST_FILE).read_bytes(), type=StoredRequest).submitter
-        except (OSError, msgspec.DecodeError):
+        except OSError, msgspec.DecodeError:
             return ""
 
     def read_part(self, offset: int, end: RunEnd | None) -> RecordPart:
@@ -81,7 +81,7 @@ class StoredRun:
         """Return the end of a run that is no longer in progress. If none is stored, the machine was killed."""
         try:
             return msgspec.json.decode((self.folder / END_FILE).read_bytes(), type=RunEnd)
-        except (OSError, msgspec.DecodeError):
+        except OSError, msgspec.DecodeError:
             return RunEnd(Failure("killed"))
 
     def write_end(self, end: RunEnd) -> None:

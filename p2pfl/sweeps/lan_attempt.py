@@ -6,7 +6,6 @@ import time
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
-from typing import TypeVar
 
 from p2pfl.errors import Denied, NetworkError, P2pflError, ProtocolError
 from p2pfl.grid.node.node import GridNode
@@ -19,7 +18,6 @@ from p2pfl.sweeps.lan_run_folder import LanRunFolder
 from p2pfl.sweeps.placement import Placement
 from p2pfl.types import PeerId
 
-_Answer = TypeVar("_Answer")
 _POLL_INTERVAL_S = 0.1
 _SILENCE_S = 15.0  # after which a machine that does not answer is given up
 _CLOSED_AT_ONCE_S = 2.0  # the operating system closes a killed process's connections; a sleeping machine closes none
@@ -124,7 +122,7 @@ class LanAttempt:
         self._has_finisher = True
         return None
 
-    async def _ask(self, machine: PeerId, request: Request[_Answer]) -> _Answer:
+    async def _ask[Answer](self, machine: PeerId, request: Request[Answer]) -> Answer:
         """Repeat a request until the machine answers, or raise `_NoAnswer`. Raise `ValueError` if it is malformed."""
         start_time = time.monotonic()
         cause: Cause | None = None

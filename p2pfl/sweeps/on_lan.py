@@ -138,7 +138,7 @@ class LanSweep:
             text += f" Set peers to {seats}, or let a machine host several with --max-peers."
         return f"{text} To add a machine, run there:\n{command}"
 
-    def run(self, jobs: Sequence[SweepJob], is_stopped: Callable[[], bool]) -> Generator[Row, None, None]:
+    def run(self, jobs: Sequence[SweepJob], is_stopped: Callable[[], bool]) -> Generator[Row]:
         """Yield the row of each job that has ended. A run that an earlier call has left behind comes first."""
         if jobs and not self._has_listed:
             self._session.run_coroutine(partial(self._check_placed_machines, jobs))
@@ -287,5 +287,5 @@ def _read_attempt(job: SweepJob) -> str | None:
     """Return the ID of the attempt that the machines may still be running, or may have finished."""
     try:
         return msgspec.convert(Path(job.folder, SWEEP_ATTEMPT_FILE).read_text(), RunId)
-    except (OSError, ValueError, msgspec.ValidationError):
+    except OSError, ValueError, msgspec.ValidationError:
         return None

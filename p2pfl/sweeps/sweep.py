@@ -73,7 +73,7 @@ class Step:
 class _Runner:
     """Where the jobs run. `run` takes the jobs and a function that returns whether to stop, and yields their rows."""
 
-    run: Callable[[Sequence[SweepJob], Callable[[], bool]], Generator[Row, None, None]]
+    run: Callable[[Sequence[SweepJob], Callable[[], bool]], Generator[Row]]
     stopping_message: str
 
 
@@ -265,7 +265,7 @@ def _simulate(
     warn: Callable[[str], None],
     jobs: Sequence[SweepJob],
     is_stopped: Callable[[], bool],
-) -> Generator[Row, None, None]:
+) -> Generator[Row]:
     if on == "ray" and jobs:
         return run_on_ray(jobs, folder, workers, address, is_stopped, log)
     return run_in_processes(jobs, workers, is_stopped, warn)

@@ -4,11 +4,9 @@ import sys
 import time
 from collections.abc import Callable, Iterator, Sequence
 from contextvars import ContextVar
-from typing import TypeVar
 
 from p2pfl.telemetry.streams import unescaped_stream
 
-_Item = TypeVar("_Item")
 _BAR_WIDTH = 20
 _TERMINAL_INTERVAL_S, _LOG_INTERVAL_S = 0.3, 10.0
 
@@ -16,7 +14,7 @@ _TERMINAL_INTERVAL_S, _LOG_INTERVAL_S = 0.3, 10.0
 progress_display: ContextVar[Callable[[str], None] | None] = ContextVar("progress_display", default=None)
 
 
-def track(items: Sequence[_Item], description: str) -> Iterator[_Item]:
+def track[Item](items: Sequence[Item], description: str) -> Iterator[Item]:
     """Yield the items. A slow loop shows a bar in a terminal, and otherwise prints a line every ten seconds."""
     display, terminal = progress_display.get(), unescaped_stream(sys.stderr)
     is_terminal = terminal is not None and terminal.isatty()

@@ -69,7 +69,7 @@ def is_valid_signature(public: bytes, message: bytes, signature: bytes) -> bool:
     """Return whether an Ed25519 signature is valid for the given message and public key."""
     try:
         _public_key(public).verify(signature, message)
-    except (InvalidSignature, ValueError):
+    except InvalidSignature, ValueError:
         return False
     return True
 

@@ -304,11 +304,11 @@ def test_functions_are_pure_and_agree_on_batches_peers_and_slices(spec: str) -> 
     inputs = [before, after, *memory.values(), *mixed]
     copies = [part.clone() for part in inputs]
     results = run_round(local_result, memory, mixed)
-    assert all(map(torch.equal, inputs, copies))
+    assert all(map(torch.equal, inputs, copies, strict=False))
     for select in (lambda stack: stack[2], lambda stack: stack[..., :3]):
         part = Local(select(before), select(after), select(local_result.steps), local_result.phase, local_result.radius)
         actual = run_round(part, {name: select(state) for name, state in memory.items()}, tuple(map(select, mixed)))
-        assert all(map(torch.equal, actual, map(select, results)))
+        assert all(map(torch.equal, actual, map(select, results), strict=False))
 
 
 @pytest.mark.slow

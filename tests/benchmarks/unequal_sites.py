@@ -188,7 +188,7 @@ def score_fedavg(scenario, seed):
     sites = [Site(scenario, seed, number) for number in range(len(scenario.sizes))]
     for _ in zip(*(site.train(site.loader) for site in sites), strict=True):
         for tensors in zip(*(site.model.state_dict().values() for site in sites), strict=True):
-            average = sum(map(torch.mul, tensors, scenario.sizes)) / sum(scenario.sizes)
+            average = sum(map(torch.mul, tensors, scenario.sizes, strict=False)) / sum(scenario.sizes)
             for tensor in tensors:
                 tensor.copy_(average)
     return sites[0].model.accuracy()

@@ -134,7 +134,7 @@ def test_releases_recorded_during_rebuild_are_not_lost() -> None:
         for round in count(1):
             try:
                 running.record(round, 1, ["bob"])
-            except (BudgetError, UsageError):  # the file was replaced, or the budget is exhausted
+            except BudgetError, UsageError:  # the file was replaced, or the budget is exhausted
                 return round
         raise AssertionError
 

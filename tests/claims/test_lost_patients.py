@@ -40,7 +40,7 @@ def lookalikes(counts, rng):
         for _ in range(rng.integers(1, 4)):
             other.flat[rng.choice(np.flatnonzero(other))] -= 1
             other.flat[rng.choice(fates)] += 1
-        if all(map(eq, outputs(other), original)):
+        if all(map(eq, outputs(other), original, strict=False)):
             yield (counts := other)
 
 

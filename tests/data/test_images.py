@@ -202,7 +202,7 @@ def test_images_beyond_memory_are_read_on_demand(tmp_path: Path, monkeypatch: py
     assert isinstance(lazy.train, LazyExamples)
     for ours, expected in ((lazy.train, eager.train), (lazy.test, eager.test)):
         rows = torch.arange(len(expected))
-        assert all(map(torch.equal, ours.batch(rows), expected.batch(rows)))
+        assert all(map(torch.equal, ours.batch(rows), expected.batch(rows), strict=False))
 
 
 def test_large_default_model_stops_before_decoding(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -1,6 +1,6 @@
 """Run coverage-guided fuzzing on one decoder: python tests/fuzz/run.py TARGET [--runs N] [--seconds S]
 
-Requires atheris, which the test suite does not need: pip install atheris (Linux, CPython 3.11 to 3.13). Without a
+Requires atheris, which the test suite does not need: pip install atheris (Linux only). Without a
 target, the script lists the available targets. Crashing inputs are written to `crash-…` files in the working directory.
 After fixing the bug, add the file to tests/fuzz/corpus/TARGET.
 """

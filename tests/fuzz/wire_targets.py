@@ -95,7 +95,7 @@ def feed_http_head(data: bytes) -> None:
     try:
         parser = HttpResponseParser(protocol, loop, 2**16, auto_decompress=False)
         parsed, _, _ = parser.feed_data(data)
-    except (HttpProcessingError, ValueError):
+    except HttpProcessingError, ValueError:
         return
     for head, _ in parsed[:1]:
         response: Any = SimpleNamespace(status=head.code, headers=head.headers)
@@ -168,7 +168,7 @@ def feed_settings(data: bytes) -> None:
 
     try:
         settings = msgspec.msgpack.decode(data, type=Settings)
-    except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError):
+    except msgspec.MsgspecError, UnicodeDecodeError, RecursionError:
         return
     if not isinstance(received_settings_error(settings), str):
         raise AssertionError("the settings check did not return a string")

@@ -60,7 +60,9 @@ def test_table_schema_contains_no_values_derived_from_rows(patients: Path) -> No
     dataset = publish_dataset("ill-patients", make_dataset_source(str(patients), target="ill"))
     assert dataset.tags == ("ill", "patients")
     assert len(shown := [str(column) for column in dataset.schema.columns]) == 4
-    assert all(map(mentions, shown, ("number", "not used for training", "not used for training", "yes or no")))
+    assert all(
+        map(mentions, shown, ("number", "not used for training", "not used for training", "yes or no"), strict=False)
+    )
     assert not any(character.isdigit() for character in "".join(shown))
     assert dataset.schema.shape == (2,)
     assert not any(secret.encode() in encoded_catalog() for secret in (*SECRETS, "Berlin", "48"))

@@ -35,7 +35,10 @@ def test_seed_chooses_the_initial_weights_and_seat_chooses_the_batches() -> None
     learners = [build_learner(), build_learner(), build_learner(seat="1"), build_learner(init_seed=1)]
 
     def equal_to_first():
-        return [all(map(torch.equal, each.model.parameters(), learners[0].model.parameters())) for each in learners]
+        return [
+            all(map(torch.equal, each.model.parameters(), learners[0].model.parameters(), strict=False))
+            for each in learners
+        ]
 
     assert equal_to_first() == [True, True, True, False]
     for learner in learners:

@@ -119,7 +119,7 @@ def test_accepted_form_trains_and_reports_epsilon(name: str) -> None:
     run = p2pfl.simulate(**private_arguments(CASES[name]), peers=2, dtype="float64")
     assert (run.metrics["epsilon"] > 0).all()
     for model in (result.model, run.model()):
-        assert not any(map(torch.equal, model.parameters(), CASES[name].build().parameters()))
+        assert not any(map(torch.equal, model.parameters(), CASES[name].build().parameters(), strict=False))
 
 
 @pytest.mark.exhaustive

@@ -38,8 +38,6 @@ from p2pfl.recipe.from_settings import build_network_recipe, effective_settings,
 from p2pfl.trust.identity import Identity
 from tests.support.messages import mentions, naming
 
-pytestmark = pytest.mark.debian
-
 
 def data(seed: int) -> tuple[torch.Tensor, torch.Tensor]:
     generator = torch.Generator().manual_seed(seed)

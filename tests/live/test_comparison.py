@@ -28,7 +28,7 @@ def linear() -> nn.Module:
 def test_baseline_of_custom_module_is_trained_on_request_and_leaves_the_model_unchanged():
     plain, compared = run(linear), run(linear, alone=True)
     assert plain.verdict is None
-    assert all(map(torch.equal, plain.model.parameters(), compared.model.parameters()))
+    assert all(map(torch.equal, plain.model.parameters(), compared.model.parameters(), strict=False))
     assert [scores["accuracy"] for scores in compared.verdict.scores.values()] == [1, 0.5, 0.25]
     assert compared.verdict.versus_alone.outcome == "better"
 

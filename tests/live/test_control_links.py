@@ -111,7 +111,11 @@ def test_connections_of_one_peer_share_rate_limit() -> None:
                 link.inbox.put_nowait(encode(Ping(number)))
             link.inbox.put_nowait(b"")
             await harness.accept(link)
-        assert all(map(mentions, [link.closed for link in links], ("other end", "too many messages", "other end")))
+        assert all(
+            map(
+                mentions, [link.closed for link in links], ("other end", "too many messages", "other end"), strict=False
+            )
+        )
         received_counts = [
             sum(isinstance(e, MessageReceived) and e.link == number for e in harness.events) for number in (1, 2, 3)
         ]

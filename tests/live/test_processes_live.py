@@ -299,7 +299,6 @@ def test_conflicting_flag_stops_one_peer_and_reports_both_values(live: Live, fir
 
 
 @pytest.mark.fast
-@pytest.mark.debian
 def test_peer_without_flags_adopts_settings_of_first_peer(live: Live) -> None:
     flags = ["--rounds", "2", "--steps", "3", "--lr", "0.05", "--topology", "complete", "--model", "logistic"]
     first = live.start("first", "--part", "2/2", *flags)
@@ -466,7 +465,6 @@ def test_resumed_peer_stopped_in_lobby_keeps_earlier_summary(live: Live) -> None
     assert after["wall_s"] >= before["wall_s"]
 
 
-@pytest.mark.debian
 def test_shutdown_signal_saves_model_and_notifies_other_peers(live: Live) -> None:
     model = ["--model", "tests.support.live:pausable_model", "--steps", "10", "--rounds", "0"]
     one, two = (live.start(name, "--data", f"tests.support.live:row_{name}", *model) for name in ("one", "two"))

@@ -209,7 +209,7 @@ def test_accumulation_scaler_and_compiled_model_count_optimizer_steps():
                     site.optimizer.zero_grad()
         return [round.steps for round in peer.result.history]
 
-    assert results(*map(start, [loop] * 2, sites, models)) == [[2, 2, 2]] * 2
+    assert results(*map(start, [loop] * 2, sites, models, strict=False)) == [[2, 2, 2]] * 2
     assert have_same_weights(sites)
     assert torch.equal(models[0](sites[0].inputs), models[1](sites[0].inputs))
 

@@ -24,8 +24,6 @@ from tests.support.transports import (
     run,
 )
 
-pytestmark = pytest.mark.debian
-
 
 @pytest.fixture(params=["memory", "plain", "tls", "one process"])
 def make_transport(request: pytest.FixtureRequest) -> TransportFactory:

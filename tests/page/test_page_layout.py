@@ -60,7 +60,7 @@ def test_existing_peers_barely_move_when_peer_joins(spec: str) -> None:
     before = positions_of(spec, 20)
     edges = [*named.build(spec, 20).edges, (3, 20), (8, 20)]
     after = layout(Topology(spec, 21, edges), [*before, None])
-    assert sum(map(distance, before, after)) / 20 < 0.1
+    assert sum(map(distance, before, after, strict=False)) / 20 < 0.1
     assert all(distance(after[20], other) > 0.02 for other in after[:20])
 
 

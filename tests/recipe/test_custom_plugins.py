@@ -58,7 +58,7 @@ def test_live_peers_with_custom_dpsgd_match_builtin_bitwise(dpsgd_spec):
             network.add(name, "logistic", p2pfl.load_data("digits", part=(part, 3)))
         return [result.vector for result in network.run(rounds=2).values()]
 
-    assert all(map(torch.equal, models(dpsgd_spec), models("gossip")))
+    assert all(map(torch.equal, models(dpsgd_spec), models("gossip"), strict=False))
 
 
 def test_plugin_is_sent_by_file_name_and_not_reimported_by_that_name(dpsgd_spec, tmp_path, monkeypatch):

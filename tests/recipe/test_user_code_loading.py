@@ -177,7 +177,7 @@ def test_utf_16_file_saved_on_windows_is_imported(tmp_path):
 
 @pytest.mark.slow
 def test_spawned_child_can_use_a_class_from_the_users_file(tmp_path: Path) -> None:
-    """This is how a DataLoader worker receives its dataset on Windows, on macOS and with Python 3.14."""
+    """This is how a DataLoader worker receives its dataset."""
     write_file(tmp_path / "one" / "codes.py", "CODE = 7\n")
     source = "import codes\nclass Job:\n    def run(self): raise SystemExit(codes.CODE)\n"
     job = import_user_function(write_file(tmp_path / "one" / "data.py", source) + ":Job")()

@@ -77,7 +77,7 @@ def test_views_and_mapped_files_are_not_expanded(snapshot, tmp_path):
     mapped = np.load(tmp_path / "table.npy", mmap_mode="r")
     arrays = [table[::-1, :-1], np.lib.stride_tricks.sliding_window_view(table.ravel(), 20), mapped, mapped[5:, 3]]
     taken = snapshot(arrays)
-    assert all(map(np.array_equal, taken.load(), arrays))
+    assert all(map(np.array_equal, taken.load(), arrays, strict=False))
     assert [buffer.span.stop - buffer.span.start for buffer in taken.buffers] == [table.nbytes]
     assert taken.pickled.stop - taken.pickled.start < 5000
 

@@ -160,6 +160,6 @@ def test_traced_logistic_loss_equals_pytorch(options: dict[str, object]) -> None
     step = trace_step(gradients, random_tensors((2, 3)), random_tensors((2, 3)))
     logits = torch.tensor([[0, 900, -900], [0.5, -2, 0]], dtype=torch.float64, requires_grad=True)
     targets = torch.tensor([[1, 0, 1], [0.3, 0, 0]], dtype=torch.float64)
-    losses = torch.stack(list(map(loss, logits, targets)))
+    losses = torch.stack(list(map(loss, logits, targets, strict=False)))
     expected = torch.autograd.grad(losses.sum(), logits), losses
     torch.testing.assert_close(step.gradients([logits.detach()], [targets]), expected)

@@ -70,4 +70,4 @@ def test_plain_pytorch_loads_original_and_rewritten_files(tmp_path: Path) -> Non
     save_model(tmp_path / "b.safetensors", read_vector(path, layout), layout, ModelMetadata())
     for file in (path, tmp_path / "b.safetensors"):
         other.load_state_dict(safetensors.torch.load_file(file))
-        assert all(map(torch.equal, other.parameters(), saved.parameters()))
+        assert all(map(torch.equal, other.parameters(), saved.parameters(), strict=False))

@@ -221,7 +221,7 @@ def _run_on_host(operation: OpOverload, *args: Any, **kwargs: Any) -> Any:
 
     with _using_device():
         arguments = {argument.name: argument for argument in schema.arguments}
-        args = tuple(map(to_host, schema.arguments, args))
+        args = tuple(map(to_host, schema.arguments, args, strict=False))
         kwargs = {name: to_host(arguments[name], value) for name, value in kwargs.items()}
         if "generator" in arguments and arguments["generator"].kwarg_only:
             kwargs["generator"] = _generator

@@ -4,7 +4,7 @@ import asyncio
 import threading
 from collections.abc import Callable, Coroutine
 from dataclasses import dataclass, field
-from typing import Any, TypeAlias, TypeVar
+from typing import Any, TypeAlias
 
 import torch
 
@@ -19,7 +19,6 @@ from p2pfl.vectors.layout import ModelLayout, Vector
 from tests.support.slack import SLACK
 from tests.support.transports import run
 
-E = TypeVar("E", bound=RunEvent)
 TrainingHook: TypeAlias = Callable[[int, Callable[[], bool]], None]  # called as (round, stopped) during training
 THREE_PARAMETERS = ModelLayout((("a", (2,)), ("b", (1,))))
 NO_DATA = (torch.empty(0), torch.empty(0))  # placeholder for peers whose learner needs no dataset
@@ -69,10 +68,10 @@ class EventWaiter:
             if not future.done() and matches(event):
                 future.set_result(event)
 
-    def all(self, kind: type[E]) -> list[E]:
+    def all[E: RunEvent](self, kind: type[E]) -> list[E]:
         return [event for event in self.events if isinstance(event, kind)]
 
-    async def wait_for(self, kind: type[E], count: int = 1, **fields: object) -> E:
+    async def wait_for[E: RunEvent](self, kind: type[E], count: int = 1, **fields: object) -> E:
         """Wait for the `count`-th event that has the given type and field values, and return it."""
 
         def matches(event: RunEvent) -> bool:

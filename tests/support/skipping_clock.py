@@ -3,9 +3,7 @@
 import asyncio
 import selectors
 from collections.abc import Coroutine
-from typing import Any, TypeVar
-
-T = TypeVar("T")
+from typing import Any
 
 
 class _SkippingSelector(selectors.SelectSelector):
@@ -19,7 +17,7 @@ class _SkippingSelector(selectors.SelectSelector):
         return super().select(0)
 
 
-def run_with_simulated_clock(coroutine: Coroutine[Any, Any, T]) -> T:
+def run_with_simulated_clock[T](coroutine: Coroutine[Any, Any, T]) -> T:
     selector = _SkippingSelector()
     loop = asyncio.SelectorEventLoop(selector)
     loop.time = lambda: selector.elapsed_s  # type: ignore[method-assign]  # replaces the loop's clock

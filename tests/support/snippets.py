@@ -23,12 +23,10 @@ from collections.abc import Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
-from typing import TypeVar
 
 from tests.support.forked import commands
 from tests.support.live import TIMEOUT_S, LiveProcess
 
-T = TypeVar("T")
 ROOT = Path(__file__).resolve().parents[2]
 COMMAND_TIMEOUT_S = 8 * TIMEOUT_S
 # The README's first command starts with this prefix. The test removes it and runs the `p2pfl` under test instead.
@@ -253,7 +251,7 @@ class SnippetRunner:
         assert not process.output_contains("Traceback"), f"{process.name}\n{process.output_tail()}"
 
 
-def _lookup(table: Mapping[str, T], line: str) -> T | None:
+def _lookup[T](table: Mapping[str, T], line: str) -> T | None:
     """Return the value of the first key that occurs in a command line."""
     return next((value for command, value in table.items() if command in line), None)
 

@@ -5,7 +5,6 @@ from collections import Counter
 from collections.abc import Callable, Collection, Mapping
 from dataclasses import dataclass, field, replace
 from statistics import fmean, pstdev
-from typing import TypeVar
 
 import numpy as np
 import torch
@@ -58,7 +57,6 @@ DEFAULTS: Mapping[str, Setting] = {
     "patience": 3.0,
     "max_wait_s": 600.0,
 }
-E = TypeVar("E", bound=RunEvent)
 
 
 def train(vector: Vector, target: Vector, rate: float = 0.3) -> Vector:
@@ -169,7 +167,7 @@ class VirtualPeer:
     def __repr__(self) -> str:
         return f"<virtual peer {self.name}>"  # the default follows every path through the links, which takes too long
 
-    def find_events(self, kind: type[E]) -> list[E]:
+    def find_events[E: RunEvent](self, kind: type[E]) -> list[E]:
         """Return the peer's emitted events of one type, oldest first."""
         return [event for _, event in self.events if isinstance(event, kind)]
 

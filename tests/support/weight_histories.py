@@ -307,7 +307,7 @@ class History:
         source = resolve_model_source(file.path, read_model_metadata(file.path))
         try:
             ReleaseGate(source).release_model("upload", dict.fromkeys(set(SITES) - {file.site}, ""))
-        except (BudgetError, UsageError):
+        except BudgetError, UsageError:
             self.outcomes["upload refused"] += 1
             return False
         self.check_sent_weights(file.site, file.rounds)

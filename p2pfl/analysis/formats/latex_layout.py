@@ -109,7 +109,9 @@ def plan_layout(
 def wrap_first_column(headings: Sequence[str], cells: list[str], cell_widths: list[float]) -> tuple[list[str], float]:
     """Return the cells and the width of the first column, wrapped if that makes a compact table fit a text column."""
     room = _usable_width(_compact_column_width(len(headings)), cell_widths) - 1
-    room -= sum(map(max, cell_widths[1:], [_max_line_width(wrap_heading(heading, 2)) for heading in headings[1:]]))
+    room -= sum(
+        map(max, cell_widths[1:], [_max_line_width(wrap_heading(heading, 2)) for heading in headings[1:]], strict=False)
+    )
     if not _max_line_width(re.split(r"(?<=[- ])", " ".join(cells))) <= room < cell_widths[0]:
         return cells, cell_widths[0]
     return [rf"\parbox[t]{{{room * _COMPACT_SCALE:.0f}pt}}{{\raggedright {cell}\strut}}" for cell in cells], room

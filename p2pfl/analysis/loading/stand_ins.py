@@ -43,7 +43,7 @@ def build_stand_ins(entries: Sequence[RosterEntry], roster: Roster, recorded: Ma
 
     @cache
     def find_closest(method: tuple[str, ...]) -> tuple[Mapping[str, Any], Run]:
-        return by_method[max(by_method, key=lambda other: sum(map(operator.eq, method, other)))]
+        return by_method[max(by_method, key=lambda other: sum(map(operator.eq, method, other, strict=False)))]
 
     stand_ins: list[Run] = []
     for entry in entries:

@@ -187,7 +187,7 @@ def with_missed_rounds(curve: "pd.DataFrame") -> "pd.DataFrame":
 
 def measured_rows(curve: "pd.DataFrame", column: str) -> "pd.DataFrame":
     """Return the rows in which a metric is finite, and the empty rows of `with_missed_rounds`."""
-    return curve[np.isfinite(curve[column].astype(float)) | curve.isna().all(axis=1)]
+    return curve[curve.isna().all(axis=1) | np.isfinite(curve[column].to_numpy(float))]
 
 
 def is_logarithmic(column: str, means: Mapping[str, "pd.DataFrame"]) -> bool:

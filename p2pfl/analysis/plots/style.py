@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from functools import partial, wraps
 from math import ceil
 from pathlib import Path
-from typing import Any, ParamSpec
+from typing import Any
 
 import matplotlib as mpl
 from matplotlib.axes import Axes
@@ -18,8 +18,6 @@ from matplotlib.text import Text
 
 from p2pfl.errors import DataError, UsageError
 from p2pfl.runtime.worker_pool import run_on_all_cores
-
-_P = ParamSpec("_P")
 
 COLUMN = 3.4  # width of one column of a two-column page, in inches
 PAGE = 7.0  # width of both columns, in inches
@@ -75,11 +73,11 @@ _RC_PARAMS: Any = {  # typed as Any because Matplotlib's type hints require lite
 }
 
 
-def with_style(draw: Callable[_P, Figure]) -> Callable[_P, Figure]:
+def with_style[**P](draw: Callable[P, Figure]) -> Callable[P, Figure]:
     """Decorate a plotting function so that it uses the p2pfl style without changing Matplotlib's global style."""
 
     @wraps(draw)
-    def styled(*args: _P.args, **kwargs: _P.kwargs) -> Figure:
+    def styled(*args: P.args, **kwargs: P.kwargs) -> Figure:
         with mpl.rc_context(_RC_PARAMS):
             figure = draw(*args, **kwargs)
         # File and peer names may contain "$", which must not be parsed as math. Tick labels, which do use math, are

@@ -153,7 +153,9 @@ def _render_section(index: int, section: ReportSection, images: Iterator[bytes])
     inner_html = [f"<p>{escape(text)}</p>" for text in section.text]
     inner_html += [_render_table(table) for table in section.tables]
     if section.figures:
-        inner_html.append('<div class="figures">' + "\n".join(map(_render_figure, section.figures, images)) + "</div>")
+        inner_html.append(
+            '<div class="figures">' + "\n".join(map(_render_figure, section.figures, images, strict=False)) + "</div>"
+        )
     if section.terms:
         inner_html.append(
             "<dl>" + "".join(f"<dt>{escape(t)}</dt><dd>{escape(d)}</dd>" for t, d in section.terms.items())

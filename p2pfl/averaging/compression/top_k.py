@@ -85,7 +85,7 @@ def _make_top_k_compressor(name: str, layout: ModelLayout, fraction: float, bits
         bodies, decoded = quantize_rows(rows[index], bits, keys)
         if last_sent is not None:
             last_sent[index] = decoded
-        streams = map(huffman_stream, bodies, encode_index_rows(indices))
+        streams = map(huffman_stream, bodies, encode_index_rows(indices), strict=False)
         return ReceivedRows(index, decoded, [len(stream) for stream in streams])
 
     return Compressor(

@@ -20,7 +20,7 @@ from p2pfl.bench.chaos.plan import Injection
 from p2pfl.bench.chaos.swarm import Swarm
 from p2pfl.runtime.resources import available_cores
 
-FaultSteps: TypeAlias = Generator[None, None, None]
+FaultSteps: TypeAlias = Generator[None]
 _SLOW_PAUSE_S, _SLOW_RUN_S = 0.2, 0.05  # pause and run times of a slow peer, which give 1/5 of its speed
 _IDLE_CLOSE_LIMIT_S = 5.0
 _FAKE_ADDRESSES = 20

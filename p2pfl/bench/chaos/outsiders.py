@@ -18,7 +18,7 @@ from p2pfl.network.http.tls import TlsCredentials
 from p2pfl.trust.identity import Identity
 from p2pfl.trust.network_key import KeyRing, NetworkKey
 
-FaultSteps: TypeAlias = Generator[None, None, None]
+FaultSteps: TypeAlias = Generator[None]
 _REQUEST_TIMEOUT_S = 3.0
 
 

@@ -103,9 +103,7 @@ class Swarm:
             interface="eth0" if self.hosts else "127.0.0.1",
         )
 
-    def run_duplicate(
-        self, position: int, host: int, seconds: float, evidence: Counter[str]
-    ) -> Generator[None, None, None]:
+    def run_duplicate(self, position: int, host: int, seconds: float, evidence: Counter[str]) -> Generator[None]:
         """Run a copy of a peer, with the same identity and checkpoints, on another host for `seconds` seconds.
 
         Args:

@@ -273,7 +273,7 @@ def _try_models_interactively(scenario: Scenario, folder: Path, console: Console
     console.print()
     try:
         _ENDINGS[scenario.name](folder, console, custom_model)
-    except (KeyboardInterrupt, EOFError):  # Ctrl-D raises EOFError
+    except KeyboardInterrupt, EOFError:  # Ctrl-D raises EOFError
         console.print()
 
 

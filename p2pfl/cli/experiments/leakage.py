@@ -165,7 +165,7 @@ def _hop_distances(schedule: "Schedule", rounds: int) -> "npt.NDArray[np.int64]"
         for node in range(schedule.nodes):
             adjacency[node, list(topology.sources(node))] = 1
     distances = shortest_path(adjacency, unweighted=True)
-    return np.where(np.isinf(distances), -1, distances).astype(np.int64)
+    return np.asarray(np.where(np.isinf(distances), -1, distances), np.int64)
 
 
 def _print_leakage(summary: dict[str, Any]) -> None:

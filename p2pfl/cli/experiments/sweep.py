@@ -386,7 +386,7 @@ def _with_final_scores(frame: "pd.DataFrame") -> "pd.DataFrame":
     """Return the results with the final values that an analysis shows, such as the scores after fine-tuning."""
     from p2pfl.simulation.sweeps.results_table import FINAL_COLUMNS
 
-    distances = map(final_distance, frame["consensus_distance"], frame["relative_distance"])
+    distances = map(final_distance, frame["consensus_distance"], frame["relative_distance"], strict=False)
     scores = {name: frame[final] for name, final in FINAL_COLUMNS.items() if final in frame}
     return frame.assign(**scores, consensus_distance=[*distances])
 

@@ -14,7 +14,7 @@ from collections.abc import Callable, Collection, Iterable, Iterator
 from contextlib import contextmanager, redirect_stderr, redirect_stdout
 from itertools import pairwise
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 import typer
 from rich.console import Console
@@ -26,8 +26,6 @@ from p2pfl.errors import UsageError
 from p2pfl.printable import escape_control_characters, format_names, pluralize
 from p2pfl.storage.run_layout import RECIPE_FILE
 from p2pfl.telemetry.streams import unescaped_stream
-
-_Function = TypeVar("_Function", bound=Callable[..., Any])
 
 HELP_ALL_FLAG = "--help-all"
 _UNBOUNDED_INTEGER_OPTIONS = ("seed", "top", "last")  # options that are only hashed or compared, so any size works
@@ -98,7 +96,9 @@ class CommandApp(typer.Typer):
         """Create the application with the keyword arguments of `typer.Typer`."""
         super().__init__(**{"cls": CommandGroup, **settings})
 
-    def command(self, name: str | None = None, **settings: Any) -> Callable[[_Function], _Function]:
+    def command[Function: Callable[..., Any]](
+        self, name: str | None = None, **settings: Any
+    ) -> Callable[[Function], Function]:
         """Return a decorator that registers a command, with the keyword arguments of `typer.Typer.command`."""
         return super().command(name, **{"cls": TieredHelpCommand, **settings})
 

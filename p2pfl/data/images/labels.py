@@ -97,7 +97,7 @@ def read_label_table(path: Path, options: ReadOptions, private: bool = False) ->
         if not has_file_names and next(islice(nearby, _MIN_IMAGES - 1, None), None) is None:
             return None  # most tables are ruled out without parsing them
         return _match_files(path, options, private, is_expected=False)
-    except (OSError, DataError):  # reported when the file is loaded as a table
+    except OSError, DataError:  # reported when the file is loaded as a table
         return None
 
 

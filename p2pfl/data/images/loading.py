@@ -6,7 +6,7 @@ from collections import Counter, defaultdict, deque
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
-from typing import TYPE_CHECKING, TypeVar
+from typing import TYPE_CHECKING
 
 import msgspec
 import numpy as np
@@ -63,7 +63,6 @@ __all__ = [
 _MAX_DEFAULT_MODEL_BYTES = 10**8
 _MAX_PHOTO_PIXELS = 1 << 20
 _MODEL_BYTES_PER_INPUT = 128 * 4  # the float32 weights in the first layer of the default `mlp`
-_Result = TypeVar("_Result")
 
 
 def stack_images(name: str, n: int, get_image: Callable[[int], "Image"], shape: tuple[int, int, int]) -> Pixels:
@@ -147,7 +146,7 @@ def load_images(
         pixels = torch.from_numpy(samples.read_all(notes))
         parts = [Examples(part, torch.empty(len(part), 0)) for part in pixels.tensor_split([len(train)])]
     parts = [parts[0].with_targets(data.train.targets), parts[1].with_targets(data.test.targets)]
-    parts[0].checksums, parts[1].checksums = checksums[train], checksums[test]
+    parts[0].checksums, parts[1].checksums = (checksums[torch.from_numpy(rows)] for rows in (train, test))
     if images.rows is not None:
         parts[0].rows, parts[1].rows = images.rows.subset(train), images.rows.subset(test)
     return replace(
@@ -261,7 +260,7 @@ def _decoded_size(file: Path) -> tuple[int, int]:
         return upright(image).size[::-1]
 
 
-def _read_each(files: Sequence[Path], description: str, read: Callable[[int], _Result]) -> list[_Result]:
+def _read_each[Result](files: Sequence[Path], description: str, read: Callable[[int], Result]) -> list[Result]:
     """Call `read` with the index of each file, showing the progress, and report all failures in one `DataError`."""
     results, unreadable = [], []
     for index in track(range(len(files)), description):

@@ -4,7 +4,7 @@ Every peer imports this module, so it must not import the image readers.
 """
 
 from collections.abc import Mapping, Sequence
-from typing import Annotated, Literal, TypeVar
+from typing import Annotated, Literal
 
 import msgspec
 
@@ -13,7 +13,6 @@ from p2pfl.types import JSON
 
 DEFAULT_SHAPE = (3, 32, 32)  # (channels, height, width) when the shape must not be inferred from the images
 DRAFT = "draft"  # key in `Data.preparation`, see `decoding.Decoding`
-_Result = TypeVar("_Result")
 
 
 class _DeclaredShape(msgspec.Struct, frozen=True, tag_field="kind", tag="image"):
@@ -40,7 +39,7 @@ def has_shape(preprocessing: Mapping[str, JSON]) -> bool:
     return preprocessing.get("kind") == "image" and not (keys and keys <= {"black", "white"})
 
 
-def convert_settings(preprocessing: Mapping[str, JSON], kind: type[_Result], fix: str) -> _Result:
+def convert_settings[Result](preprocessing: Mapping[str, JSON], kind: type[Result], fix: str) -> Result:
     """Convert a specification to `kind`, or raise a `DataError` that ends with the advice `fix`."""
     try:
         return msgspec.convert(preprocessing, kind)

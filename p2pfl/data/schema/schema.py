@@ -7,7 +7,7 @@ one schema before training (see the merge module) and convert their data to it (
 import hashlib
 from collections.abc import Mapping, Sequence
 from math import isfinite
-from typing import Annotated, Literal, TypeAlias, TypeVar
+from typing import Annotated, Literal, TypeAlias
 
 import msgspec
 import torch
@@ -32,8 +32,6 @@ MAX_SCHEMA_BYTES = 1 << 16  # maximum size of an encoded schema
 AUTO_TRAITS = ("is_date", "marks_gaps", "is_code")  # the fields of an encoded column that only `auto` sets
 SCARCE = "scarce"  # the trait of a numeric column with too few values to take part in a sum
 REVISION = 1  # of the rules by which schemas are merged
-
-_Value = TypeVar("_Value")
 
 
 class InputColumnSchema(msgspec.Struct, frozen=True, array_like=True):
@@ -245,7 +243,7 @@ def decode_network_facts(encoded: bytes) -> NetworkFacts:
         raise ProtocolError("malformed message", f"invalid data schema: {error}") from error
 
 
-def with_names(by_column: Mapping[str, _Value], names: Sequence[str]) -> dict[str, _Value]:
+def with_names[Value](by_column: Mapping[str, Value], names: Sequence[str]) -> dict[str, Value]:
     """Return the mapping with its keys spelled as in `names`."""
     return dict(zip(respell([*by_column], names), by_column.values(), strict=True))
 

@@ -130,10 +130,8 @@ def make_quadratic_dataset(options: QuadraticOptions, name: str = "") -> Data:
         return _build_data(name, train, functions.global_target(), *functions.minima.shape)
     rng = np.random.default_rng(derive_seed(options.seed, NAME))
     centers = options.heterogeneity * rng.standard_normal((options.groups, 1, options.dim))
-    points = (centers + options.noise * rng.standard_normal((options.groups, options.samples, options.dim))).astype(
-        np.float32
-    )
-    points = points.reshape(-1, options.dim)
+    noise = options.noise * rng.standard_normal((options.groups, options.samples, options.dim))
+    points = (centers + noise).astype(np.float32).reshape(-1, options.dim)
     mean = points.mean(axis=0, dtype=np.float64)
     offset = np.sqrt(2 * minimum_loss(points))
     test_points = np.stack([mean, mean])

@@ -26,7 +26,7 @@ class RowKeys(NamedTuple):
 
 def keys_without_a_column(recorded: Words, new: Words, columns: Iterable[int]) -> Iterator[RowKeys]:
     """Yield the keys that omit one of `columns`, if the other columns still tell the recorded rows apart."""
-    recorded_rows, new_rows = recorded.sum(axis=0), new.sum(axis=0)
+    recorded_rows, new_rows = recorded.sum(axis=0, dtype=np.uint64), new.sum(axis=0, dtype=np.uint64)
     if not tell_rows_apart(recorded_rows):
         return
     distinct_rows = len(np.unique(recorded_rows))

@@ -161,7 +161,7 @@ def _existing_path(name: str | Path) -> Path | None:
     try:
         path = input_path(name)
         return path if path.exists() else None
-    except (OSError, RuntimeError):  # the name is too long, or ~ is followed by an unknown user
+    except OSError, RuntimeError:  # the name is too long, or ~ is followed by an unknown user
         return None
 
 
@@ -192,7 +192,7 @@ def _is_image(file: Path) -> bool:
             return True
     except Image.DecompressionBombError:
         return True
-    except (OSError, SyntaxError, ValueError):
+    except OSError, SyntaxError, ValueError:
         return False
 
 

@@ -7,7 +7,7 @@ validates training proposals. `status_poller` polls the proposed runs, and `trai
 import threading
 from collections.abc import Iterable, Mapping
 from functools import partial
-from typing import TYPE_CHECKING, Any, TypeVar, cast
+from typing import TYPE_CHECKING, Any, cast
 
 import msgspec
 
@@ -47,7 +47,6 @@ if TYPE_CHECKING:
     from p2pfl.grid.training.run_records import RunRecord
     from p2pfl.page.inference.client import InferenceClient
 
-_T = TypeVar("_T")
 _SEARCH_INTERVAL_S = 1.0  # time between checks of the local dataset catalog
 _MAX_MOCK_ROWS = 20  # mock rows displayed; the downloaded file contains all rows
 _MAX_MOCK_IMAGES = 24
@@ -407,7 +406,7 @@ def _original_column_names(cards: Iterable[DatasetCard]) -> dict[str, str]:
     return {printable(name): name for name in (*names, *(schema.target for schema in schemas))}
 
 
-def _sanitize(value: _T) -> _T:
+def _sanitize[T](value: T) -> T:
     """Recursively make all strings in a JSON value printable, because most of them come from other members."""
     sanitized: Any = value
     if isinstance(value, str):
@@ -416,4 +415,4 @@ def _sanitize(value: _T) -> _T:
         sanitized = {printable(key): _sanitize(item) for key, item in value.items()}
     elif isinstance(value, list | tuple):
         sanitized = [_sanitize(item) for item in value]
-    return cast(_T, sanitized)
+    return cast(T, sanitized)

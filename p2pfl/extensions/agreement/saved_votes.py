@@ -12,7 +12,6 @@ from collections.abc import Callable, Sequence
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
-from typing import TypeVar
 
 import msgspec
 
@@ -28,7 +27,6 @@ from p2pfl.storage.files.home import make_private_folder
 from p2pfl.types import PeerId
 
 KEPT_RESULTS = 8  # of older runs, only the ID and the last vote remain
-_Value = TypeVar("_Value")
 
 
 class ReleaseTerms(msgspec.Struct, frozen=True):
@@ -85,12 +83,12 @@ class SavedVotes(RunMemory):
             self._stored[run] = None
         self.ends = {run: None if entry is None else entry.end for run, entry in self._stored.items()}
 
-    def _read(self, suffix: str, kind: type[dict[str, _Value]]) -> dict[str, _Value]:
+    def _read[Value](self, suffix: str, kind: type[dict[str, Value]]) -> dict[str, Value]:
         """Decode one of this peer's files. A missing file is empty, and a damaged one raises `UsageError`."""
         path = self._path(suffix)
         try:
             return msgspec.msgpack.decode(path.read_bytes(), type=kind)
-        except (FileNotFoundError, NotADirectoryError):
+        except FileNotFoundError, NotADirectoryError:
             return {}
         except (OSError, ValueError, msgspec.DecodeError) as error:  # ignoring stored votes could break a promise
             raise UsageError(f"cannot read {path}: {error}. Delete the file once no run is in progress.") from error

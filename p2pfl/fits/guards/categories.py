@@ -207,7 +207,7 @@ def _levels_to_group(levels: _Levels) -> list[int]:
 
 def _needs_merging(group: list[int], levels: _Levels, needs_each_outcome: bool) -> bool:
     """Return whether a group of levels has too few patients, overall or with one of the outcomes."""
-    size = levels.patients[group].sum()
+    size = int(levels.patients[group].sum())
     if is_small_nonzero(size):
         return True
     outcome_counts = levels.patients_by_outcome[group].sum(axis=0)

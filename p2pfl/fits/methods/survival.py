@@ -310,7 +310,7 @@ def _count_by_interval(position: Floats, is_event: Mask, intervals: int) -> list
 
 def _candidate_times(name: str, curve: SurvivalCurve, grid: Bins) -> list[int]:
     """Return the intervals at whose ends a group's values may be released, or raise `FitError` if none would be."""
-    if is_small_nonzero(curve.events.sum()) or not curve.release_times(curve.safe_intervals):
+    if is_small_nonzero(int(curve.events.sum())) or not curve.release_times(curve.safe_intervals):
         raise FitError(
             f"at every time of the grid until {grid.high:g}, the group '{name}' has fewer than {MIN_ROWS} events or "
             f"fewer than {MIN_ROWS} rows at risk, so its curve could reveal them. Use larger groups, more intervals, "
@@ -338,4 +338,4 @@ def _describe_curves(curves: dict[str, SurvivalCurve], event: Variable, grid: Bi
     ):
         notes.append(Deviation(f"Some times are omitted, because {_COARSE_GRID_REASON}"))
     events_until_last_value = [curve.events[: curve.accurate_intervals[-1] + 1].sum() for curve in curves.values()]
-    return notes + warn_of_borderline_counts(events_until_last_value)
+    return notes + warn_of_borderline_counts(map(int, events_until_last_value))

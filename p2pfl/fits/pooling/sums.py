@@ -12,7 +12,7 @@ from collections.abc import Generator, Sequence
 from dataclasses import dataclass
 from fractions import Fraction
 from itertools import chain, islice
-from typing import Any, TypeAlias, TypeVar
+from typing import Any, TypeAlias
 
 import msgspec
 import numpy as np
@@ -21,7 +21,6 @@ import numpy.typing as npt
 from p2pfl.errors import NetworkError
 from p2pfl.fits.requests.request import FitError, StudyReport
 
-_T = TypeVar("_T")
 Floats: TypeAlias = npt.NDArray[np.float64]
 Exact: TypeAlias = npt.NDArray[np.object_]  # elements are `Fraction`s
 
@@ -53,7 +52,7 @@ class SharedRefusal(FitError):
     """Raised at all owners after the same sum, so that they can continue with the next fit together."""
 
 
-Program: TypeAlias = Generator[Contribution, tuple[list[Fraction], list[object]], _T]
+type Program[T] = Generator[Contribution, tuple[list[Fraction], list[object]], T]
 
 # This is never sent. A fit yields it to wait until all fits of its plan have been checked.
 PAUSE_AFTER_CHECKS = Contribution(())
@@ -89,7 +88,7 @@ def add_counts(counts: Sequence[int]) -> Program[list[int]]:
     return unpacked[: len(counts)]
 
 
-def add_and_share(values: npt.ArrayLike, message: object, message_type: type[_T]) -> Program[tuple[Exact, list[_T]]]:
+def add_and_share[T](values: npt.ArrayLike, message: object, message_type: type[T]) -> Program[tuple[Exact, list[T]]]:
     """Return the exact elementwise total of an array, and the messages of all owners.
 
     A long array takes several sums, and the first carries the message. Raises `NetworkError` for a malformed message.
@@ -106,7 +105,7 @@ def add_and_share(values: npt.ArrayLike, message: object, message_type: type[_T]
         raise _malformed(error) from error
 
 
-def share_message(message: object, message_type: type[_T]) -> Program[list[_T]]:
+def share_message[T](message: object, message_type: type[T]) -> Program[list[T]]:
     """Send a message to all owners, and return the message of each owner, including this one."""
     _, messages = yield from add_and_share([], message, message_type)
     return messages
@@ -138,7 +137,7 @@ def run_together(*programs: Program[Any]) -> Program[list[Any]]:
             received[index] = (program_totals, program_messages)
 
 
-def result_or_refusal(program: Program[_T]) -> Program[_T | SharedRefusal]:
+def result_or_refusal[T](program: Program[T]) -> Program[T | SharedRefusal]:
     """Return the result of a program, or its refusal if it fails at any owner. It cannot run inside `run_together`."""
     try:
         return (yield from _share_failure(program))
@@ -146,7 +145,7 @@ def result_or_refusal(program: Program[_T]) -> Program[_T | SharedRefusal]:
         return refusal
 
 
-def _share_failure(program: Program[_T]) -> Program[_T]:
+def _share_failure[T](program: Program[T]) -> Program[T]:
     """Run a program, and turn a `FitError` at any one owner into a `SharedRefusal` at all owners."""
     try:
         result = yield from program
@@ -163,13 +162,13 @@ def confirm_no_owner_failed() -> Program[None]:
     yield from add_over_owners([])
 
 
-def share_list(items: Sequence[_T], list_type: type[list[_T]]) -> Program[list[_T]]:
+def share_list[T](items: Sequence[T], list_type: type[list[T]]) -> Program[list[T]]:
     """Return the distinct items of all owners in a common order. This takes one sum if all have the same list."""
     digest = hashlib.blake2b(msgspec.json.encode(items), digest_size=16).hexdigest()
     summaries = yield from share_message((len(items), digest), tuple[int, str])
     if len(set(summaries)) == 1:
         return list(items)
-    shared: list[_T] = []
+    shared: list[T] = []
     longest = max(length for length, _ in summaries)
     for start in range(0, longest, _ITEMS_PER_MESSAGE):
         lists = yield from share_message(items[start : start + _ITEMS_PER_MESSAGE], list_type)

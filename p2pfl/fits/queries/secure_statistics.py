@@ -223,7 +223,7 @@ def _parse_bins(spec: Binned) -> Bins:
     try:
         low, high, count = spec
         return Bins(float(low), float(high), int(count))
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         raise UsageError(
             f"the bins {spec!r} are invalid. Use the form (from, to, count), for example (0, 100, 10)."
         ) from None

@@ -122,7 +122,7 @@ class QuerySums:
     def start(self, position: int, peers: int) -> Generator[int, int, Totals]:
         """Return the generator of this owner's contributions. It raises `FitError` at all owners for a refusal."""
 
-        def run(program: Program[None]) -> Generator[int, int, None]:
+        def run(program: Program[None]) -> Generator[int, int]:
             """Run a program as secure sums, and raise `FitError` if any owner refuses."""
             report = yield from encode_program(_run_and_confirm(program), position, peers, self._bits_per_check_sum)
             if report.refusal:

@@ -136,7 +136,7 @@ def _parse_grid(times: Grid) -> Grid:
     """Convert a user's start, end and number of intervals to two floats and an integer, or raise `FitError`."""
     try:
         return msgspec.convert(list(map(float, times)), tuple[float, float, int], strict=False)
-    except (TypeError, ValueError, msgspec.ValidationError):
+    except TypeError, ValueError, msgspec.ValidationError:
         raise FitError(f"the times {times!r} are invalid. Use (start, end, intervals), such as (0, 60, 60).") from None
 
 

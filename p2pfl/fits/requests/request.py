@@ -181,5 +181,5 @@ def _are_close(first: object, second: object) -> bool:
     if isinstance(first, dict) and isinstance(second, dict):
         return _are_close(tuple(first.items()), tuple(second.items()))
     if isinstance(first, tuple) and isinstance(second, tuple):
-        return len(first) == len(second) and all(map(_are_close, first, second))
+        return len(first) == len(second) and all(map(_are_close, first, second, strict=False))
     return first == second

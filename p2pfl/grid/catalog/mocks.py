@@ -61,7 +61,7 @@ def generate_mock(schema: Schema, rows: int = DEFAULT_MOCK_ROWS) -> Examples:
             _generate_column(column, signal[:, index % signal.shape[1]], rng)
             for index, column in enumerate(schema.columns)
         ]
-        inputs = np.concatenate(parts, axis=1)
+        inputs: npt.NDArray[np.floating] = np.concatenate(parts, axis=1)
     else:
         noise = rng.standard_normal((rows, *schema.shape), dtype=np.float32)
         inputs = signal.astype(np.float32)[:, _pattern_indices(schema.shape)] + noise / 2

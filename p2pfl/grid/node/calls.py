@@ -12,7 +12,7 @@ from collections import Counter
 from collections.abc import Awaitable, Callable, Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import dataclass
-from typing import Any, TypeAlias, TypeVar, cast
+from typing import Any, TypeAlias, cast
 
 from p2pfl.errors import Denied, FetchError, NetworkError, ProtocolError, UsageError
 from p2pfl.grid.node.requests import (
@@ -35,7 +35,6 @@ MAX_OPEN_CALLS = 256  # concurrent requests served per peer; each one takes memo
 MAX_INCOMING_BYTES = 1 << 30  # total size of the large requests and responses being fetched
 _FETCH_TIMEOUT_S = 600.0  # time allowed to fetch a large response; the caller times out sooner and cancels
 
-A = TypeVar("A")
 Handler: TypeAlias = Callable[[PeerId, Any], Awaitable[object]]  # Any: the request type that it handles
 Handlers: TypeAlias = Mapping[str, tuple[type[Request[Any]], Handler]]  # keyed by request class name
 
@@ -87,7 +86,7 @@ class CallManager:
         self._incoming_bytes = 0
         self._last_call_number = 0
 
-    async def ask(self, peer: PeerId, request: Request[A]) -> A:
+    async def ask[A](self, peer: PeerId, request: Request[A]) -> A:
         """Send a request to a connected peer and return the response.
 
         Canceling this coroutine also cancels the request on the peer.

@@ -10,7 +10,7 @@ import hashlib
 import random
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
-from typing import Annotated, Any, ClassVar, Protocol, TypeVar
+from typing import Annotated, Any, ClassVar, Protocol
 
 import msgspec
 from msgspec import Meta
@@ -27,8 +27,6 @@ _BATCH_WINDOW_S = 0.05  # updates that arrive within this window are sent togeth
 _TIMEOUT_S = 5.0
 
 _Hash = Annotated[bytes, Meta(max_length=16)]
-R = TypeVar("R", bound=Request[Any])
-A = TypeVar("A")
 _Records = Annotated[tuple[SignedCatalog, ...], Meta(max_length=MAX_OWNERS)]
 
 
@@ -65,8 +63,10 @@ class CatalogNode(Protocol):
 
     @property
     def catalog_partners(self) -> list[PeerId]: ...
-    def register_handler(self, request_type: type[R], handler: Callable[[PeerId, R], Awaitable[object]]) -> None: ...
-    async def ask(self, peer: PeerId, request: Request[A], *, timeout_s: float = 10.0) -> A: ...
+    def register_handler[R: Request[Any]](
+        self, request_type: type[R], handler: Callable[[PeerId, R], Awaitable[object]]
+    ) -> None: ...
+    async def ask[A](self, peer: PeerId, request: Request[A], *, timeout_s: float = 10.0) -> A: ...
     def reject_peer(self, peer: PeerId, error: ProtocolError) -> None: ...
 
 
@@ -116,7 +116,7 @@ class CatalogExchange:
                 request = Complete(self.table.digest(), tuple(self.table.updates_for(remote_digest)))
                 records = await self._node.ask(peer, request, timeout_s=_TIMEOUT_S)
                 self._merge_records(peer, records)
-        except (Denied, NetworkError):
+        except Denied, NetworkError:
             return  # the node is leaving or busy; a later comparison will catch up
         self._mark_seen(peer)
         self._has_exchanged.set()

@@ -13,7 +13,7 @@ from collections import Counter
 from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Coroutine, Iterable
 from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from types import TracebackType
-from typing import Any, Self, TypeVar
+from typing import Any, Self
 
 from p2pfl.errors import NetworkError, ProtocolError, Unreachable, UsageError
 from p2pfl.events import CallAnswered, CatalogChanged, Listening, PeerJoined, RunEvent, Sink, Told, Warned
@@ -44,9 +44,6 @@ from p2pfl.telemetry.version import installed_version
 from p2pfl.trust.identity import Identity
 from p2pfl.trust.network_key import GRID_PURPOSE, KeyRing, NetworkKey
 from p2pfl.types import PeerId
-
-R = TypeVar("R", bound=Request[Any])
-A = TypeVar("A")
 
 FORWARDER_SEAT = "forwarder"  # marks a node whose announced addresses lead to a member that only forwards
 STANDBY_SEAT = "standby"  # marks a machine that waits for the runs of a sweep
@@ -203,7 +200,9 @@ class GridNode:
         """Return the name that a peer announced, or the first 8 characters of its ID if the peer is unknown."""
         return self._connections.peer_name(peer)
 
-    def register_handler(self, request_type: type[R], handler: Callable[[PeerId, R], Awaitable[object]]) -> None:
+    def register_handler[R: Request[Any]](
+        self, request_type: type[R], handler: Callable[[PeerId, R], Awaitable[object]]
+    ) -> None:
         """Register the handler for incoming requests of the given type.
 
         Args:
@@ -213,7 +212,7 @@ class GridNode:
         """
         self._handlers[request_type.__name__] = (request_type, handler)
 
-    async def ask(self, peer: PeerId, request: Request[A], *, timeout_s: float = 10.0) -> A:
+    async def ask[A](self, peer: PeerId, request: Request[A], *, timeout_s: float = 10.0) -> A:
         """Send a request to another node, connecting first if necessary, and return the response.
 
         Raises:

@@ -9,7 +9,7 @@ The class name identifies the request on the wire. Never rename a request class,
 default.
 """
 
-from typing import Annotated, Any, ClassVar, Generic, TypeAlias, TypeVar, get_args
+from typing import Annotated, Any, ClassVar, TypeAlias, get_args
 
 import msgspec
 from msgspec import Meta
@@ -17,13 +17,12 @@ from msgspec import Meta
 from p2pfl.errors import ProtocolError
 from p2pfl.protocol.messages import Count, ShortText, Size, Text
 
-Answer = TypeVar("Answer")
 MAX_INLINE_BYTES = 1 << 16  # larger bodies use a separate connection, so they do not delay small messages
 
 _Body: TypeAlias = Annotated[bytes, Meta(max_length=MAX_INLINE_BYTES)]
 
 
-class Request(msgspec.Struct, Generic[Answer], frozen=True):
+class Request[Answer](msgspec.Struct, frozen=True):
     """The base class of all requests between grid nodes.
 
     The type parameter is the response type, which msgspec must be able to decode.

@@ -5,14 +5,12 @@ import atexit
 from collections.abc import Callable, Coroutine, Iterable
 from functools import partial
 from types import TracebackType
-from typing import Any, Self, TypeVar
+from typing import Any, Self
 
 from p2pfl.errors import NetworkError
 from p2pfl.grid.node.node import GridNode
 from p2pfl.grid.node.serving import Service, serve
 from p2pfl.runtime.run_sync import LoopThread
-
-_T = TypeVar("_T")
 
 
 class Session:
@@ -37,7 +35,7 @@ class Session:
         """The error that stopped the node, or None if the node is running or was closed normally."""
         return self._thread.failure
 
-    def run_coroutine(self, work: Callable[[], Coroutine[Any, Any, _T]]) -> _T:
+    def run_coroutine[T](self, work: Callable[[], Coroutine[Any, Any, T]]) -> T:
         """Run a coroutine on the node's event loop and block until it returns its result.
 
         `work` creates the coroutine, as in `session.run_coroutine(lambda: session.node.ask(…))`.

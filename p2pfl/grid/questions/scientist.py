@@ -7,7 +7,6 @@ from collections import Counter
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from functools import partial
-from typing import TypeVar
 
 from msgspec.structs import replace
 
@@ -37,8 +36,6 @@ from p2pfl.grid.questions.grouping import explain_no_group, largest_safe_group
 from p2pfl.grid.questions.plan_check import check_plan, plan_mismatch_reason
 from p2pfl.printable import printable
 from p2pfl.types import PeerId
-
-_T = TypeVar("_T")
 
 _READY_TIMEOUT_S = 20.0
 _CONNECT_TIMEOUT_S = 3.0  # timeout for an owner that is not connected yet
@@ -159,11 +156,11 @@ class _QueryState:
                     "only the largest dataset of each owner is used"
                 )
 
-    async def run(
+    async def run[T](
         self,
-        make_request: Callable[[tuple[QueryParticipant, ...], bytes], Request[_T]],
-        agree: Callable[[_T, _T], bool],
-    ) -> tuple[list[_T], tuple[str, ...]]:
+        make_request: Callable[[tuple[QueryParticipant, ...], bytes], Request[T]],
+        agree: Callable[[T, T], bool],
+    ) -> tuple[list[T], tuple[str, ...]]:
         """Return the owners' agreeing answers and their names. `make_request` receives the group and a nonce."""
         for _ in range(_MAX_ATTEMPTS):
             parts = await self.select_group()
@@ -216,7 +213,7 @@ class _QueryState:
                     raise UsageError(printable(f"{reason}. These owners must upgrade: {', '.join(self._outdated)}."))
         return TakePart(queries, parts, nonce, compares=not self._outdated)
 
-    async def collect_answers(self, parts: tuple[QueryParticipant, ...], request: Request[_T]) -> list[_T]:
+    async def collect_answers[T](self, parts: tuple[QueryParticipant, ...], request: Request[T]) -> list[T]:
         """Return the answers of a group of owners, or [] if an owner disconnects or refuses.
 
         The failing owner is excluded from later attempts.
@@ -225,7 +222,7 @@ class _QueryState:
         owner_by_task = {
             asyncio.create_task(self._node.ask(part.owner, request, timeout_s=timeout_s)): part.owner for part in parts
         }
-        answers: list[_T] = []
+        answers: list[T] = []
         try:
             pending = set(owner_by_task)
             while pending:

@@ -2,7 +2,7 @@
 
 import hashlib
 from collections.abc import Callable, Collection, Sequence
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any
 
 import numpy as np
 import numpy.typing as npt
@@ -61,7 +61,6 @@ from p2pfl.trust.identity import Identity
 if TYPE_CHECKING:
     import pandas as pd
 
-_T = TypeVar("_T")
 
 _JOIN_TIMEOUT_S = 120.0  # wait for the other owners, since importing PyTorch is slow on a busy machine
 _RESPONSE_TIMEOUT_S = 90.0  # wait for an owner that has joined but stopped responding
@@ -239,15 +238,15 @@ def load_local_table(
     return LocalTable(frame, rows.group, rows.declared, version, first_version, stamps)
 
 
-async def _run_sums(
+async def _run_sums[T](
     order: StatisticsJob | FitJob,
     published: PublishedDataset,
     rows: int,
     admit_group: Callable[[], None],
-    make_run: Callable[[ParticipantTracker, Callable[[], None], dict[str, Any]], SumRun[_T]],
+    make_run: Callable[[ParticipantTracker, Callable[[], None], dict[str, Any]], SumRun[T]],
     emit: Callable[[RunEvent], None],
     listen: CommandListener,
-) -> _T:
+) -> T:
     """Connect to the other owners, log one release per query or fit, and compute all sums of a request."""
     parts, notes = order.question.parts, ParticipantTracker()
     if isinstance(order, FitJob):

@@ -4,14 +4,13 @@ import socket
 import struct
 import time
 from collections.abc import Callable
-from typing import Protocol, TypeVar
+from typing import Protocol
 
 from p2pfl.errors import LinkClosed, ProtocolError
 from p2pfl.grid.remote.messages import Buffer
 from p2pfl.grid.remote.store import TensorStore
 from p2pfl.runtime.worker_thread import DaemonExecutor as Thread
 
-_T = TypeVar("_T")
 _LENGTH_PREFIX = struct.Struct("<Q")
 _MAX_SINGLE_WRITE_BYTES = 1 << 16  # messages up to this size are sent in one write with their length prefix
 
@@ -141,7 +140,7 @@ class DelayedChannel:
         self._sender.shutdown(wait=False)
 
 
-def _send_at(due: float, send: Callable[[bytes], _T], message: bytes) -> _T:
+def _send_at[T](due: float, send: Callable[[bytes], T], message: bytes) -> T:
     time.sleep(max(0.0, due - time.monotonic()))
     return send(message)
 

@@ -1,6 +1,6 @@
 """Defines the MessagePack messages between a scientist's process and a worker: tensors, calls and requests."""
 
-from typing import Annotated, TypeAlias, TypeVar
+from typing import Annotated, TypeAlias
 
 import msgspec
 import torch
@@ -114,7 +114,6 @@ class WorkerResponse(Struct, frozen=True, array_like=True):
 encode = msgspec.msgpack.Encoder().encode
 _request_decoder = msgspec.msgpack.Decoder(WorkerRequest)
 _response_decoder = msgspec.msgpack.Decoder(WorkerResponse)
-_M = TypeVar("_M")
 
 
 def decode_request(message: Buffer) -> WorkerRequest:
@@ -153,7 +152,7 @@ def decode_tensor(value: TensorValue) -> torch.Tensor:
     return tensor
 
 
-def _decode(decoder: "msgspec.msgpack.Decoder[_M]", message: Buffer) -> _M:
+def _decode[M](decoder: "msgspec.msgpack.Decoder[M]", message: Buffer) -> M:
     try:
         return decoder.decode(message)
     except (msgspec.MsgspecError, RecursionError) as error:

@@ -139,7 +139,7 @@ def _check_named_loss(name: str, output_shape: Sequence[int], schema: Schema) ->
     targets = _placeholder_examples(schema, output_shape[0]).targets
     try:
         get_loss(name)(torch.zeros(*output_shape), targets)
-    except (RuntimeError, ValueError, IndexError):  # PyTorch raises these for mismatched shapes
+    except RuntimeError, ValueError, IndexError:  # PyTorch raises these for mismatched shapes
         kind = f"{schema.outputs} classes" if schema.labels else "a numeric target"
         message = f"loss {name} does not fit outputs of shape {list(output_shape[1:])} and a dataset with {kind}"
         raise ProtocolError("shapes do not fit", message) from None

@@ -16,7 +16,7 @@ These checks run with randomly perturbed weights, because a zero-initialized las
 
 from collections.abc import Callable, Iterable
 from contextlib import AbstractContextManager, nullcontext
-from typing import Any, Protocol, TypeAlias, TypeVar
+from typing import Any, Protocol, TypeAlias
 
 import torch
 from torch import nn
@@ -37,7 +37,6 @@ PerSampleLoss: TypeAlias = Callable[
     [torch.Tensor, torch.Tensor], torch.Tensor
 ]  # (outputs, targets) -> per-sample losses
 _NoiseHook: TypeAlias = Callable[[Any], None]  # adds noise to the gradients of an Opacus optimizer
-_ClippingT = TypeVar("_ClippingT", "_GhostClipping", PerSampleClipping)
 
 
 class _Clipping(Protocol):
@@ -182,12 +181,14 @@ class DPSGDTrainer:
             ghost_norms = ghost.gradient_norms(inputs[:NUM_CHECK_SAMPLES], targets[:NUM_CHECK_SAMPLES])
             if torch.allclose(ghost_norms, torch.stack(exact_norms), rtol=_RELATIVE_TOLERANCE, atol=1e-6):
                 return ghost
-        except (RuntimeError, NotImplementedError, ValueError, AttributeError):
+        except RuntimeError, NotImplementedError, ValueError, AttributeError:
             pass  # ghost clipping does not support one of the layers
         ghost.close()
         return self._create_clipping(PerSampleClipping)
 
-    def _create_clipping(self, clipping_class: "type[_ClippingT]") -> "_ClippingT":
+    def _create_clipping[ClippingT: (_GhostClipping, PerSampleClipping)](
+        self, clipping_class: "type[ClippingT]"
+    ) -> "ClippingT":
         return clipping_class(self._model, self._optimizer, self._per_sample_loss, self._options, self._add_noise)
 
     def _add_noise(self, optimizer: Any) -> None:

@@ -178,7 +178,7 @@ def _metric_from_signature(name: str, function: MetricFunction, allow_any_names:
     """
     try:
         parameters = list(read_signature(function).parameters.values())
-    except (TypeError, ValueError):  # some functions written in C have no signature
+    except TypeError, ValueError:  # some functions written in C have no signature
         parameters = []
     positional = [
         parameter

@@ -43,7 +43,7 @@ def parse_status(data: bytes) -> ReportedStatus | None:
     """Parse a peer's JSON status and strip control characters, or return None if the status is malformed."""
     try:
         status = msgspec.json.decode(data, type=ReportedStatus)
-    except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError):
+    except msgspec.MsgspecError, UnicodeDecodeError, RecursionError:
         return None
     return ReportedStatus(
         name=printable(status.name),

@@ -6,7 +6,7 @@ import time
 from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager, nullcontext, suppress
 from dataclasses import dataclass, replace
-from typing import Protocol, TypeVar, runtime_checkable
+from typing import Protocol, runtime_checkable
 from weakref import WeakSet
 
 import torch
@@ -61,7 +61,6 @@ SHUTDOWN_TIMEOUT_S = 30.0  # time to wait at shutdown for a training step or mod
 # A new buffer costs 0.1 to 1 s per GB. A user's loop that trains for less than this between averages keeps its buffers.
 _BRIEF_TRAINING_S_PER_BYTE = 5e-9
 _MIN_BORROWED_BYTES = 8 << 20  # for a smaller model, the time per round matters more than one copy
-_T = TypeVar("_T")
 
 
 def device_lock(learner: Learner | None) -> AbstractContextManager[object]:
@@ -508,8 +507,8 @@ class ComputeWorker:
             )
             return None
 
-    async def _run_in_worker(self, function: Callable[..., _T], *arguments: object) -> _T:
-        def work() -> _T:
+    async def _run_in_worker[T](self, function: Callable[..., T], *arguments: object) -> T:
+        def work() -> T:
             with device_lock(self.learner), explain_device_errors():
                 return function(*arguments)
 

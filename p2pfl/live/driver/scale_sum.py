@@ -53,6 +53,6 @@ def masked_column_sums(
             -(-question.num_bits // DIGIT_BITS),
             derive_masking(effect.secure_sum, me, exchange),
         )
-    except (UsageError, ValueError):  # a nearly identical group was queried before, or a value is too large
+    except UsageError, ValueError:  # a nearly identical group was queried before, or a value is too large
         return empty_contribution(effect)
     return ScalesMasked(effect.secure_sum.digest, share)

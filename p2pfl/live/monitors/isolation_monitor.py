@@ -154,7 +154,7 @@ async def probe_peer(
     except Unreachable as error:
         if error.refused:
             return "closed"
-    except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError):
+    except msgspec.MsgspecError, UnicodeDecodeError, RecursionError:
         return "closed"  # another program is now using the port
     tcp = await probe_tcp_port(address, interface)
     return "mute" if tcp == "open" else tcp

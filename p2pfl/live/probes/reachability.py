@@ -178,7 +178,7 @@ async def _measure_clock_offset_s(
                     headers = await reader.readuntil(b"\r\n\r\n")
                 finally:
                     writer.close()
-        except (OSError, TimeoutError, asyncio.IncompleteReadError, asyncio.LimitOverrunError):
+        except OSError, TimeoutError, asyncio.IncompleteReadError, asyncio.LimitOverrunError:
             continue
         date = parse_date_header(headers)
         return None if date is None else (date - datetime.now(UTC)) / timedelta(seconds=1)
@@ -192,7 +192,7 @@ def parse_date_header(headers: bytes) -> datetime | None:
         if name.strip().lower() == b"date":
             try:
                 date = email.utils.parsedate_to_datetime(value.decode("ascii").strip())
-            except (ValueError, TypeError, IndexError, OverflowError):
+            except ValueError, TypeError, IndexError, OverflowError:
                 return None
             return date.replace(tzinfo=UTC) if date.tzinfo is None else date
     return None

@@ -1,5 +1,6 @@
 """Contains the entry points of the child processes of `PeerProcessPool`, which run peers or train baselines."""
 
+import os
 import secrets
 import threading
 from collections.abc import Callable
@@ -27,8 +28,6 @@ from p2pfl.telemetry.streams import escape_streams
 
 if TYPE_CHECKING:
     from p2pfl.learning.training.learner_builder import LearnerBuilder
-
-_CLONE_NEWNET = 0x40000000
 
 
 class _ParentPipe:
@@ -183,11 +182,8 @@ def enter_namespace(name: str) -> None:
     Raises:
         OSError: If the namespace does not exist, or the process lacks permission to enter it.
     """
-    import ctypes
-
-    with Path("/var/run/netns", name).open() as file:  # `os.setns` requires Python 3.12
-        if ctypes.CDLL(None, use_errno=True).setns(file.fileno(), _CLONE_NEWNET):
-            raise OSError(ctypes.get_errno(), f"cannot enter the network namespace {name}")
+    with Path("/var/run/netns", name).open() as file:
+        os.setns(file, os.CLONE_NEWNET)
 
 
 @skip_import_records()

@@ -116,7 +116,7 @@ class PeerFiles:
         try:
             make_private_folder(fallback_path.parent)
             self._save(fallback_path, vector, layout, facts)
-        except (OSError, UsageError):
+        except OSError, UsageError:
             return ModelSaveResult(None, f"{problem}. {self._recovery_hint(facts.rounds_done)}")
         return ModelSaveResult(
             fallback_path,
@@ -134,7 +134,7 @@ class PeerFiles:
         """Return the metadata of the final model in the folder, or None if there is no readable one."""
         try:
             return read_model_metadata(self.model_path)
-        except (ModelError, OSError):
+        except ModelError, OSError:
             return None
 
     def has_model(self, round: int) -> bool:
@@ -309,7 +309,7 @@ def _can_restart_run(folder: Path, name: str) -> bool:
             for line in lines:
                 try:
                     event = from_json(line)
-                except (msgspec.DecodeError, RecursionError):
+                except msgspec.DecodeError, RecursionError:
                     return not line.endswith(b"\n")  # the process was killed while writing this line
                 if isinstance(event, Listening | Started):  # simulated runs have no `Listening` event
                     return isinstance(event, Listening) and event.name == name

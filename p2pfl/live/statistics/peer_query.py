@@ -9,7 +9,7 @@ import asyncio
 import socket
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
-from typing import Any, Generic, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 from p2pfl.budget import queried_groups
 from p2pfl.budget.gate import ReleaseGate
@@ -35,8 +35,6 @@ from p2pfl.storage.keys.network_keys import default_network
 from p2pfl.trust.network_key import FORWARD_PURPOSE, KeyRing, NetworkKey
 from p2pfl.types import PeerId
 
-_T = TypeVar("_T")
-
 PURPOSE = "statistics"  # the name of the auxiliary network for statistics
 _BUSY_TIMEOUT_S = 20.0  # how long to wait for peers that are busy with another query
 _RETRY_INTERVAL_S = 0.3  # pause between attempts while they are busy
@@ -50,7 +48,7 @@ class QueryScope(NamedTuple):
 
 
 @dataclass(frozen=True)
-class PeerQuery(Generic[_T]):
+class PeerQuery[T]:
     """One peer's side of a query.
 
     Attributes:
@@ -65,11 +63,11 @@ class PeerQuery(Generic[_T]):
     columns: tuple[str, ...]
     description: str
     rows: int
-    make_run: Callable[[QueryScope, ParticipantTracker, Callable[[], None], dict[str, Any]], SumRun[_T]]
+    make_run: Callable[[QueryScope, ParticipantTracker, Callable[[], None], dict[str, Any]], SumRun[T]]
 
 
-async def run_query(
-    query: PeerQuery[_T],
+async def run_query[T](
+    query: PeerQuery[T],
     *,
     min_peers: int,
     network: str | None = None,
@@ -85,7 +83,7 @@ async def run_query(
     port: int | None = None,
     announce: tuple[str, ...] = (),
     forward: bool = True,
-) -> tuple[_T, tuple[str, ...]]:
+) -> tuple[T, tuple[str, ...]]:
     """Take part in a query, and return its answer and the names of its peers. See `secure_statistics`."""
     if min_peers <= MIN_SENDERS_FOR_TOTALS:
         raise UsageError(
@@ -117,7 +115,7 @@ async def run_query(
             gate = ReleaseGate(ReleaseSource(dataset_name, network=ring.name, peer=peer_name))
             gate.release("totals", others, columns=query.description, samples=query.rows, summed=len(tracker.group))
 
-    runs: list[SumRun[_T]] = []
+    runs: list[SumRun[T]] = []
 
     async def run_sum(tracker: ParticipantTracker, remaining_s: float | None) -> Result:
         def use_forwarders(event: RunEvent) -> None:

@@ -10,7 +10,7 @@ from abc import ABC, abstractmethod
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
-from typing import Any, Protocol, TypeVar
+from typing import Any, Protocol
 
 import torch
 
@@ -25,8 +25,6 @@ from p2pfl.privacy.aggregation.totals import Bins, ColumnStatisticsQuery, ExactC
 from p2pfl.runtime.tasks import await_shielded
 from p2pfl.types import PeerId
 from p2pfl.vectors.layout import ModelLayout, Vector
-
-_T_co = TypeVar("_T_co", covariant=True)
 
 PEER_TIMEOUT_S = 30.0  # time to wait for an unresponsive peer, without which there is no total
 
@@ -190,12 +188,12 @@ class DigitLearner(ABC):
         return Evaluation()
 
 
-class SumRun(Protocol[_T_co]):
+class SumRun[T](Protocol):
     """A peer's part in a query, which consists of one or more secure sums."""
 
     peer: Peer
 
-    def result(self, run: Result) -> _T_co:
+    def result(self, run: Result) -> T:
         """Return the answer, given the result of `run_sum_peer`. Raises `NetworkError` if a peer was lost."""
         ...
 

@@ -8,7 +8,7 @@ import asyncio
 import hashlib
 import secrets
 from collections.abc import Callable, Generator
-from typing import Any, Generic, Protocol, TypeVar
+from typing import Any, Protocol
 
 import torch
 
@@ -19,25 +19,22 @@ from p2pfl.live.statistics.secure_sum import DigitLearner, ParticipantTracker, m
 from p2pfl.privacy.aggregation.additive import sum_from_mean_digits, to_digits
 from p2pfl.types import PeerId
 
-_T = TypeVar("_T")
-_T_co = TypeVar("_T_co", covariant=True)
-
 _CARRY_BITS = 16  # room for the sum over all peers
 _TAG_BYTES = 8
 _TAG_BITS = 8 * _TAG_BYTES + _CARRY_BITS
 
 
-class SumSequence(Protocol[_T_co]):
+class SumSequence[T](Protocol):
     """One peer's part of a computation that consists of secure sums. All peers must compute equally many sums."""
 
     num_bits: int  # the maximum size of a total
 
-    def start(self, position: int, peers: int) -> Generator[int, int, _T_co]:
+    def start(self, position: int, peers: int) -> Generator[int, int, T]:
         """Return a generator that yields each contribution, receives each total, and returns the result."""
         ...
 
 
-class SequenceRun(DigitLearner, Generic[_T]):
+class SequenceRun[T](DigitLearner):
     """The `SumRun` of a `SumSequence`.
 
     The lowest bits of each contribution are a hash of the sender and the round. Their total shows whether a sum
@@ -46,7 +43,7 @@ class SequenceRun(DigitLearner, Generic[_T]):
 
     def __init__(
         self,
-        sequence: SumSequence[_T],
+        sequence: SumSequence[T],
         tracker: ParticipantTracker,
         record: Callable[[], None],
         *,
@@ -58,8 +55,8 @@ class SequenceRun(DigitLearner, Generic[_T]):
         self._sequence = sequence
         self._tracker = tracker
         self._record = record
-        self._steps: Generator[int, int, _T] | None = None
-        self._results: list[_T] = []
+        self._steps: Generator[int, int, T] | None = None
+        self._results: list[T] = []
         self._error: Exception | None = None
         self._last_round: int | None = None
         self._has_finished_round = False
@@ -75,7 +72,7 @@ class SequenceRun(DigitLearner, Generic[_T]):
         self.load(torch.from_numpy(to_digits(contribution, self.layout.size)))
         return Training(1, 1, None, 0.0)
 
-    def result(self, run: Result) -> _T:
+    def result(self, run: Result) -> T:
         """Return the result of the sequence. Raises the sequence's error, or `NetworkError` if a peer was lost."""
         if self._error is not None:
             raise self._error

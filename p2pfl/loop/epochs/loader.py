@@ -87,7 +87,7 @@ def count_batches(loader: Any) -> int:
     """Return the length of a loader, or 0 if it has none."""
     try:
         return len(loader)
-    except (TypeError, NotImplementedError):
+    except TypeError, NotImplementedError:
         return 0
 
 

@@ -6,7 +6,7 @@ from collections.abc import Collection, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
 from functools import cache
 from pathlib import Path
-from typing import Any, Self, SupportsFloat, TypeVar, cast
+from typing import Any, Self, SupportsFloat, cast
 
 from torch import nn
 from torch.optim import Optimizer
@@ -45,7 +45,6 @@ _UNRECORDED_WARNING = (
     "values that are logged after the block describe the run's final model, but the model has other weights, so they "
     "are not recorded. Log them before you train the model further or load other weights."
 )
-_Loader = TypeVar("_Loader")
 
 
 def gossip(
@@ -253,7 +252,7 @@ class LoopPeer:
     def result(self, result: Result | None) -> None:
         self._member.result = result
 
-    def prepare(self, loader: _Loader) -> _Loader:
+    def prepare[Loader](self, loader: Loader) -> Loader:
         """Return the training loader with as many batches in an epoch as the largest site has.
 
         A smaller site repeats its data. A site counts by its rows, and more if the model has not learned its data. By
@@ -267,7 +266,7 @@ class LoopPeer:
         """
         self._check_started("prepare")
         actions = LoopActions(self.average, self._late_steps.postpone, cache(self.warn))
-        return cast(_Loader, self._epochs.prepare_loop(loader, self._every, actions))
+        return cast(Loader, self._epochs.prepare_loop(loader, self._every, actions))
 
     def average(self) -> None:
         """Average the model with the neighbors' models now, and wait until that is done.

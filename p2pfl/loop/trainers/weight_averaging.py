@@ -47,7 +47,9 @@ class AveragedCopy:
 
     def start(self, peer: LoopPeer, stack: ExitStack) -> None:
         """Discard the copy if the run's weights have replaced the model's, and start to follow the shared model."""
-        if not all(map(torch.equal, self._initial, (parameter.cpu() for parameter in self._model.parameters()))):
+        if not all(
+            map(torch.equal, self._initial, (parameter.cpu() for parameter in self._model.parameters()), strict=False)
+        ):
             self._restart()
         self._initial.clear()
         if not isinstance(self._own, AveragedModel):

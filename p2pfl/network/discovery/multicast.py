@@ -276,7 +276,7 @@ def _carrier_up_count(name: str) -> int:
     """Return how many times the link of a network interface has come up, or 0 if the system does not report it."""
     try:
         return int((_SYSFS_NET / name / "carrier_up_count").read_text())
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return 0
 
 
@@ -320,6 +320,6 @@ class _Responder(zeroconf.Zeroconf):
             try:
                 if not current_routes(self._interface).is_routed_without_binding(f"{addr}{scope}"):
                     return
-            except (OSError, UsageError):  # the interface no longer exists
+            except OSError, UsageError:  # the interface no longer exists
                 return
         super().async_send(out, addr, port, v6_flow_scope, transport)

@@ -22,7 +22,6 @@ from functools import partial
 from typing import cast
 
 from p2pfl.network.addresses.setup_times import extra_time_s, sleep_and_record_lag
-from p2pfl.network.http.connection_loss import abort
 from p2pfl.network.http.handshake_slots import HandshakeSlots
 from p2pfl.network.http.tls import TlsCredentials, authenticated_peer_id
 from p2pfl.network.limits import TransportLimits, site_key
@@ -118,7 +117,7 @@ class ConnectionAcceptor:
                 task.cancel()
             await asyncio.gather(*tasks, return_exceptions=True)
             for connection in self.connections.values():
-                abort(connection.transport)  # even if it is already closing and waiting for the remote end
+                connection.transport.abort()  # even if it is already closing and waiting for the remote end
             self.connections.clear()
             if self._spare_descriptor is not None:
                 os.close(self._spare_descriptor)
@@ -353,13 +352,13 @@ class ConnectionAcceptor:
                 elif self.is_banned(connection) and not connection.is_marked_for_removal:
                     connection.is_marked_for_removal = True  # give the peer time to receive the ban notice
                 elif self.is_banned(connection):
-                    abort(connection.transport)
+                    connection.transport.abort()
                     if not connection.was_rejected:
                         self._on_rejected(Rejected("connection", "banned", connection.host, connection.peer))
                 elif connection.idle_since is not None and not self.is_still_authorized(connection):
-                    abort(connection.transport)
+                    connection.transport.abort()
                 elif connection.idle_since is not None and loop.time() - connection.idle_since > max_idle_s:
-                    abort(connection.transport)
+                    connection.transport.abort()
                     if not connection.has_sent_request:
                         self._on_rejected(Rejected("connection", "said nothing", connection.host, connection.peer))
 
@@ -374,7 +373,7 @@ class _HandoverProtocol(asyncio.Protocol):
         transport = cast(asyncio.Transport, transport)
         protocol = self._register(transport)
         if protocol is None:
-            abort(transport)
+            transport.abort()
         else:
             transport.set_protocol(protocol)
             protocol.connection_made(cast(asyncio.Transport, _CloseOnceTransport(transport)))
@@ -447,7 +446,7 @@ class _AlertingSslObject:
         """Perform the TLS handshake, and send the TLS alert to the client if the handshake fails."""
         try:
             self._tls.do_handshake()
-        except (ssl.SSLWantReadError, ssl.SSLSyscallError):
+        except ssl.SSLWantReadError, ssl.SSLSyscallError:
             raise
         except ssl.SSLError:
             self._send_alert()

@@ -12,7 +12,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Container
 from contextlib import AsyncExitStack, asynccontextmanager
 from contextvars import ContextVar
 from functools import partial
-from typing import Any, TypeAlias, TypeVar
+from typing import Any, TypeAlias
 from urllib.parse import quote
 from weakref import WeakSet, ref
 
@@ -36,7 +36,7 @@ from p2pfl.network.http.connect_errors import (
     is_unknown_key_error,
     translate_connection_errors,
 )
-from p2pfl.network.http.connection_loss import abort, enable_keepalive
+from p2pfl.network.http.connection_loss import enable_keepalive
 from p2pfl.network.http.downloads import receive_body
 from p2pfl.network.http.tls import TlsCredentials, authenticated_peer_id
 from p2pfl.network.http.websockets import WebSocketLink
@@ -54,7 +54,6 @@ _BODY_PATH_PREFIX = "/v1/body/"
 _RETRY_STATUSES = (429, 503)  # HTTP status codes after which a download is retried
 _MIN_WAIT_S, _MAX_WAIT_S = 0.2, 8.0  # bounds of the delay between two attempts
 _MAX_TIMED_TRANSFERS, _MAX_TIMING_S = 4, 0.1  # `time_transfer` stops at whichever comes first
-_T = TypeVar("_T")
 _OpenStream: TypeAlias = Callable[[PeerId], Awaitable[socket.socket]]
 
 # ID of the peer that must answer the current task's request, or "" to accept any peer.
@@ -177,7 +176,7 @@ class _VerifyingConnector(aiohttp.TCPConnector):
     def abort_all(self) -> None:
         """Abort all connections opened by this connector instead of waiting for them to close cleanly."""
         for transport in self._opened_transports:
-            abort(transport)
+            transport.abort()
 
 
 class PeerHttpClient:
@@ -434,9 +433,9 @@ class _RequestOptions:
         return f"{self._scheme}://{join_address(host, port)}/v1/{path}"
 
 
-async def _request_with_key_fallback(
-    credentials: TlsCredentials | None, send_request: Callable[[_RequestOptions], Awaitable[_T]]
-) -> _T:
+async def _request_with_key_fallback[T](
+    credentials: TlsCredentials | None, send_request: Callable[[_RequestOptions], Awaitable[T]]
+) -> T:
     """Send a request with the newest network key, falling back to older keys if the server does not know it."""
     if credentials is None:
         return await send_request(_RequestOptions())

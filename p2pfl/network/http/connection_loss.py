@@ -1,22 +1,11 @@
-"""Aborts connections without waiting for the remote end, and detects lost connections with TCP keepalive."""
+"""Detects lost connections with TCP keepalive, and hides the errors that asyncio logs for them."""
 
 import asyncio
 from collections.abc import Iterator
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from typing import Any
 
 from p2pfl.network.addresses.sockets import set_keepalive
-
-
-def abort(transport: asyncio.Transport) -> None:
-    """Close a connection immediately without waiting for the remote end, unless it is already closed.
-
-    An asyncio TLS transport drops its underlying connection when it is closed twice, which aiohttp does for every
-    WebSocket. Aborting the transport then has no effect, and raises `AttributeError` in Python 3.11.2 (Debian 12).
-    """
-    with suppress(AttributeError):
-        transport.abort()
-
 
 # TCP keepalive options: seconds before the first probe (named differently across platforms), seconds between probes,
 # number of probes, and milliseconds before the system gives up. A machine that is merely busy still answers probes.

@@ -18,7 +18,6 @@ from contextlib import suppress
 import aiohttp
 
 from p2pfl.errors import FetchError
-from p2pfl.network.http.connection_loss import abort
 
 _LOW_WATER_BYTES = 1 << 17  # bytes that the kernel collects before waking the process; more saves little
 _SMALL_READ_BYTES = 1 << 15
@@ -144,7 +143,7 @@ async def receive_body(response: aiohttp.ClientResponse, into: memoryview, stall
             raise FetchError("broken off", f"{problem} after {len(prefix) + receiver.position} of {len(into)} bytes")
     except BaseException:
         transport.set_protocol(original_protocol)
-        abort(transport)
+        transport.abort()
         raise
     finally:
         receiver.release_buffer()

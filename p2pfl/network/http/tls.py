@@ -248,7 +248,7 @@ def authenticated_peer_id(tls: TlsConnection | None) -> PeerId:
 def _peer_id_from_certificate(certificate: bytes) -> PeerId:
     try:
         public = x509.load_der_x509_certificate(certificate).public_key()
-    except (ValueError, UnsupportedAlgorithm, x509.InvalidVersion):  # ssl accepts more than cryptography does
+    except ValueError, UnsupportedAlgorithm, x509.InvalidVersion:  # ssl accepts more than cryptography does
         return ""
     if not isinstance(public, Ed25519PublicKey):
         return ""

@@ -23,7 +23,7 @@ from p2pfl.network.addresses.host_port import indirect_peer, join_address, parse
 from p2pfl.network.addresses.interfaces import host_with_scope
 from p2pfl.network.http.admission import ConnectionAcceptor, IncomingConnection
 from p2pfl.network.http.client import MAX_STATUS_BYTES, PeerHttpClient, fetch_status, open_client
-from p2pfl.network.http.connection_loss import abort, suppress_double_close_errors
+from p2pfl.network.http.connection_loss import suppress_double_close_errors
 from p2pfl.network.http.listeners import DEFAULT_PORT, bind_listeners, local_port, track_address_changes
 from p2pfl.network.http.rebinding import is_safe_host_header
 from p2pfl.network.http.tls import TlsCredentials
@@ -218,7 +218,7 @@ class HttpTransport:
         if acceptor.is_banned(connection):
             return error_response(BANNED_STATUS, "banned")
         if not acceptor.is_still_authorized(connection):  # opened before a key rotation, and would now be rejected
-            abort(connection.transport)
+            connection.transport.abort()
             return error_response(403, "the network key has changed")
         has_forwarding_key = self.credentials is not None and self.credentials.is_forwarding_key(connection.context)
         if has_forwarding_key != (request.path == _FORWARD_PATH):

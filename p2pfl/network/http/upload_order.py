@@ -89,7 +89,7 @@ class Upload:
             return None
         try:
             (value,) = field.unpack(self._socket.getsockopt(level, option, field.size))
-        except (OSError, struct.error):  # the connection has closed, or the kernel lacks the option
+        except OSError, struct.error:  # the connection has closed, or the kernel lacks the option
             return None
         return int(value)
 

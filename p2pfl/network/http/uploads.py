@@ -7,7 +7,6 @@ from contextlib import nullcontext
 
 from aiohttp import web
 
-from p2pfl.network.http.connection_loss import abort
 from p2pfl.network.http.upload_order import Upload, UploadOrder
 from p2pfl.network.limits import SlotLimiter, TransportLimits
 from p2pfl.network.transport import Body, Rejected, TransportHandlers
@@ -37,7 +36,7 @@ class BodyUploader:
     def abort_all(self) -> None:
         """Abort all uploads in progress."""
         for transport in self._active_transports:
-            abort(transport)
+            transport.abort()
 
     async def serve(self, service: TransportHandlers, request: web.Request, peer: PeerId) -> web.StreamResponse:
         """Handle a download request from `peer` by streaming the requested body, if an upload slot is free.
@@ -65,7 +64,7 @@ class BodyUploader:
                 timed_out = isinstance(error, TimeoutError)
                 _log.info("the upload to %s was aborted: %s", host, "the receiver is too slow" if timed_out else error)
                 service.on_rejected(Rejected("body", "receiver too slow" if timed_out else "receiver gone", host, peer))
-                abort(transport)
+                transport.abort()
                 return response
             finally:
                 self._active_transports.discard(transport)

@@ -1,15 +1,11 @@
 """Tracks the links of an encrypted transport, and answers how each peer can be reached."""
 
-from typing import TypeVar
-
 from p2pfl.network.paths.reachability import Reachability, summarize_reachability
 from p2pfl.network.paths.signal_link import LinkPath, SignalLink
 from p2pfl.types import PeerId
 
 _MAX_FORWARDERS_LISTED = 4
 _MAX_REMEMBERED_PEERS = 4096
-
-_T = TypeVar("_T")
 
 
 class PathTable:
@@ -114,7 +110,7 @@ class PathTable:
         return min(links, key=lambda link: (link.is_forwarded, not link.dialable_address), default=None)
 
 
-def remember(table: dict[PeerId, _T], peer: PeerId, value: _T) -> None:
+def remember[T](table: dict[PeerId, T], peer: PeerId, value: T) -> None:
     """Store a value for a peer, and forget the oldest entry of a full table."""
     table[peer] = value
     if len(table) > _MAX_REMEMBERED_PEERS:

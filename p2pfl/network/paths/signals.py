@@ -94,5 +94,5 @@ def decode_signal(text: str) -> Signal | None:
     """Decode a signal, or return None if it is invalid or only known to a later release."""
     try:
         return _decoder.decode(text)
-    except (msgspec.DecodeError, RecursionError):
+    except msgspec.DecodeError, RecursionError:
         return None

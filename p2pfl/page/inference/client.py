@@ -177,7 +177,7 @@ class InferenceClient:
             if path not in self._metadata_cache or self._metadata_cache[path][0] != stamp:
                 self._metadata_cache[path] = stamp, peek_model_metadata(path, key)
             return self._metadata_cache[path][1]
-        except (OSError, ModelError):
+        except OSError, ModelError:
             return None
 
 
@@ -197,7 +197,7 @@ class _WorkerHandle:
                     break
                 try:
                     child = self._child = self._child or start_child(_worker_main, method="server if running")
-                except (EOFError, OSError):
+                except EOFError, OSError:
                     continue
                 child.send(payload)
                 in_time = bool(wait_for_children([child], _RESPONSE_TIMEOUT_S))

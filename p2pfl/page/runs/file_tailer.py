@@ -85,7 +85,7 @@ def to_finite_float(value: Any) -> float | None:
     """Convert a value to a finite float, or return None if that is not possible."""
     try:
         result = float(value)
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         return None
     return result if abs(result) < float("inf") else None
 

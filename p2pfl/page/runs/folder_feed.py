@@ -254,7 +254,7 @@ class _RunReader:
         )
         try:
             positions = layout(Topology(name, peers, edges))
-        except (P2pflError, ValueError):  # the recipe file was edited
+        except P2pflError, ValueError:  # the recipe file was edited
             positions = layout(Topology("complete", peers, ()))
         for index, (x, y) in enumerate(positions):
             self._view.update_peer(index, x=x, y=y)

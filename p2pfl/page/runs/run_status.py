@@ -247,7 +247,7 @@ def _parse_events(lines: bytes) -> list[_Event]:
     for line in lines.splitlines():
         try:
             events.append(msgspec.json.decode(line, type=_Event))
-        except (msgspec.MsgspecError, RecursionError):
+        except msgspec.MsgspecError, RecursionError:
             continue  # incomplete line written by a killed process
     return events
 
@@ -256,7 +256,7 @@ def _read_head(files: Sequence[Path]) -> bytes:
     try:
         with files[0].open("rb") as file:
             return file.read(_EVENT_WINDOW_BYTES)
-    except (OSError, IndexError):
+    except OSError, IndexError:
         return b""
 
 

@@ -186,7 +186,7 @@ class SweepView:
                 failed = [row for row in read_records(path.read_bytes()) if row.get("error") and row.get("folder")]
                 self._errors = {re.split(r"[/\\]", row["folder"])[-1]: row for row in failed}
                 self._results_stamp = stamp
-        except (OSError, csv.Error):
+        except OSError, csv.Error:
             pass  # no run has ended yet
         return dict(self._errors)
 

@@ -19,7 +19,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass
 from functools import cached_property
 from math import inf
-from typing import TypeAlias, TypeGuard, TypeVar
+from typing import TypeAlias, TypeGuard
 
 import msgspec
 
@@ -31,7 +31,6 @@ MAX_CHUNK_BYTES = MAX_MESSAGE_BYTES // 2  # size limit for the records in one me
 DEPARTED_STATES = ("dead", "left")
 MAX_TOMBSTONES = 4 * MAX_MEMBERS  # maximum number of tombstones; a higher value withstands more membership churn
 _CACHED_VIEWS = 4
-_Item = TypeVar("_Item")
 MemberTenures: TypeAlias = tuple[tuple[PeerId, int | None], ...]
 _STATE_RANK: Mapping[MemberState, int] = {"lobby": 0, "observer": 1, "member": 2, "dead": 3, "left": 4}
 
@@ -131,15 +130,15 @@ def _display_name(peer: PeerId, name: str, name_counts: Mapping[str, int]) -> st
     return name if name_counts[name] == 1 else f"{name}-{peer[:4]}"
 
 
-def _count(counts: Counter[_Item], key: _Item, change: int) -> None:
+def _count[Item](counts: Counter[Item], key: Item, change: int) -> None:
     counts[key] += change
     if not counts[key]:
         del counts[key]
 
 
-def in_chunks(items: Iterable[_Item]) -> Iterator[tuple[_Item, ...]]:
+def in_chunks[Item](items: Iterable[Item]) -> Iterator[tuple[Item, ...]]:
     """Yield member records or notices in chunks that each fit in one message."""
-    chunk: list[_Item] = []
+    chunk: list[Item] = []
     size = 0
     for item in items:
         length = len(msgspec.msgpack.encode(item))

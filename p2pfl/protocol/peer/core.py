@@ -11,7 +11,6 @@ state machine performs no I/O (see `participant`).
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from math import inf
-from typing import TypeVar
 
 from p2pfl.protocol.extension.hooks import EXTENSION_TOKEN, ProtocolExtension
 from p2pfl.protocol.membership.notices import LOBBY_TOPIC
@@ -59,7 +58,6 @@ from p2pfl.types import PeerId, Seat
 from p2pfl.vectors.layout import Vector
 
 _DEADLINE_TOLERANCE_S = 1e-6
-_ExtensionT = TypeVar("_ExtensionT", bound=ProtocolExtension)
 
 
 class SuspendAwareClock:
@@ -120,7 +118,7 @@ class PeerCore:
         self._components = PeerComponents(config)
         self._components.notices.subscribe(LOBBY_TOPIC, partial(handle_lobby_notice, self._components))
 
-    def attach(self, build: Callable[[PeerComponents], _ExtensionT]) -> _ExtensionT:
+    def attach[ExtensionT: ProtocolExtension](self, build: Callable[[PeerComponents], ExtensionT]) -> ExtensionT:
         """Build an extension, add it to the peer before the first event, and return it. Hooks run in this order."""
         extension = build(self._components)
         self._components.extensions.append(extension)

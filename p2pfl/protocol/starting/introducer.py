@@ -14,7 +14,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from math import inf
-from typing import Annotated, TypeVar
+from typing import Annotated
 
 import msgspec
 from msgspec import Meta
@@ -34,8 +34,6 @@ from p2pfl.protocol.messages import (
 )
 from p2pfl.protocol.participant import Effect
 from p2pfl.types import PeerId
-
-_T = TypeVar("_T")
 
 # Kinds of `Extension` message.
 UNREACHABLE_PEERS = "apart"
@@ -263,7 +261,7 @@ def decode_introduction(body: bytes) -> Introduction:
     return _decode(_introduction_decoder, body)
 
 
-def _decode(decoder: msgspec.msgpack.Decoder[_T], body: bytes) -> _T:
+def _decode[T](decoder: msgspec.msgpack.Decoder[T], body: bytes) -> T:
     try:
         return decoder.decode(body)
     except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:

@@ -298,7 +298,7 @@ def _prepare_import(name: str, path: Path) -> ModuleSpec | None:
 class _ChildImporter:
     """An import hook for the user's files, which installs itself in every child process of `multiprocessing`.
 
-    A child that is not forked, such as a DataLoader worker on Windows, macOS or Python 3.14, receives the user's
+    A child that is not forked, such as a DataLoader worker, receives the user's
     classes by the name of their module. No file has that name, because it contains a hash of the path.
     """
 

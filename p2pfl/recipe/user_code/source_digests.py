@@ -45,7 +45,7 @@ def hash_function_source(function: Callable[..., Any]) -> str:
     name = getattr(code, "__qualname__", "").partition(".")[0]
     try:
         file = inspect.getsourcefile(code)
-    except (TypeError, OSError):
+    except TypeError, OSError:
         return ""
     if not file or not name.isidentifier() or plugins.is_library_file(file):
         return ""
@@ -100,7 +100,7 @@ def _parse_statements(file: str) -> Sequence[ast.stmt]:
     linecache.checkcache(file)
     try:
         return ast.parse("".join(linecache.getlines(file))).body
-    except (SyntaxError, ValueError):
+    except SyntaxError, ValueError:
         return ()
 
 

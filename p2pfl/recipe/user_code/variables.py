@@ -119,7 +119,7 @@ def is_same_item(first: object, second: object) -> bool:
 def is_same_sequence(first: list[Any], second: list[Any]) -> bool:
     if len(first) != len(second):
         return False
-    return all(map(operator.is_, first, second)) or all(map(is_same_item, first, second))
+    return all(map(operator.is_, first, second, strict=False)) or all(map(is_same_item, first, second, strict=False))
 
 
 def _is_same_dict(first: dict[Any, Any], second: dict[Any, Any]) -> bool:

@@ -149,7 +149,9 @@ class AveragerGroup:
             return attacker_state | _pack_ragged_states(states, self._index)
         unstacked = self._unstack_states(stacked, tree)
         return attacker_state | (
-            stacked if all(map(_states_equal, states, unstacked)) else _pack_ragged_states(states, self._index)
+            stacked
+            if all(map(_states_equal, states, unstacked, strict=False))
+            else _pack_ragged_states(states, self._index)
         )
 
     def _stack_states(self, states: Sequence[Mapping[str, torch.Tensor]], tree: Topology) -> dict[str, torch.Tensor]:

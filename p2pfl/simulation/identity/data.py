@@ -80,7 +80,7 @@ def read_data(source: DataSource) -> DataReading:
             digest = hasher.hash(data)
         if source.has_clients:
             digest = hash_parts([digest, *map(FileHasher().hash_named, _client_paths(data))])
-    except (Exception, SystemExit):  # the run reports the errors of the user's code
+    except Exception, SystemExit:  # the run reports the errors of the user's code
         digest = ""
     return DataReading(digest, opened.states, hasher.is_complete)
 

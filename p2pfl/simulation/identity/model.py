@@ -51,7 +51,7 @@ def _build_and_hash(function: Builder, call: ModelCall) -> str:
             with watch_calls():
                 model = build_model(function, call.input_shape, call.outputs, call.seed)
             return hash_parts(_describe_layers(model))
-    except (Exception, SystemExit):  # the run reports the errors of the user's code
+    except Exception, SystemExit:  # the run reports the errors of the user's code
         return ""
 
 

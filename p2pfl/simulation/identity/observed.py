@@ -57,7 +57,7 @@ def read_inputs(folder: Path) -> ObservedInputs | None:
     """Return the observed inputs in a run's folder, or None if they are missing or corrupt."""
     try:
         return msgspec.json.decode((folder / SWEEP_INPUTS_FILE).read_bytes(), type=ObservedInputs)
-    except (OSError, msgspec.MsgspecError):
+    except OSError, msgspec.MsgspecError:
         return None
 
 

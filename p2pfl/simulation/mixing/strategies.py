@@ -61,8 +61,9 @@ def make_neighbor_index(weights: csr_array, received_offset: int = 0) -> Neighbo
     positions = np.arange(len(rows)) - np.repeat(weights.indptr[:-1], counts)
     indices = torch.full((nodes, int(counts.max())), -1)
     values = torch.zeros(indices.shape, dtype=torch.float64)
-    indices[rows, positions] = torch.from_numpy(weights.indices[order] + received_offset * (positions > 0))
-    values[rows, positions] = torch.from_numpy(weights.data[order])
+    cells = torch.from_numpy(rows), torch.from_numpy(positions)
+    indices[cells] = torch.from_numpy(weights.indices[order] + received_offset * (positions > 0))
+    values[cells] = torch.from_numpy(weights.data[order])
     return NeighborIndex(indices, values)
 
 

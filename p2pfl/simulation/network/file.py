@@ -1,7 +1,7 @@
 """Reads and writes network files, which list the speed and the limits of each peer and the capacities they share."""
 
 import json
-from typing import Annotated, TypeAlias, TypeVar
+from typing import Annotated, TypeAlias
 
 import msgspec
 from msgspec import Meta, Struct
@@ -11,7 +11,6 @@ from p2pfl.recipe.text_files import InvalidTomlError, TextDecodeError, parse_tom
 from p2pfl.runtime.input_paths import input_path
 
 EVERY_PEER = "*"
-_T = TypeVar("_T", bound=Struct)
 _Number: TypeAlias = Annotated[float, Meta(ge=0, le=1e9)]
 _Names: TypeAlias = tuple[str | int, ...]
 
@@ -90,7 +89,7 @@ def read_network_file(path: str) -> NetworkFile:
         raise RecipeError(f"network_file: {path} is not a valid TOML file: {toml_hint(text) or error}") from error
 
 
-def _convert(table: object, kind: type[_T], location: str) -> _T:
+def _convert[T: Struct](table: object, kind: type[T], location: str) -> T:
     try:
         return msgspec.convert(table, kind)
     except msgspec.ValidationError as error:

@@ -135,7 +135,7 @@ def run_on_cluster(
     for blocks in shards:
         spec = make_shard_spec(problem, blocks, path, module)
         shard_peers, members = np.array(spec.peers, dtype=np.int64), shard_members(problem, spec.peers)
-        shard_learner_state = {name: rows[shard_peers].numpy() for name, rows in learner_state.arrays.items()}
+        shard_learner_state = {name: rows.numpy()[shard_peers] for name, rows in learner_state.arrays.items()}
         actors.append(actor_class.remote(spec, test, members, _shard_start_state(begin, members), shard_learner_state))
         started.append(_Actor(actors[-1], shard_peers, members))
     ready_futures = [actor.ready.remote() for actor in actors]
@@ -296,7 +296,7 @@ class RayBackend:
                 np.isin(shard_topology.peers, np.setdiff1d(weights[actor.peers].indices, actor.peers))
             )
             source_actors = self._actor_by_peer[shard_topology.peers[rows]]
-            by_source = ((self._actors[source], rows[source_actors == source]) for source in np.unique(source_actors))
+            by_source = ((self._actors[int(each)], rows[source_actors == each]) for each in np.unique(source_actors))
             routes.append(
                 [
                     _Route(source, shard_topology.peers[source_rows].tolist(), source_rows.tolist())

@@ -7,7 +7,7 @@ that the user specified. The user's other modules are imported through `PYTHONPA
 import copyreg
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
-from typing import Any, Generic, TypeVar
+from typing import Any
 
 from torch import nn
 from torch.nn.utils import parametrize
@@ -18,21 +18,19 @@ from p2pfl.recipe.user_code.objects import collect_custom_functions, register_re
 from p2pfl.simulation.workers.snapshot import restore_parametrized_class
 from p2pfl.simulation.workers.user_code import CACHED_FUNCTION_TYPE, rebuild_cached_function
 
-_T = TypeVar("_T")
 
-
-class ValueWithCode(Generic[_T]):
+class ValueWithCode[T]:
     """A wrapper that serializes a value together with the custom functions that the settings refer to."""
 
-    def __init__(self, value: _T, settings: Mapping[str, object]) -> None:
+    def __init__(self, value: T, settings: Mapping[str, object]) -> None:
         self.value = value
         self._functions = collect_custom_functions(settings, [key for key in PLUGIN_SETTINGS if key in settings])
 
-    def __reduce__(self) -> tuple[Callable[..., "ValueWithCode[_T]"], tuple[_T, Mapping[str, Callable[..., Any]]]]:
+    def __reduce__(self) -> tuple[Callable[..., "ValueWithCode[T]"], tuple[T, Mapping[str, Callable[..., Any]]]]:
         return _unpickle_with_code, (self.value, self._functions)
 
 
-def _unpickle_with_code(value: _T, functions: Mapping[str, Callable[..., Any]]) -> ValueWithCode[_T]:
+def _unpickle_with_code[T](value: T, functions: Mapping[str, Callable[..., Any]]) -> ValueWithCode[T]:
     register_received(functions)
     return ValueWithCode(value, {})
 

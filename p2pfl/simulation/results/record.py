@@ -568,8 +568,9 @@ def _tracker_metrics(network: Row, per_peer: Mapping[str, ColumnValues]) -> dict
     for name, cells in per_peer.items():
         if cells is None or not np.size(cells) or name in ("round", "step", *_SHARED_COLUMNS):
             continue
-        summarize = np.nanmax if name == "epsilon" else np.nanmean  # only the largest epsilon holds for all peers
-        metrics[f"{name}_of_peers" if name in metrics else name] = float(summarize(cells))
+        # Only the largest epsilon holds for all peers.
+        summary = np.nanmax(cells) if name == "epsilon" else np.nanmean(cells)
+        metrics[f"{name}_of_peers" if name in metrics else name] = float(summary)
     return metrics
 
 

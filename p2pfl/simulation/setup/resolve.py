@@ -142,7 +142,7 @@ def resolve(
         data = divided.data
     names = divided.names
     parts, validation_indices = without_validation(recipe, replace(divided, data=data))
-    validation_parts = tuple(map(np.setdiff1d, divided.parts, parts)) if recipe.validation else ()
+    validation_parts = tuple(map(np.setdiff1d, divided.parts, parts, strict=False)) if recipe.validation else ()
     graph = unweighted_schedule(recipe, data, parts, names, custom_schedule)
     schedule = apply_mixing_method(graph, recipe.mixing)
     recipe = msgspec.structs.replace(recipe, topology=topology_spec(recipe, graph, is_given=topology is not None))

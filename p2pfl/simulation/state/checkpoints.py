@@ -236,7 +236,7 @@ def is_legacy_run(folder: Path, missing_digest: str = "split") -> bool:
 def _read_digests(folder: Path) -> dict[str, str]:
     try:
         return msgspec.json.decode(_digests_path(folder).read_bytes(), type=dict[str, str])
-    except (OSError, msgspec.DecodeError, RecursionError):
+    except OSError, msgspec.DecodeError, RecursionError:
         return {}  # the run was killed before this file was completely written
 
 
@@ -284,7 +284,7 @@ def read_rounds_before(folder: Path, round: int) -> list[dict[str, Any]]:
         table = RunFolder(folder).read_table(ROUNDS_FILE)
         earlier = table[table["round"] < round]
         rows = earlier.astype(object).where(earlier.notna(), None).to_dict("records")
-    except (OSError, DataError, KeyError, ValueError):
+    except OSError, DataError, KeyError, ValueError:
         return []
     return [{str(name): cell for name, cell in row.items()} for row in rows]
 

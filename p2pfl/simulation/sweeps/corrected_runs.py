@@ -81,7 +81,7 @@ def _find_fault(run: RunFolder, summary: Mapping[str, Any], job: SweepJob | None
             return "epsilon with participation below 1"
         if plugins.split_function_spec(recipe.optimizer) and _may_have_ignored_decay(summary, job):
             return _IGNORED_DECAY
-    except (OSError, P2pflError):  # the run has not started, or reports the error itself
+    except OSError, P2pflError:  # the run has not started, or reports the error itself
         return ""
     return ""
 

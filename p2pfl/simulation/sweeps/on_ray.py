@@ -45,7 +45,7 @@ def run_on_ray(
     address: str | None,
     stopped: Callable[[], bool],
     say: Callable[[str], None] | None,
-) -> Generator[Row, None, None]:
+) -> Generator[Row]:
     """Run sweep jobs on a Ray cluster, and yield each row once the run's folder is in `out`.
 
     Once `stopped` returns True, no new job starts and running jobs stop after their current round. Closing the

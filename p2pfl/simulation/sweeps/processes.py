@@ -50,7 +50,7 @@ _SIGNAL_DELAY_S = 1.0  # a scheduler signals the processes of a job one after an
 
 def run_in_processes(
     jobs: Sequence[SweepJob], workers: int, stopped: Callable[[], bool], warn: Callable[[str], None]
-) -> Generator[Row, None, None]:
+) -> Generator[Row]:
     """Run sweep jobs in up to `workers` processes (0 for as many as fit), and yield each row as its job ends.
 
     With one worker or one job, the work is done in this process. The same applies, after a warning, if the jobs' Python
@@ -83,7 +83,7 @@ def _count_workers(jobs: Sequence[SweepJob], requested: int, stopped: Callable[[
 
 def _run_all(
     jobs: Sequence[SweepJob], workers: int, stopped: Callable[[], bool], warn: Callable[[str], None]
-) -> Generator[Row, None, None]:
+) -> Generator[Row]:
     count = _count_workers(jobs, workers, stopped)
     if count <= 1:
         yield from _run_here(jobs, stopped)
@@ -97,7 +97,7 @@ def _run_all(
         yield from _run_here_then_spawn(jobs, count, stopped, warn)
 
 
-def _run_here(jobs: Iterable[SweepJob], stopped: Callable[[], bool]) -> Generator[Row, None, None]:
+def _run_here(jobs: Iterable[SweepJob], stopped: Callable[[], bool]) -> Generator[Row]:
     for job in jobs:
         if stopped():
             return
@@ -106,7 +106,7 @@ def _run_here(jobs: Iterable[SweepJob], stopped: Callable[[], bool]) -> Generato
 
 def _run_here_then_spawn(
     jobs: Sequence[SweepJob], count: int, stopped: Callable[[], bool], warn: Callable[[str], None]
-) -> Generator[Row, None, None]:
+) -> Generator[Row]:
     """Run short jobs in this process for as long as workers would need to start, and only the rest in workers."""
     pending = list(jobs)
     deadline = time.monotonic() + SPAWN_S
@@ -148,7 +148,7 @@ def _jobs_with_distinct_code(jobs: Sequence[SweepJob]) -> list[SweepJob]:
 
 def _run_in_spawned_workers(
     jobs: Sequence[SweepJob], count: int, stopped: Callable[[], bool], warn: Callable[[str], None]
-) -> Generator[Row, None, None]:
+) -> Generator[Row]:
     """Run jobs that need Python objects without `fork`. The workers get all objects once, and jobs refer to them."""
     objects = {id(value): value for job in jobs for value in job.objects.values()}
     functions = {name: function for job in jobs for name, function in custom_functions(job).items()}
@@ -178,7 +178,7 @@ def _run_in_workers(
     *,
     started: Sequence[ChildProcess] = (),
     reuses_workers: bool = True,
-) -> Generator[Row, None, None]:
+) -> Generator[Row]:
     """Keep `count` workers busy until all jobs have ended.
 
     Args:

@@ -106,7 +106,7 @@ class BatchPlan:
         epochs, batch_numbers = np.divmod(step_numbers, batches_per_epoch)
         starts = batch_numbers * recipe.batch_size
         sizes = np.where(step_numbers < np.array(steps), np.minimum(recipe.batch_size, counts - starts), 0)
-        width = min(recipe.batch_size, counts.max())
+        width = min(recipe.batch_size, int(counts.max()))
         positions = np.minimum(starts[:, :, None] + np.arange(width), counts[:, None] - 1)
         return BatchLayout(list(steps), sizes, epochs, positions)
 

@@ -54,7 +54,7 @@ def _shuffle_fronts(seeds: _Integers, counts: Sequence[int], length: int) -> _In
     for position in reversed(range(length - 1)):  # follow each element back through the earlier swaps
         later = elements[position + 1 :]
         later[later == elements[position]] = position
-    return np.where(remaining > 0, elements, 0).transpose(1, 2, 0)
+    return np.asarray(np.where(remaining > 0, elements, 0)).transpose(1, 2, 0)
 
 
 def _twister_outputs(seeds: _Integers, length: int) -> npt.NDArray[np.uint32]:

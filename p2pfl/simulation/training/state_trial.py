@@ -122,4 +122,4 @@ def _evaluate(problem: Problem, module: nn.Module) -> list[torch.Tensor]:
 def _are_close(first: list[torch.Tensor], second: list[torch.Tensor]) -> bool:
     if [tensor.shape for tensor in first] != [tensor.shape for tensor in second]:
         return False
-    return all(map(partial(torch.allclose, rtol=1e-6, atol=1e-9, equal_nan=True), first, second))
+    return all(map(partial(torch.allclose, rtol=1e-6, atol=1e-9, equal_nan=True), first, second, strict=False))

@@ -125,7 +125,7 @@ def trace_step(
         parameters, other_inputs
     )  # run twice to detect whether a step modifies data that the next step reads
     second_gradients, losses = step.gradients(parameters, other_inputs)
-    if not all(map(_is_close, (*second_gradients, losses), gradient_values)):
+    if not all(map(_is_close, (*second_gradients, losses), gradient_values, strict=False)):
         raise ValueError("the traced training step gives different results than the original function")
     return step
 

@@ -172,7 +172,7 @@ if sys.platform == "win32":
             process = _winapi.OpenProcess(_winapi.SYNCHRONIZE, False, pid)  # signal 0 would be Ctrl-C
         except PermissionError:
             return True  # the process belongs to another user
-        except (OSError, OverflowError):
+        except OSError, OverflowError:
             return False
         try:
             return _winapi.WaitForSingleObject(process, 0) == _winapi.WAIT_TIMEOUT
@@ -184,7 +184,7 @@ else:
     def _is_running(pid: int) -> bool:
         try:
             os.kill(pid, 0)
-        except (ProcessLookupError, OverflowError):
+        except ProcessLookupError, OverflowError:
             return False
         except OSError:
             pass  # the process belongs to another user

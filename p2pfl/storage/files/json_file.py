@@ -4,7 +4,7 @@ from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
 from dataclasses import KW_ONLY, dataclass
 from pathlib import Path
-from typing import Generic, Literal, TypeVar
+from typing import Literal
 
 import msgspec
 
@@ -19,11 +19,9 @@ from p2pfl.storage.files.home import (
     read_text,
 )
 
-_T = TypeVar("_T")
-
 
 @dataclass(frozen=True)
-class JsonFile(Generic[_T]):
+class JsonFile[T]:
     """A typed JSON file that only the user can read.
 
     All methods raise UsageError on failure. Error messages never include the file's content.
@@ -38,14 +36,14 @@ class JsonFile(Generic[_T]):
     """
 
     path: Path
-    content_type: type[_T]
+    content_type: type[T]
     _: KW_ONLY
     lock: str = DEFAULT_LOCK_NAME
     layout: Literal["line", "indented", "bare"] = "line"
     deletion_warning: str = ""
     error_path: Path | None = None
 
-    def read(self) -> _T | None:
+    def read(self) -> T | None:
         """Return the decoded content of the JSON file, or None if the file does not exist."""
         text = read_text(self.path)
         try:
@@ -54,7 +52,7 @@ class JsonFile(Generic[_T]):
             fix = f"Restore it from a backup, or delete it. {self.deletion_warning}".rstrip()
             raise DamagedFile(f"{self.path} is damaged", fix, self.path) from error
 
-    def write(self, content: _T) -> None:
+    def write(self, content: T) -> None:
         """Replace the JSON file atomically and durably, creating its folder if necessary. Does not take the lock."""
         text = msgspec.json.encode(content)
         if self.layout == "indented":
@@ -64,12 +62,12 @@ class JsonFile(Generic[_T]):
             atomic_files.write(self.path, text if self.layout == "bare" else text + b"\n", mode=PRIVATE_FILE_MODE)
 
     @contextmanager
-    def locked(self) -> Iterator[_T | None]:
+    def locked(self) -> Iterator[T | None]:
         """Lock the JSON file and yield its content, so that a `write` in the block loses no concurrent update."""
         with create_and_lock_folder(self.path.parent, self.lock):
             yield self.read()
 
 
-def read_json_files(paths: Iterable[Path], content_type: type[_T]) -> list[_T]:
+def read_json_files[T](paths: Iterable[Path], content_type: type[T]) -> list[T]:
     """Read several JSON files of the same type, skipping missing files. Raises UsageError if one is damaged."""
     return [content for path in paths if (content := JsonFile(path, content_type).read()) is not None]

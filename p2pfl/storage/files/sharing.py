@@ -4,13 +4,11 @@ import os
 import time
 from collections.abc import Callable
 from pathlib import Path
-from typing import TypeVar
 
-_T = TypeVar("_T")
 _RETRY_DELAYS_S = (0.001, 0.01, 0.04, 0.15, 0.3, 0.5) if os.name == "nt" else ()
 
 
-def retry_while_in_use(operation: Callable[[], _T]) -> _T:
+def retry_while_in_use[T](operation: Callable[[], T]) -> T:
     """Call a file operation. On Windows, repeat it for up to a second while it raises PermissionError.
 
     Windows cannot rename or replace an open file, or open a file that is being deleted. Virus scanners and the page

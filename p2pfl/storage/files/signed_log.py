@@ -16,7 +16,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from itertools import accumulate
 from pathlib import Path
-from typing import Annotated, Generic, Protocol, TypeVar
+from typing import Annotated, Protocol
 
 import msgspec
 from msgspec import Meta
@@ -47,10 +47,7 @@ class HashedEntry(Protocol):
         ...
 
 
-E = TypeVar("E", bound=HashedEntry)
-
-
-class _SignedLine(msgspec.Struct, Generic[E], frozen=True):
+class _SignedLine[E: HashedEntry](msgspec.Struct, frozen=True):
     entry: E = msgspec.field(name="release")
     signature: bytes = msgspec.field()  # signs the head of the hash chain after this entry
 
@@ -65,7 +62,7 @@ class LogOffset(msgspec.Struct, frozen=True):
     count: Annotated[int, Meta(ge=0)] = 0
 
 
-def readable_entries(path: Path, entry_type: type[E]) -> list[E]:
+def readable_entries[E: HashedEntry](path: Path, entry_type: type[E]) -> list[E]:
     """Return the entries of a damaged log that can still be decoded, without verifying their signatures."""
     decoder: msgspec.json.Decoder[_SignedLine[E]] = msgspec.json.Decoder(_SignedLine[entry_type])  # type: ignore[valid-type]
     entries = []
@@ -75,7 +72,7 @@ def readable_entries(path: Path, entry_type: type[E]) -> list[E]:
     return entries
 
 
-class SignedLog(Generic[E]):
+class SignedLog[E: HashedEntry]:
     """An append-only log file whose entries are hash-chained and signed."""
 
     def __init__(self, folder: Path, name: str, entry_type: type[E]) -> None:
@@ -193,7 +190,7 @@ class SignedLog(Generic[E]):
         try:
             for line in lines:
                 decoded.append(self._decoder.decode(line))
-        except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError):
+        except msgspec.MsgspecError, UnicodeDecodeError, RecursionError:
             raise self._modified_line_error(len(decoded)) from None
         digests = [signed_line.entry.digest for signed_line in decoded]
         heads = list(accumulate(digests, next_head, initial=self.heads[-1]))[1:]

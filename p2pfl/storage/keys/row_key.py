@@ -4,7 +4,6 @@ import base64
 import hashlib
 import secrets
 from pathlib import Path
-from typing import TypeVar
 
 import msgspec
 from cryptography.exceptions import InvalidTag
@@ -22,7 +21,6 @@ from p2pfl.storage.files.json_file import JsonFile
 # Format version of the stored hashes. Version 0 had no row counts, and version 1 had no row samples or texts.
 _KEY_BYTES = 32
 _NONCE_BYTES = 12
-_T = TypeVar("_T")
 
 
 def load_or_create_key(folder: Path) -> bytes:
@@ -55,7 +53,7 @@ def write_encrypted(path: Path, key: bytes, stored: object) -> None:
     atomic_files.write(path, nonce, sealed, mode=PRIVATE_FILE_MODE)
 
 
-def read_encrypted(path: Path, key: bytes, kind: type[list[_T]]) -> list[_T]:
+def read_encrypted[T](path: Path, key: bytes, kind: type[list[T]]) -> list[T]:
     try:
         sealed = path.read_bytes()
     except FileNotFoundError:

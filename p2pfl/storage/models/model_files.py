@@ -8,7 +8,7 @@ from collections.abc import Iterable, Iterator, Mapping
 from contextlib import contextmanager
 from pathlib import Path
 from types import MappingProxyType
-from typing import Any, TypeVar
+from typing import Any
 
 import msgspec
 import torch
@@ -29,7 +29,6 @@ _BUFFERS_KEY = "p2pfl.buffers"
 _NON_VECTOR_KEY = (
     "rest"  # metadata key that lists the saved tensors that are not in the parameter vector (see `ModelLayout.rest`)
 )
-_Metadata = TypeVar("_Metadata")
 
 
 class RunTotals(msgspec.Struct, frozen=True, kw_only=True):
@@ -181,7 +180,7 @@ def encode_metadata(metadata: msgspec.Struct) -> dict[str, str]:
     return {METADATA_KEY: msgspec.json.encode(metadata).decode()}
 
 
-def decode_metadata(path: Path, metadata: Mapping[str, str], metadata_type: type[_Metadata]) -> _Metadata:
+def decode_metadata[Metadata](path: Path, metadata: Mapping[str, str], metadata_type: type[Metadata]) -> Metadata:
     """Decode the p2pfl entry of a safetensors file's metadata as `metadata_type`, or raise `ModelError`."""
     try:
         return msgspec.json.decode(metadata.get(METADATA_KEY, ""), type=metadata_type)

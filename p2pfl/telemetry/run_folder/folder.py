@@ -98,14 +98,14 @@ class RunFolder:
         """Return the run's summary, or an empty dict if the file is missing or corrupt."""
         try:
             return self.read_summary()
-        except (OSError, DataError):
+        except OSError, DataError:
             return {}
 
     def read_arguments(self) -> dict[str, list[str]] | None:
         """Return the command-line arguments of the peer by parameter, or None if they were not recorded."""
         try:
             return msgspec.json.decode((self.path / ARGUMENTS_FILE).read_bytes(), type=dict[str, list[str]])
-        except (OSError, ValueError, msgspec.DecodeError, RecursionError):
+        except OSError, ValueError, msgspec.DecodeError, RecursionError:
             return None
 
     def read_table(self, name: str) -> "pd.DataFrame":

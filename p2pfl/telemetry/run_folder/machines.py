@@ -29,7 +29,7 @@ def read_machines(folder: Path | None, summary: Mapping[str, Any]) -> dict[str, 
         if "machines" in summary or folder is None:
             return msgspec.convert(summary.get("machines", {}), dict[str, str])
         placement = msgspec.json.decode((folder.resolve().parent / SWEEP_PLACEMENT_FILE).read_bytes(), type=_Seats)
-    except (OSError, msgspec.MsgspecError):
+    except OSError, msgspec.MsgspecError:
         return {}
     return {seat.name: seat.machine for seat in placement.seats}
 

@@ -106,7 +106,7 @@ def _rounds_of(folder: Path, subfolder: str) -> dict[str, tuple[int, int, bool]]
             continue
         try:
             metadata = peek_model_metadata(file, MODEL_METADATA_KEY) or peek_model_metadata(file)
-        except (ModelError, OSError):
+        except ModelError, OSError:
             continue
         if metadata is not None and metadata.round:
             found[f"{subfolder}/{file.name}"] = metadata.round, metadata.rounds_done, bool(metadata.result_of)

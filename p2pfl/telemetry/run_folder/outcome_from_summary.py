@@ -47,7 +47,7 @@ def read_outcome(summary: Entries, settings: Entries, files: Sequence[str] = ())
         if (outcome := stored_outcome(summary)) is not None:
             return _with_scores_before_tuning(outcome, summary)
         return _derive_outcome(_without_foreign_scores(summary, settings), settings, files)
-    except (AttributeError, KeyError, OverflowError, TypeError, ValueError):  # the files were edited
+    except AttributeError, KeyError, OverflowError, TypeError, ValueError:  # the files were edited
         return Outcome("unfinished")
 
 

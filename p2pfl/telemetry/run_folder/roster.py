@@ -241,7 +241,7 @@ def _refers_to(command: SweepCommand | None, sweep: Path) -> bool:
     """Return whether a command would write to a sweep's folder, which is not so if that was moved or copied."""
     try:
         return command is not None and Path(command.directory, command.out).samefile(sweep)
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return False
 
 

@@ -68,7 +68,7 @@ def read_plan(sweep: Path) -> SweepPlan:
     """Return the plan in a sweep's folder, or an empty plan if it is missing or corrupt."""
     try:
         return msgspec.json.decode((sweep / SWEEP_PLAN_FILE).read_bytes(), type=SweepPlan)
-    except (OSError, msgspec.MsgspecError, RecursionError):
+    except OSError, msgspec.MsgspecError, RecursionError:
         return SweepPlan()
 
 

@@ -37,7 +37,7 @@ def read_record(folder: Path) -> SweepRecord | None:
     """Return the record in a run's folder, or None if it is missing or corrupt."""
     try:
         return msgspec.json.decode((folder / SWEEP_RECORD_FILE).read_bytes(), type=SweepRecord)
-    except (OSError, msgspec.MsgspecError, RecursionError):
+    except OSError, msgspec.MsgspecError, RecursionError:
         return None
 
 

@@ -109,7 +109,7 @@ def _filter_events(lines: Iterable[bytes], round: int, events: int | None) -> It
     for line in lines:
         try:
             event = msgspec.json.decode(line, type=_Event)
-        except (msgspec.DecodeError, RecursionError):
+        except msgspec.DecodeError, RecursionError:
             if line.endswith(b"\n"):
                 yield line  # keep the corrupt line, so that readers report it
             continue

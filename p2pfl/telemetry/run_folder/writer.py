@@ -314,7 +314,7 @@ class RunFolderSink:
         try:
             self._writer[METRICS_FILE].close()  # reopened automatically on the next write
             return truncate_peer(self.folder / METRICS_FILE, self.peer_name(event.peer), event.round)
-        except (OSError, ValueError):  # ValueError: the file was not written by p2pfl
+        except OSError, ValueError:  # ValueError: the file was not written by p2pfl
             return 0
 
     def peer_name(self, peer: str) -> str:

@@ -75,12 +75,12 @@ def function_parameters(node: Function, module: str) -> list[str]:
     arguments = node.args
     positional = [*arguments.posonlyargs, *arguments.args]
     defaults = [None] * (len(positional) - len(arguments.defaults)) + arguments.defaults
-    parameters = list(map(format_argument, positional, defaults))
+    parameters = list(map(format_argument, positional, defaults, strict=False))
     if arguments.posonlyargs:
         parameters.insert(len(arguments.posonlyargs), "/")
     if arguments.vararg or arguments.kwonlyargs:
         parameters.append(format_argument(arguments.vararg, prefix="*") if arguments.vararg else "*")
-    parameters += map(format_argument, arguments.kwonlyargs, arguments.kw_defaults)
+    parameters += map(format_argument, arguments.kwonlyargs, arguments.kw_defaults, strict=False)
     if arguments.kwarg:
         parameters.append(format_argument(arguments.kwarg, prefix="**"))
     return [parameter for parameter in parameters if parameter not in ("self", "cls")]

@@ -57,7 +57,7 @@ def parse_times(
         raise DataError(
             f"column {name!r} contains dates such as {example!r}, in which the day or the month could come first. {fix}"
         )
-    return np.append(readings[0], -np.inf).take(codes)  # an empty cell has the code -1
+    return np.asarray(np.append(readings[0], -np.inf)[codes])  # an empty cell has the code -1
 
 
 def parse_days(name: str, cells: "pd.Series[Any]", order: str = "") -> npt.NDArray[np.float64]:

@@ -2,7 +2,6 @@
 
 from collections.abc import Callable
 from functools import partial
-from typing import TypeVar
 
 import msgspec
 
@@ -22,8 +21,6 @@ from p2pfl.protocol.participant import Effect
 from p2pfl.protocol.peer.components import PeerComponents
 from p2pfl.types import PeerId
 
-_Notice = TypeVar("_Notice", bound=msgspec.Struct)
-
 
 class Board:
     """The latest valid notice of each other member. Unlike on the notice board, it stays when its author departs."""
@@ -40,8 +37,8 @@ class Board:
         components.notices.subscribe(VOTE_TOPIC, partial(self._store, Vote, self.votes))
         components.notices.subscribe(STATUS_TOPIC, partial(self._store, Status, self.statuses))
 
-    def _store(
-        self, kind: type[_Notice], latest: dict[Tag, _Notice], author: PeerId, body: bytes, now: float
+    def _store[Notice: msgspec.Struct](
+        self, kind: type[Notice], latest: dict[Tag, Notice], author: PeerId, body: bytes, now: float
     ) -> list[Effect]:
         """Keep a received notice as its author's latest, unless it is malformed."""
         if (notice := decode(body, kind)) is not None:

@@ -20,7 +20,7 @@ import hashlib
 from collections.abc import Iterable
 from contextlib import suppress
 from functools import lru_cache
-from typing import Annotated, Generic, Literal, TypeAlias, TypeVar
+from typing import Annotated, Literal, TypeAlias
 
 import msgspec
 
@@ -42,8 +42,6 @@ Tags: TypeAlias = Annotated[str, msgspec.Meta(max_length=ID_PREFIX_CHARS * MAX_V
 Ballot: TypeAlias = tuple[Count, ShortText]  # a number, and the tag of the leader
 Phase: TypeAlias = Literal["lobby", "joining", "training", "finished", "closed"]
 Digests: TypeAlias = Annotated[tuple[Digest, ...], msgspec.Meta(max_length=MAX_LISTED)]
-_Notice = TypeVar("_Notice", bound=msgspec.Struct)
-Value = TypeVar("Value")  # what the voters decide; it must be hashable
 
 
 class Record(msgspec.Struct, frozen=True, array_like=True):
@@ -96,7 +94,7 @@ class State(msgspec.Struct, frozen=True, array_like=True):
         return msgspec.structs.replace(self, slot=self.slot + 1, **changes)
 
 
-class PaxosVote(msgspec.Struct, Generic[Value], frozen=True, array_like=True):
+class PaxosVote[Value](msgspec.Struct, frozen=True, array_like=True):
     """A voter's promise and accepted value for one of a run's decisions, which `slot` numbers. See `paxos`."""
 
     run: ShortText
@@ -218,7 +216,7 @@ def short_digest(*fields: object) -> str:
     return hashlib.blake2b(msgspec.msgpack.encode(fields), digest_size=8).hexdigest()
 
 
-def decode(body: bytes, kind: type[_Notice]) -> _Notice | None:
+def decode[Notice: msgspec.Struct](body: bytes, kind: type[Notice]) -> Notice | None:
     """Return the content of an untrusted body, or None if it is malformed."""
     with suppress(msgspec.DecodeError, UnicodeDecodeError, RecursionError):
         return msgspec.msgpack.decode(body, type=kind)

@@ -12,10 +12,10 @@ from collections.abc import Callable, Collection
 
 from msgspec.structs import replace
 
-from p2pfl.extensions.agreement.consensus.notices import Ballot, PaxosVote, Tag, Value, is_majority
+from p2pfl.extensions.agreement.consensus.notices import Ballot, PaxosVote, Tag, is_majority
 
 
-def decided_value(votes: Collection[PaxosVote[Value]], voter_count: int) -> Value | None:
+def decided_value[Value](votes: Collection[PaxosVote[Value]], voter_count: int) -> Value | None:
     """Return the value that a majority has accepted in one ballot, if there is one."""
     counts = Counter((vote.accepted, vote.value) for vote in votes if vote.value is not None)
     for (_ballot, value), count in counts.items():
@@ -24,13 +24,13 @@ def decided_value(votes: Collection[PaxosVote[Value]], voter_count: int) -> Valu
     return None
 
 
-def start_ballot(me: Tag, own: PaxosVote[Value], votes: Collection[PaxosVote[Value]]) -> PaxosVote[Value]:
+def start_ballot[Value](me: Tag, own: PaxosVote[Value], votes: Collection[PaxosVote[Value]]) -> PaxosVote[Value]:
     """Return the vote with which a voter starts a ballot of its own."""
     highest_number, _leader = max(vote.promised for vote in (own, *votes))
     return replace(own, promised=(highest_number + 1, me))
 
 
-def next_vote(
+def next_vote[Value](
     me: Tag,
     own: PaxosVote[Value],
     votes: Collection[PaxosVote[Value]],
@@ -56,7 +56,7 @@ def next_vote(
     return promise, replace(promise, accepted=ballot, value=value)
 
 
-def _ballot_value(
+def _ballot_value[Value](
     me: Tag,
     ballot: Ballot,
     votes: Collection[PaxosVote[Value]],
@@ -75,7 +75,7 @@ def _ballot_value(
     return None
 
 
-def _choose_value(
+def _choose_value[Value](
     promises: Collection[PaxosVote[Value]], voter_count: int, proposal: Value | None, is_viable: Callable[[Value], bool]
 ) -> Value | None:
     """Return the value that a leader proposes: the latest one that a promising voter has accepted, or else its own.
