@@ -15,6 +15,7 @@ Unit: TypeAlias = Literal["sample", "peer"]  # what differential privacy protect
 RunOrder: TypeAlias = Literal["", "held", "started", "ended"]
 
 AUTO = "auto"  # the value of `model` or `rounds` that leaves the choice to p2pfl
+ENCODING_VERSION = 2  # of the encoding that `auto` gives a table
 
 
 @dataclass(frozen=True)

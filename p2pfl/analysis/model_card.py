@@ -95,6 +95,8 @@ def model_card(file: Path, facts: ModelMetadata, trained_on: ReleaseSource) -> s
             f"The exported file reveals the weights, {_TABLE_CONTENTS if columns else 'the classes and input size'}.",
             any(column.get("is_code") for column in table.get("columns", ()))
             and "Anyone with the model can look up the effect of a hashed code, even of one that a single row has.",
+            any(column.get("has_words") for column in table.get("columns", ()))
+            and "Anyone with the model can test whether a word, such as a name, occurs in the training texts.",
             facts.decision_weights and "The decision weights in the ONNX and model files show how rare a class is.",
         ],
         "Results": ["withheld, because epsilon does not cover test scores"]

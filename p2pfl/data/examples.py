@@ -207,6 +207,7 @@ class Data:
         public_classes: The class folder names or declared classes, if `labels` were inferred.
         left_out: The samples of classes that the network does not use. Its labels continue those of this dataset.
         option_hints: The notes about a table that suggest a command-line option.
+        encoding_version: For a table, the version of the encoding of `auto` that it was read with, or else 0.
     """
 
     name: str
@@ -226,6 +227,7 @@ class Data:
     public_classes: tuple[str, ...] = ()
     left_out: "Data | None" = None
     option_hints: tuple[str, ...] = ()
+    encoding_version: int = 0
 
     def for_owner(self, name: str) -> "Data":
         """Return the training and test samples that belong to the data owner `name`."""
@@ -281,6 +283,7 @@ class Data:
             data=strip_function_directory(self.name),
             round=round,
             fold=self.fold or msgspec.UNSET,
+            encoding_version=self.encoding_version if self.encoding_version > 1 else msgspec.UNSET,
         )
 
     of_holder = for_owner  # name in release 0.1.0

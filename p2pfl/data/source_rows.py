@@ -23,6 +23,7 @@ class SourceRows:
             the earliest time in the row's group. An unknown time is -inf.
         rules: The `tables.declarations.reading_rules.ReadingRules` that the table was read with, if they are known.
         numeral_codes: The columns that contain only numbers, but were read as text because they hold codes.
+        spare_texts: The columns that `auto` ignores unless another member hashes them.
     """
 
     table: "pd.DataFrame"
@@ -32,6 +33,7 @@ class SourceRows:
     table_times: npt.NDArray[np.float64] | None = None
     rules: Any = None
     numeral_codes: tuple[str, ...] = ()
+    spare_texts: tuple[str, ...] = ()
 
     @property
     def frame(self) -> "pd.DataFrame":

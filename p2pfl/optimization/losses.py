@@ -20,6 +20,7 @@ from p2pfl.specs.signatures import read_signature
 LossFunction: TypeAlias = Callable[[Tensor, Tensor], Tensor]  # (outputs, targets) -> mean loss
 AUTO = "auto"  # choose the loss from the targets, or use the loss that the model computes
 BALANCED = "balanced"  # weight the classes inversely to their numbers of samples
+_POISSON_FLOOR = 1e-3  # as a fraction of the mean
 
 
 @dataclass(frozen=True)
@@ -129,11 +130,31 @@ def huber(delta: float = 1.0) -> LossFunction:
     )
 
 
+def poisson(mean: float = 1.0) -> LossFunction:
+    """Poisson deviance for a standardized target that is never negative. Like `mse`, it keeps predicted totals right.
+
+    `mean` is the target's mean in standard deviations. For a skewed target, `auto` uses this loss and sets `mean`.
+    """
+    if not mean > 0:
+        raise RecipeError(f"loss poisson: mean must be greater than 0, got {mean:g}")
+
+    def loss_function(outputs: Tensor, targets: Tensor) -> Tensor:
+        predicted, true = 1 + outputs / mean, (1 + _dense_targets(outputs, targets) / mean).clamp(min=0)
+        # Below the floor, the logarithm continues as a line, so that any model's predictions have a finite loss.
+        floored = predicted.clamp(min=_POISSON_FLOOR)
+        logarithm = floored.log() + (predicted - floored) / _POISSON_FLOOR
+        deviance = torch.xlogy(true, true) - true * logarithm - true + predicted.abs()
+        return 2 * mean**2 * deviance.mean()  # near the mean, this equals the squared error
+
+    return loss_function
+
+
 LOSSES: Mapping[str, Callable[..., LossFunction]] = {
     "cross-entropy": cross_entropy,
     "mse": mse,
     "mae": mae,
     "huber": huber,
+    "poisson": poisson,
 }
 
 

@@ -56,6 +56,7 @@ class DataProfile:
     is_current: bool = True  # false if a member's release, or the encoding of a text, allows only earlier choices
     columns: int = 0  # of a table file, in which a categorical column has several inputs
     has_split_classes: bool = False  # whether every member's table lacks a class that another member has
+    has_hashes: bool = False  # whether a table has hashed codes or words
 
 
 def is_image_shape(shape: Sequence[int]) -> bool:
@@ -86,7 +87,8 @@ def _for_tables(data: DataProfile, is_private: bool) -> dict[str, Setting]:
     lr = 0.004 if is_regression else 0.01
     if data.is_current:  # Adam moves every weight by about the same amount, so the outputs move more in a wide table
         lr = float(f"{lr * min(1, max(0.02, _NARROW_TABLE / data.input_shape[0])):.1g}")
-    training: dict[str, Setting] = {"optimizer": "adamw:weight_decay=0.2", "lr": lr}
+    beta2 = "beta2=0.95," if data.has_hashes and data.is_current else ""  # limits the steps for a rare code or word
+    training: dict[str, Setting] = {"optimizer": f"adamw:{beta2}weight_decay=0.2", "lr": lr}
     training |= {"batch_size": 128, "drop_last": True, "steps": 10}
     model = "tabm"
     if data.is_current and data.input_shape[0] > _WIDE_TABLE:

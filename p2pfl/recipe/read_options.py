@@ -6,7 +6,7 @@ from typing import Any, Literal, TypeAlias, TypedDict, cast
 
 from p2pfl.recipe.settings import SETTINGS
 from p2pfl.specs import split_names
-from p2pfl.types import Missing
+from p2pfl.types import ENCODING_VERSION, Missing
 
 READ_SETTINGS = tuple(name for name, entry in SETTINGS.items() if entry.about.reads)
 Entries: TypeAlias = str | float | Sequence[str | float] | Mapping[str, Any]  # see `option_entries`
@@ -29,8 +29,17 @@ class ReadOptions(TypedDict, total=False):
     factor: Entries
     if_present: bool
     auto_encoding: bool
+    encoding_version: int
     image_size: int | str
     preparation: Mapping[str, Any] | Path | str | None
+
+
+AUTO_OPTIONS = ReadOptions(auto_encoding=True, encoding_version=ENCODING_VERSION)  # what --model auto implies
+
+
+def encoding_version(options: ReadOptions) -> int:
+    """Return the version of the encoding of `auto` that the options select, or 0 for the plain encoding."""
+    return options.get("encoding_version") or int(options.get("auto_encoding", False))
 
 
 def read_options(settings: Mapping[str, Any]) -> ReadOptions:
@@ -40,6 +49,8 @@ def read_options(settings: Mapping[str, Any]) -> ReadOptions:
         for name, value in settings.items()
         if name in READ_SETTINGS and value not in (None, (), [], SETTINGS[name].default)
     }
+    if "encoding_version" in options:
+        options["auto_encoding"] = True
     return cast("ReadOptions", options)
 
 

@@ -9,7 +9,7 @@ import msgspec
 from p2pfl.graphs import named
 from p2pfl.optimization.named import ignores_lr, make_optimizer
 from p2pfl.printable import format_names
-from p2pfl.recipe.read_options import read_options
+from p2pfl.recipe.read_options import AUTO_OPTIONS, read_options
 from p2pfl.recipe.recipe import NetworkRecipe, Recipe
 from p2pfl.recipe.settings import SETTINGS, NetworkSettings
 from p2pfl.recipe.settings.conditions import NO_TRAINING, Condition, RunFacts
@@ -71,7 +71,7 @@ def _with_recipe(facts: RunFacts, recipe: NetworkRecipe) -> RunFacts:
         has_stateless_optimizer=make_optimizer(recipe.optimizer).plain and not facts.has_optimizer_object,
         ignores_lr=has_own_lr and only_optimizer_uses_lr,
         ignores_topology_seed=named.ignores_seed(recipe.topology),
-        names_columns=bool(read_options(settings).keys() - {"if_present", "auto_encoding"}),
+        names_columns=bool(read_options(settings).keys() - {"if_present", *AUTO_OPTIONS}),
         averages_pairs=recipe.method.algorithm.exchange == "pairs",
         averages_exactly=_averages_exactly(recipe),
     )

@@ -29,7 +29,7 @@ from p2pfl.learning.training.custom_metrics import MetricFunctions, load_custom_
 from p2pfl.printable import format_names
 from p2pfl.recipe.auto import AUTOMATIC_SETTINGS, describe_choices, explicit_settings, is_auto
 from p2pfl.recipe.from_settings import build_run_recipe, check_attackers, recipe_to_settings
-from p2pfl.recipe.read_options import read_options
+from p2pfl.recipe.read_options import AUTO_OPTIONS, read_options
 from p2pfl.recipe.recipe import AVERAGED_STATISTICS_NOTE, Recipe
 from p2pfl.recipe.toml import Sweep, is_sweep_file, read_explicit_settings, read_recipe, read_sweep
 from p2pfl.recipe.topology_files import TopologyLike, as_topology, with_peer_count
@@ -340,8 +340,8 @@ def merge_recipe(
 
 def _with_saved_choices(recipe: Recipe, saved: Recipe) -> Recipe:
     """Resolve `auto` as the saved run did, because its choices differ between releases."""
-    explicit = explicit_settings(msgspec.structs.asdict(recipe)).keys() - {"model", "auto_encoding"}
-    names = {"model", "auto_encoding", *AUTOMATIC_SETTINGS} - explicit
+    explicit = explicit_settings(msgspec.structs.asdict(recipe)).keys() - {"model", *AUTO_OPTIONS}
+    names = {"model", *AUTO_OPTIONS, *AUTOMATIC_SETTINGS} - explicit
     return msgspec.structs.replace(recipe, **{name: getattr(saved, name) for name in names})
 
 

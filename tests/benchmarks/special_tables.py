@@ -190,7 +190,7 @@ def measure(name, split, folder, settings):
         if "text" in frame:  # the reference gets as many rows as p2pfl trains on
             trained.append(own.iloc[len(own) // 5 :])
         else:
-            trained.append(own.iloc[p2pfl.load_data(file, target=target, auto_encoding=True).train.rows.positions])
+            trained.append(own.iloc[p2pfl.load_data(file, target=target, encoding_version=2).train.rows.positions])
     saved, is_quantity = network.run()["site0"].file, name.startswith(("count", "codes"))
     if "text" in frame:
         model = open_saved_model(saved, None)

@@ -69,7 +69,7 @@ def test_auto_ignores_texts_that_seldom_repeat_only_if_they_are_called_names(tmp
 
 @pytest.mark.slow
 def test_correction_for_auto_also_suits_a_site_with_other_empty_cells(run):
-    table = patients().assign(cabin=[f"C{row % 90}x" for row in range(120)])
+    table = patients().assign(dose=["see chart", *(f"{row / 7:.2f}" for row in range(119))])
     table.dropna(subset="ward").to_csv("a.csv", index=False)
     table.to_csv("b.csv", index=False)
     flags = ("--target", "ill", "--model", "auto")

@@ -98,6 +98,7 @@ CHANGES = {
     "factor": Change("a=-1"),
     "if_present": Change(True, {"ignore": "absent"}, ALL),  # an absent column
     "auto_encoding": Change(True, {"data": "gaps.csv", "missing": "mean"}, ALL),  # dates, codes or empty cells
+    "encoding_version": Change(2, {"data": "gaps.csv", "missing": "mean"}, ALL),
     "image_size": Change("4", {"data": "images", "target": ""}),
     "preparation": Change("columns.toml"),
     "fold": Change("1/3"),

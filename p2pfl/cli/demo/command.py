@@ -35,7 +35,7 @@ from p2pfl.recipe.read_options import read_options
 from p2pfl.recipe.settings import NETWORK, OUTPUT, SETTINGS
 from p2pfl.specs import is_function_reference
 from p2pfl.storage.run_layout import MODELS_DIR
-from p2pfl.types import AUTO, Setting
+from p2pfl.types import AUTO, ENCODING_VERSION, Setting
 
 # These let the user try the trained models. They run after the peers have exited, and import PyTorch only then.
 _ENDINGS = {"hospital": prompt_for_patients, "voice": print_confused_digits, "keyboard": prompt_for_sentences}
@@ -174,7 +174,7 @@ def command(
         user_settings = apply_preset(preset, settings, console)
         defaults |= selected.settings_for(user_settings) if selected else digits_settings(user_settings, data)
         settings = validate_settings(**{**defaults, **user_settings})
-        read_settings = {**read_settings, **_encoding_settings(settings)}
+        read_settings = _with_implied_encoding(read_settings, settings)
         settings = {"rounds": SETTINGS["rounds"].default, **_resolve_auto(settings, data, read_settings, console)}
         _check_topology(settings, peers)
         import_with_torch("p2pfl.data.sources.load", "p2pfl.learning.training.learner_builder")
@@ -224,8 +224,11 @@ def command(
             demo_page.wait_until_closed(console)
 
 
-def _encoding_settings(settings: Settings) -> Settings:
-    return {"auto_encoding": True} if implies_encoding(settings) else {}
+def _with_implied_encoding(read_settings: Settings, settings: Settings) -> Settings:
+    if not implies_encoding(settings):
+        return read_settings
+    version = read_settings.get("encoding_version") or ENCODING_VERSION
+    return {**read_settings, "auto_encoding": True, "encoding_version": version}
 
 
 def _resolve_auto(settings: Settings, data: str, read_settings: Settings, console: Console) -> Settings:

@@ -26,7 +26,7 @@ from p2pfl.demo.gains import measure_members, measure_privacy_cost
 from p2pfl.demo.scenarios import Scenario
 from p2pfl.errors import P2pflError, UsageError
 from p2pfl.events import Sink
-from p2pfl.recipe.read_options import read_arguments, read_options
+from p2pfl.recipe.read_options import encoding_version, read_arguments, read_options
 from p2pfl.specs import is_function_reference
 from p2pfl.storage.run_layout import PERSONALIZED_DIR
 from p2pfl.telemetry.run_folder.folder import RunFolder
@@ -97,7 +97,7 @@ class Demo:
             for index, name in enumerate(self.names)
         ]
         files = RunFolderSink(self.folder, lambda text: self.console.print(Text(text)))
-        files.is_auto_encoded = lambda: "auto_encoding" in self.read_settings
+        files.encoding_version = lambda: encoding_version(read_options(self.read_settings))
         try:
             files.open()
         except OSError as error:

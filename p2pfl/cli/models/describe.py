@@ -18,7 +18,7 @@ from p2pfl.cli.output.tables import number_column, print_table, text_column
 from p2pfl.command_lines import command_line
 from p2pfl.errors import DataError, UsageError
 from p2pfl.printable import pluralize, printable
-from p2pfl.recipe.read_options import ReadOptions, read_arguments, read_options
+from p2pfl.recipe.read_options import AUTO_OPTIONS, ReadOptions, read_arguments, read_options
 from p2pfl.recipe.settings import OUTPUT
 from p2pfl.specs.matching import match_key
 
@@ -37,7 +37,8 @@ p2pfl describe north.csv south.csv --target ill"""
 
 _MAX_COLUMNS_SHOWN = 200
 _SCHEMA_HEADER = """\
-# Pass this file to --preparation. A column's role is input, target, ignored, group or time. Optional keys of a column:
+# Pass this file to --preparation. A column's role is input, target, ignored, group, time, or auto for an input that
+# only --model auto can use. Optional keys of a column:
 #   source = "name in this file"   missing_codes = [-999]   recode = { B = "benign" }   factor = 0.4536   unit = "kg"
 """
 
@@ -105,27 +106,25 @@ def _describe(path: Path, reading: ReadOptions) -> _Description:
     from p2pfl.data.images.labels import read_label_table
     from p2pfl.data.sources.load import load_data
     from p2pfl.data.tables.interpreting.reading import read_with_schema
-    from p2pfl.data.tables.summary import described_schema, optional_input_notes, summarize_columns
+    from p2pfl.data.tables.summary import described_schema, summarize_columns
 
     if path.is_dir():
         raise UsageError(f"{path} is a folder, but describe reads tables. Pass a file such as patients.csv.")
     notes: list[str] = []
     if labels := read_label_table(path, reading):
         notes.append(f"column {labels.column!r} names image files. To train on the images, do not ignore that column.")
-    own_ignored = reading.get("ignore", ())
-    reading = reading | infer_table_options(path, reading, notes)
+    reading = reading | infer_table_options(path, AUTO_OPTIONS | reading, notes)
     table = read_with_schema(path, reading, detect_group=True)
     data = None
     error = ""
     if table.schema.target:
         try:
-            data = load_data(path, **reading | ReadOptions(auto_encoding=True), one_class=True)
+            data = load_data(path, **AUTO_OPTIONS | reading, one_class=True)
         except DataError as problem:
             error = str(problem)
     notes += table.notes if data is None else data.notes
-    notes += optional_input_notes(table, reading.get("ignore", ())[len(own_ignored) :])
     schema = described_schema(table, data)
-    return _Description(path, len(table.frame), schema, summarize_columns(table), reading, notes, error, data)
+    return _Description(path, len(table.frame), schema, summarize_columns(table, data), reading, notes, error, data)
 
 
 def _compare(descriptions: Sequence[_Description]) -> tuple[Sequence[str], Sequence[str]]:

@@ -228,7 +228,7 @@ def _default_missing_policy(metadata: "ModelMetadata", name: str) -> Missing:
     return (
         "category"
         if any(
-            isinstance(column, CategoricalColumn) and (column.is_code or MISSING in column.categories)
+            isinstance(column, CategoricalColumn) and (column.is_hashed or MISSING in column.categories)
             for column in columns
         )
         else "mean"

@@ -3,16 +3,20 @@
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
+from typing import TYPE_CHECKING, Any
 
 from p2pfl.errors import DataError
 from p2pfl.printable import shell_join, without_period
-from p2pfl.recipe.read_options import ReadOptions, read_arguments
+from p2pfl.recipe.read_options import ReadOptions, encoding_version, read_arguments
+
+if TYPE_CHECKING:
+    import pandas as pd
 
 
 def infer_table_options(path: Path, current: ReadOptions, notes: list[str] | None = None) -> ReadOptions:
     """Return the values of --missing and --ignore that make a table usable with the other options.
 
-    The ignored columns are those that are empty or contain names, IDs, dates or free text.
+    The ignored columns are those that are empty or contain names or IDs, and without `auto` also dates and free text.
 
     Args:
         notes: A list to append the reason to, if a column of numbers is ignored only because of some invalid cells.
@@ -21,25 +25,24 @@ def infer_table_options(path: Path, current: ReadOptions, notes: list[str] | Non
         DataError: The table cannot be read.
     """
     from p2pfl.data.tables.encoding.auto import is_text_code
+    from p2pfl.data.tables.encoding.obvious_choices import text_uses
     from p2pfl.data.tables.interpreting.column_types import column_kind, id_or_date_warning
     from p2pfl.data.tables.interpreting.personal import person_names_warning
     from p2pfl.data.tables.interpreting.reading import read_with_schema
 
     table = read_with_schema(path, current, detect_group=True)
     inputs = table.frame[[*table.schema.names("input")]]
-    excluded = [
-        str(name)
-        for name, column in inputs.items()
-        if table.encoding is None
-        and (
-            column.isna().all()
-            or (
-                column_kind(column) == "text" and not (current.get("auto_encoding") and is_text_code(str(name), column))
-            )
-            or id_or_date_warning(str(name), column)
-            or person_names_warning(str(name), column)
+    uses = text_uses(table) if encoding_version(current) > 1 else {}
+
+    def is_unusable(name: str, cells: "pd.Series[Any]") -> bool:
+        if uses.get(name) in ("words", "dates", "spare"):
+            return False
+        is_text = column_kind(cells) == "text" and not (current.get("auto_encoding") and is_text_code(name, cells))
+        return bool(
+            cells.isna().all() or is_text or id_or_date_warning(name, cells) or person_names_warning(name, cells)
         )
-    ]
+
+    excluded = [str(name) for name, cells in inputs.items() if table.encoding is None and is_unusable(str(name), cells)]
     if notes is not None:
         sources = (column.file_name for column in table.schema.columns if column.name in excluded)
         notes += filter(None, map(table.file.column_errors.get, sources))

@@ -112,6 +112,9 @@ def with_test_file(train: Data, test: Data) -> Data:
     train = renumber_classes(train, labels)[0]
     test = renumber_classes(test, labels)[0]
     preparation = test.preparation if test.preparation.get("kind") == "table" else train.preparation  # with all classes
+    if train.test.rows is not None and (rows := test.test.rows) is not None:
+        spare = tuple(name for name in train.test.rows.spare_texts if name in rows.table)
+        test.test.rows = replace(rows, spare_texts=spare)
     notes = (*train.notes, *(f"test file: {note}" for note in test.notes))
     return replace(train, train=train.test, test=test.test, preparation=preparation, notes=notes)
 

@@ -1,5 +1,6 @@
 """Joins the clients' own files or Python datasets into one dataset, in which all share one encoding."""
 
+import re
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import Any
@@ -21,10 +22,13 @@ from p2pfl.data.schema.merge import merge_schemas
 from p2pfl.data.schema.own_schema import build_peer_schema, local_scales, summable_values
 from p2pfl.data.schema.schema import decode_agreed_schema, encode_schema
 from p2pfl.data.sources.fields import sample_fields
+from p2pfl.data.tables.declarations.specification import decode_table_preprocessing
 from p2pfl.errors import DataError
 from p2pfl.lazy_torch import on_cpu
 from p2pfl.printable import format_names
 from p2pfl.specs.matching import unify_spellings
+
+_EXAMPLE_CELLS = re.compile(r"^(column '.+?'(?:: read| is read as text\. If)) .+?(?=\. (?:To|If) | are measurements)")
 
 
 @dataclass(frozen=True)
@@ -98,13 +102,16 @@ def pool_files(names: Sequence[str], files: Sequence[Data], name: str, *, is_aut
     schema = decode_agreed_schema(agreement.common)
     notes = list(agreement.remarks)
     converted = []
+    own_notes = {}
     for client, data in zip(names, files, strict=True):
         try:
             result = convert_to_schema(data, schema)
         except DataError as error:
             raise DataError(f"client {client}: {error}") from error
         converted.append(result.data)
-        notes.extend(f"client {client}: {note}" for note in (*data.notes, *result.notes))
+        own_guesses = _guess_notes(data)
+        own_notes[client] = [note for note in (*data.notes, *result.notes) if note not in own_guesses]
+    notes += (*_group_notes(own_notes), *_guess_notes(converted[0]))
     _check_same_shape({client: data.input_shape for client, data in zip(names, converted, strict=True)})
 
     pooled = replace(
@@ -118,6 +125,26 @@ def pool_files(names: Sequence[str], files: Sequence[Data], name: str, *, is_aut
     parts = _consecutive_ranges([len(data.train) for data in converted])
     test_parts = _consecutive_ranges([len(data.test) for data in converted])
     return ClientData(pooled, tuple(names), parts, test_parts, files=tuple(converted))
+
+
+def _guess_notes(data: Data) -> Sequence[str]:
+    if data.preparation.get("kind") != "table":
+        return ()
+    from p2pfl.data.tables.encoding.auto import guess_notes
+
+    table = decode_table_preprocessing(data.preparation)
+    return guess_notes(table, table)
+
+
+def _group_notes(notes_by_client: Mapping[str, Sequence[str]]) -> Iterator[str]:
+    """Yield each note once with its clients. Of notes that differ only in their example cells, the first is shown."""
+    groups: dict[str, dict[str, str]] = {}
+    for client, notes in notes_by_client.items():
+        for note in notes:
+            groups.setdefault(_EXAMPLE_CELLS.sub(r"\1", note), {}).setdefault(client, note)
+    for group in groups.values():
+        clients = f"{'clients' if len(group) > 1 else 'client'} {format_names([*group])}"
+        yield f"{'all clients' if len(group) == len(notes_by_client) > 1 else clients}: {next(iter(group.values()))}"
 
 
 def _schema_reports(names: Sequence[str], files: Sequence[Data], is_auto: bool) -> tuple[tuple[str, bytes], ...]:

@@ -135,18 +135,27 @@ def _build_table_preprocessing(
     column_maps = columns_by_name(dict(enumerate(schemas))).values()
     for name in common_column_names(schemas):
         own = [column_map[name] for column_map in column_maps if name in column_map]
-        traits = {trait: any(trait in column.traits for column in own) for trait in AUTO_TRAITS}
+        traits = {trait: True for column in own for trait in column.traits if trait in AUTO_TRAITS}
         if name in scales:
-            columns.append(NumericColumn(name, *scales[name], **traits))
+            columns.append(NumericColumn(name, *scales[name], **_fields_of(NumericColumn, traits)))
             continue
         versions = [column.to_column() for column in own]
         if len(own) < len(column_maps):  # a member without the column has only missing values
             versions.append(Column(name=name, kind="category", categories=(MISSING,)))
-        merged = merge_column(versions)
-        columns.append(CategoricalColumn(name, merged.categories or (), traits["is_code"]))
+        # A small site may take its few sentences for categories.
+        categories = () if "has_words" in traits and decided is None else merge_column(versions).categories or ()
+        columns.append(CategoricalColumn(name, categories, **_fields_of(CategoricalColumn, traits)))
     first = schemas[0]
     mean, std = scales.get(first.target, (0.0, 1.0)) if first.task == "regression" else (0.0, 1.0)
-    return TablePreprocessing(tuple(columns), first.target, first.task, (), mean, std)
+    shapes = [schema.target_shape for schema in schemas]
+    is_skewed = first.task == "regression" and all(shapes) and "skewed" in shapes
+    return TablePreprocessing(
+        tuple(columns), first.target, first.task, (), mean, std, is_skewed=is_skewed or msgspec.UNSET
+    )
+
+
+def _fields_of(column_type: type[msgspec.Struct], traits: Mapping[str, bool]) -> dict[str, bool]:
+    return {name: value for name, value in traits.items() if name in column_type.__struct_fields__}
 
 
 def columns_by_name(members: MemberSchemas) -> dict[int, dict[str, InputColumnSchema]]:

@@ -40,7 +40,7 @@ from p2pfl.data.text.vocabulary import PADDING, UNKNOWN
 from p2pfl.errors import DataError, SchemaMismatch
 from p2pfl.limits import MIN_ROWS
 from p2pfl.printable import format_names, pluralize
-from p2pfl.specs.matching import respell
+from p2pfl.specs.matching import find_name, respell
 
 _RESIZE_BATCH_SIZE = 256
 
@@ -217,7 +217,12 @@ def _convert_table(data: Data, common: TablePreprocessing) -> ConvertedData:
         common = msgspec.structs.replace(common, columns=without_guesses(local).columns)
     if local == common and is_own_task:
         return ConvertedData(data)
-    local = _respell_table(local, common)
+    if common.is_skewed and _has_negative_targets(data, local):
+        raise DataError(
+            f"this peer has negative values of the target {common.target!r}, but the network's model predicts none. "
+            "Correct or remove these rows, or start a new run together with this peer."
+        )
+    local = _respell_table(_with_texts_as_agreed(data, local, common), common)
     findings = [*check_scales(data, common)]
     own = _describe_table(local, with_names(declared_units(data), local.numeric_columns))
     differences = find_differences(own, _describe_table(common, dict(common.units or ())), "this peer")
@@ -249,7 +254,7 @@ def _convert_table(data: Data, common: TablePreprocessing) -> ConvertedData:
     agreed_categories = {
         column.name: column.categories
         for column in common.columns
-        if isinstance(column, CategoricalColumn) and not column.is_code
+        if isinstance(column, CategoricalColumn) and not column.is_hashed
     }
     for column in local.columns:
         if isinstance(column, CategoricalColumn) and column.name in agreed_categories:
@@ -272,9 +277,23 @@ def _convert_table(data: Data, common: TablePreprocessing) -> ConvertedData:
         )
     if unused:
         notes += (
-            f"these columns are ignored because fewer than half of the members have them: {format_names(unused)}",
+            f"these columns are ignored because fewer than half of the members can use them: {format_names(unused)}",
         )
     return ConvertedData(data, notes, tuple(finding.column for finding in findings))
+
+
+def _has_negative_targets(data: Data, local: TablePreprocessing) -> bool:
+    rows = data.train.rows
+    return rows is not None and not local.labels and bool((rows.frame[rows.schema.names("target")[0]] < 0).any())
+
+
+def _with_texts_as_agreed(data: Data, local: TablePreprocessing, common: TablePreprocessing) -> TablePreprocessing:
+    """Return `local` with the texts that the network hashes, although this peer would ignore them or read dates."""
+    hashed = [each.name for each in common.columns if isinstance(each, CategoricalColumn) and each.is_hashed]
+    spare = data.train.rows.spare_texts if data.train.rows else ()
+    from_text = [each.name for each in local.columns if isinstance(each, NumericColumn) and each.from_text]
+    texts = {name: CategoricalColumn(name, ()) for name in (*from_text, *spare) if find_name(name, hashed)}
+    return msgspec.structs.replace(local, columns=tuple(({each.name: each for each in local.columns} | texts).values()))
 
 
 def _respell_table(local: TablePreprocessing, common: TablePreprocessing) -> TablePreprocessing:
@@ -307,7 +326,7 @@ def validation_keys(samples: Examples, local: Data, converted: Data) -> Examples
     from p2pfl.data.tables.encoding.samples import sample_cells
 
     own, common = (decode_table_preprocessing(data.preparation) for data in (local, converted))
-    if own.code_width:
+    if own.hashed_width or common.word_width:
         return samples
     cells = decode_inputs(encode_inputs(sample_cells(samples, own, own.names), own, "mean"), own)
     cells = cells.set_axis([*respell([*cells.columns], common.names)], axis=1)

@@ -28,7 +28,7 @@ def drift_warnings(
     """
     messages = []
     for column, offset in table.offsets():
-        if column.is_code or (isinstance(column, NumericColumn) and column.is_date):
+        if column.is_code or column.word_slots or (isinstance(column, NumericColumn) and column.is_date):
             continue  # later dates are expected, and only a model's weights show which codes it knows
         if not isinstance(column, NumericColumn):
             known = np.any(inputs[:, offset : offset + len(column.categories)] != 0, axis=1)

@@ -30,6 +30,7 @@ from p2pfl.data.schema.schema import (
     decode_peer_schema,
     with_names,
 )
+from p2pfl.data.schema.second_version import as_first_version, blocking_members, has_additions, with_common_version
 from p2pfl.data.tables.declarations.column import Column
 from p2pfl.errors import ProtocolError
 from p2pfl.printable import format_names
@@ -64,6 +65,8 @@ def merge_schemas(
             )
     earlier = [names[index] for index, schema in reported.items() if not schema.matches_spelling]
     is_current = not earlier and all(schema for _, schema in reports)
+    blocking = [names[index] for index in blocking_members(reported)]
+    is_limited = any(schema.is_auto and has_additions(schema) for schema in reported.values())
     reported = _with_network_decisions(reported, is_current, has_classes=bool(classes))
     unify = partial(unify_schemas, classes=classes) if is_current else dict
     # Repeat all checks after each rejection, so that the result stays the same once the rejected member has left.
@@ -78,6 +81,11 @@ def merge_schemas(
         remarks += (
             f"an earlier release of p2pfl runs on {format_names(earlier)}, so names of columns, classes and categories "
             "must match exactly, and declared units are not compared. Update p2pfl there.",
+        )
+    elif blocking and is_limited:
+        remarks += (
+            f"the network uses version 1 of the encoding for the sake of {format_names(blocking)}, so it ignores free "
+            "text and the time of day, and may predict negative values. Update p2pfl there, and start a new run.",
         )
     return dataclasses.replace(
         agreement,
@@ -94,7 +102,10 @@ def _with_network_decisions(members: MemberSchemas, is_current: bool, *, has_cla
     if not is_current or any(schema.revision < REVISION for schema in members.values()):
         return {
             index: replace(
-                _without_traits(schema, (SCARCE, *AUTO_TRAITS)), is_auto=False, is_small=False, sums_classes=False
+                as_first_version(schema).without_traits((SCARCE, *AUTO_TRAITS)),
+                is_auto=False,
+                is_small=False,
+                sums_classes=False,
             )
             for index, schema in members.items()
         }
@@ -104,11 +115,11 @@ def _with_network_decisions(members: MemberSchemas, is_current: bool, *, has_cla
         own = replace(
             schema, columns=schema.columns + schema.dates, is_auto=is_auto, is_small=is_auto and schema.is_small
         )
-        own = own if is_auto or schema.decided else _without_traits(own, AUTO_TRAITS[1:])
+        own = own if is_auto or schema.decided else own.without_traits(AUTO_TRAITS[1:])
         alike = [other for other in members.values() if match_key(other.target) == match_key(schema.target)]
         is_regression = schema.open_task and not has_classes and _is_quantity(alike, is_auto)
         decided[index] = replace(own, task="regression", classes=()) if is_regression else own
-    return _with_numerals_as_text(decided) if is_auto else decided
+    return with_common_version(_with_numerals_as_text(decided) if is_auto else decided)
 
 
 def _with_numerals_as_text(members: dict[int, PeerSchema]) -> dict[int, PeerSchema]:
@@ -139,13 +150,6 @@ def _is_quantity(schemas: Sequence[PeerSchema], is_auto: bool) -> bool:
     if is_auto:
         return "classification" not in fixed and any("regression" in (each.task, each.open_task) for each in schemas)
     return "classification" not in fixed and 2 * len(fixed) >= len(schemas)
-
-
-def _without_traits(schema: PeerSchema, unwanted: Sequence[str]) -> PeerSchema:
-    columns = (
-        replace(column, traits=tuple(t for t in column.traits if t not in unwanted)) for column in schema.columns
-    )
-    return replace(schema, columns=tuple(columns))
 
 
 def unify_schemas(members: MemberSchemas, classes: Sequence[str] = ()) -> dict[int, PeerSchema]:

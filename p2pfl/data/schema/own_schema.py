@@ -32,6 +32,7 @@ from p2pfl.data.text.encoding import NEXT_WORD, decode_text_preprocessing
 from p2pfl.limits import MIN_ROWS
 from p2pfl.protocol.schema_types import CLASS_COUNT
 from p2pfl.specs.matching import respell
+from p2pfl.types import ENCODING_VERSION
 
 _MAX_COLUMNS_BYTES = MAX_SCHEMA_BYTES * 3 // 4  # fits about 800 columns, and leaves room for other members' additions
 _MAX_SUMMARY_BYTES = MAX_SCHEMA_BYTES // 8
@@ -64,6 +65,7 @@ def build_peer_schema(
         base = replace(base, dealt=dealt, units={} if public else declared_units(data))
         numerals = () if decided else numeral_codes(data)
         schema = _table_schema(base, with_codes_as_numbers(data, numerals), columns, kept, disclose_all)
+        schema = _with_second_version(schema, data)
         if public or schema.many:
             return schema
         return replace(schema, numeral_codes=numerals, codes=_code_summaries(data))
@@ -110,6 +112,31 @@ def _table_schema(
         units={} if is_too_wide else base.units,
         open_task=open_task,
         is_small=not disclose_all and len(data.train) < _SMALL_SITE_ROWS,
+    )
+
+
+def _with_second_version(schema: PeerSchema, data: Data) -> PeerSchema:
+    """Return a table's schema with what version 2 of the encoding adds, in a form that earlier releases ignore."""
+    schema = replace(schema, encoding_version=data.encoding_version or ENCODING_VERSION)
+    if schema.decided:
+        return replace(schema, target_shape="skewed" if data.preparation.get("is_skewed") else "")
+    if (rows := data.train.rows) is None or data.encoding_version < 2:
+        return schema
+    from p2pfl.data.tables.encoding.second_version import target_shape
+
+    is_numeric = schema.task == "regression" or schema.open_task
+    as_codes = tuple(
+        InputColumnSchema(each.name, (), traits=tuple("is_code" if t == "is_date" else t for t in each.traits))
+        for each in schema.dates
+        if "from_text" in each.traits
+    )
+    return replace(
+        schema,
+        columns=tuple(column for column in schema.columns if not column.has_only_words) + as_codes,
+        dates=tuple(column for column in schema.dates if "from_text" not in column.traits),
+        texts=tuple(column for column in schema.columns if column.has_only_words),
+        spare_texts=() if schema.many else rows.spare_texts,
+        target_shape=target_shape(rows.frame[rows.schema.names("target")[0]]) if is_numeric else "",
     )
 
 
@@ -178,6 +205,7 @@ def summable_values(data: Data, columns: Collection[str]) -> dict[str, npt.NDArr
     """
     if not columns:
         return {}
+    from p2pfl.data.tables.encoding.preprocessing import to_days
     from p2pfl.data.tables.encoding.samples import sample_cells, with_task
 
     if all(name.startswith(CLASS_COUNT) for name in columns):
@@ -187,6 +215,8 @@ def summable_values(data: Data, columns: Collection[str]) -> dict[str, npt.NDArr
     data = with_codes_as_numbers(data, [*columns])
     local = decode_table_preprocessing(data.preparation)
     cells, scales = sample_cells(data.train, local, [*columns]), with_names(column_scales(local), [*columns])
+    from_text = respell([each.name for each in local.columns if getattr(each, "from_text", False)], [*columns])
+    cells = cells.assign(**{name: to_days(name, cells[name]) for name in from_text if name in columns})
     values = {name: cells[name].dropna().to_numpy(np.float64) if name in cells else np.zeros(0) for name in columns}
     for name in values.keys() & scales.keys():  # see `validation_keys`
         mean, std = scales[name]

@@ -13,7 +13,7 @@ from p2pfl.data.schema.agreement import pair_values
 from p2pfl.data.schema.differences import recode_advice
 from p2pfl.data.schema.own_schema import declared_units, local_scales, summable_values
 from p2pfl.data.schema.schema import column_scales
-from p2pfl.data.tables.declarations.specification import TablePreprocessing
+from p2pfl.data.tables.declarations.specification import NumericColumn, TablePreprocessing
 from p2pfl.printable import printable, shell_quote
 from p2pfl.specs.matching import respell
 
@@ -33,7 +33,9 @@ def check_scales(data: Data, common: TablePreprocessing) -> Iterator[ScaleFindin
     """Compare each numeric column of a table with the agreed scale, unless both declare the same unit for it."""
     scales = local_scales(data)
     agreed_scales = column_scales(common)
-    unitless = {*common.date_columns, *(column.name for column in common.columns if column.is_code)}
+    unitless = {
+        each.name for each in common.columns if isinstance(each, NumericColumn) and (each.is_date or each.is_code)
+    }
     columns = summable_values(data, scales)
     units = declared_units(data)
     agreed_units = dict(common.units or ())

@@ -29,7 +29,9 @@ from p2pfl.specs.matching import respell
 
 MAX_SCHEMA_BYTES = 1 << 16  # maximum size of an encoded schema
 
-AUTO_TRAITS = ("is_date", "marks_gaps", "is_code")  # the fields of an encoded column that only `auto` sets
+# The fields of an encoded column that only `auto` sets, and those among them that version 2 of its encoding adds.
+SECOND_TRAITS = ("has_time", "from_text", "has_words", "is_long")
+AUTO_TRAITS = ("is_date", "marks_gaps", "is_code", *SECOND_TRAITS)
 SCARCE = "scarce"  # the trait of a numeric column with too few values to take part in a sum
 REVISION = 1  # of the rules by which schemas are merged
 
@@ -51,6 +53,10 @@ class InputColumnSchema(msgspec.Struct, frozen=True, array_like=True):
     @property
     def contents(self) -> Literal["numbers", "dates", "text"]:
         return "text" if self.categories is not None else "dates" if "is_date" in self.traits else "numbers"
+
+    @property
+    def has_only_words(self) -> bool:
+        return "has_words" in self.traits and "is_code" not in self.traits and not self.categories
 
     def to_column(self) -> Column:
         kind: Literal["number", "category"] = "number" if self.categories is None else "category"
@@ -101,6 +107,11 @@ class PeerSchema(msgspec.Struct, frozen=True, omit_defaults=True):
         numeral_codes: The columns that are listed as numbers, as earlier releases read them, but that the peer would
             rather hash as text. None in those releases.
         knows_split_classes: Whether the peer's release computes `NetworkFacts.has_split_classes`.
+        encoding_version: The newest encoding of `auto` that the peer can use for its table. The following fields, and
+            the `SECOND_TRAITS`, count only if all members can use version 2, or if a binding schema has it.
+        texts: The input columns of which only the words are used.
+        spare_texts: The names of the ignored columns that the peer can hash if another member does.
+        target_shape: "nonnegative" if the target is never negative, or "skewed" if it also has a long tail.
     """
 
     kind: Literal["table", "image", "array", "text"]
@@ -126,6 +137,18 @@ class PeerSchema(msgspec.Struct, frozen=True, omit_defaults=True):
     codes: dict[str, CodeSummary] = {}
     numeral_codes: tuple[str, ...] | None = None
     knows_split_classes: bool = False
+    encoding_version: int = 1
+    texts: tuple[InputColumnSchema, ...] = ()
+    spare_texts: tuple[str, ...] = ()
+    target_shape: str = ""
+
+    def without_traits(self, unwanted: Sequence[str]) -> "PeerSchema":
+        """Return the schema without some traits of its columns."""
+        columns = (
+            msgspec.structs.replace(column, traits=tuple(trait for trait in column.traits if trait not in unwanted))
+            for column in self.columns
+        )
+        return msgspec.structs.replace(self, columns=tuple(columns))
 
 
 class NetworkFacts(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -193,8 +216,9 @@ def without_guesses(table: TablePreprocessing) -> TablePreprocessing:
     columns = (
         NumericColumn(column.name, column.mean, column.std, column.is_date)
         if isinstance(column, NumericColumn)
-        else column
+        else CategoricalColumn(column.name, column.categories, column.is_code)
         for column in table.columns
+        if not InputColumnSchema.of(column).has_only_words
     )
     return msgspec.structs.replace(table, columns=tuple(columns))
 

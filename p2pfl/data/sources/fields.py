@@ -11,6 +11,7 @@ from p2pfl.data.from_python import is_array_pair
 from p2pfl.data.model_call import TARGET_NAMES
 from p2pfl.errors import DataError, UnusedInput
 from p2pfl.printable import format_names
+from p2pfl.recipe.read_options import AUTO_OPTIONS
 from p2pfl.specs.matching import find_name
 
 _TARGET_KEY = TARGET_NAMES[0]  # takes precedence over the other names
@@ -66,7 +67,7 @@ def check_read_options(source: Any, options: Mapping[str, Any]) -> None:
     """
     target = options.get("target", "")
     hidden = options.get("ignore", ())
-    unused = {name: value for name, value in options.items() if name not in ("target", "ignore", "auto_encoding")}
+    unused = {name: value for name, value in options.items() if name not in ("target", "ignore", *AUTO_OPTIONS)}
     if isinstance(source, Data) and unused.get("task") == source.task:
         del unused["task"]
     examples = source.train if isinstance(source, Data) else source

@@ -28,7 +28,7 @@ from p2pfl.errors import DataError, UsageError
 from p2pfl.printable import format_names, without_period
 from p2pfl.recipe.auto import is_auto
 from p2pfl.recipe.from_settings import dependent_defaults
-from p2pfl.recipe.read_options import Entries, ReadOptions, read_options
+from p2pfl.recipe.read_options import AUTO_OPTIONS, Entries, ReadOptions, read_options
 from p2pfl.recipe.size_limits import parse_image_size, peek_settings
 from p2pfl.recipe.user_code.loading import continue_import_draws, import_user_function, unload_modified_files
 from p2pfl.runtime.input_paths import input_path
@@ -96,6 +96,7 @@ def load_data(
     auto_encoding: bool = False,
     other_classes: bool = False,
     legacy_codes: bool = False,
+    encoding_version: int = 0,
 ) -> Data:
     """Load a dataset, optionally keeping only one peer's partition of the training samples.
 
@@ -154,6 +155,7 @@ def load_data(
             formats".
         other_classes: For tables, whether to append the classes that `encoding` lacks, instead of rejecting them.
         legacy_codes: Whether `auto_encoding` ignores clinical code systems, to resume a run of an earlier release.
+        encoding_version: The version of the encoding of `auto`, which is 2 today. `auto_encoding` alone selects 1.
 
     Raises:
         DataError: If the dataset does not exist, or the data, partition or options are invalid.
@@ -205,7 +207,7 @@ def _check_arguments(missing: Missing, task: Task | None, part: tuple[int, int] 
 
 
 def _reject_table_options(name: str | Path, options: ReadOptions, *allowed: str) -> None:
-    allowed += ("image_size", "if_present", "auto_encoding")
+    allowed += ("image_size", "if_present", *AUTO_OPTIONS)
     if names := [key for key, value in options.items() if value is not None and key not in allowed]:
         raise DataError(
             f"options such as {format_names(names)} apply only to tables such as .csv files. Omit them for {name}."

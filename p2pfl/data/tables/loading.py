@@ -1,5 +1,6 @@
 """Loads a table as a dataset: reads it with its schema, splits the rows, and encodes them."""
 
+from collections.abc import Mapping
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -11,7 +12,7 @@ from p2pfl.data.folds import Fold
 from p2pfl.data.source_rows import SourceRows
 from p2pfl.data.tables.declarations.specification import TablePreprocessing
 from p2pfl.data.tables.encoding.auto import extend_encoding, find_text_codes, guess_notes, without_rare_codes
-from p2pfl.data.tables.encoding.obvious_choices import with_obvious_choices
+from p2pfl.data.tables.encoding.obvious_choices import text_uses, with_obvious_choices
 from p2pfl.data.tables.encoding.preprocessing import (
     category_indices,
     encode_inputs,
@@ -19,6 +20,8 @@ from p2pfl.data.tables.encoding.preprocessing import (
     fit_preprocessing,
     with_other_classes,
 )
+from p2pfl.data.tables.encoding.second_version import extend_to_second_version
+from p2pfl.data.tables.encoding.text_columns import TextUse
 from p2pfl.data.tables.interpreting.column_types import id_or_date_warning
 from p2pfl.data.tables.interpreting.missing_values import (
     check_no_empty_columns,
@@ -34,7 +37,7 @@ from p2pfl.data.tables.splitting.leakage import giveaway_warnings, repeated_id_w
 from p2pfl.data.tables.splitting.rows import split_rows
 from p2pfl.errors import DataError
 from p2pfl.printable import format_names, pluralize
-from p2pfl.recipe.read_options import ReadOptions
+from p2pfl.recipe.read_options import ReadOptions, encoding_version
 from p2pfl.specs import did_you_mean_suffix
 from p2pfl.specs.matching import match_key
 
@@ -68,13 +71,13 @@ def load_table(
     table = read_with_schema(
         path, options, encoding, detect_group=not (private or legacy), legacy=legacy, legacy_codes=legacy_codes
     )
-    if options.get("auto_encoding") and table.encoding is None and not (private or legacy):
-        table = with_obvious_choices(table, keeps_empty=one_class)
+    version, uses = encoding_version(options), {}
+    if version and table.encoding is None and not (private or legacy):
+        uses = text_uses(table) if version > 1 else {}
+        table = with_obvious_choices(table, uses, keeps_empty=one_class)
     frame, notes = select_rows(table, one_class=one_class, skip_other_classes=private)
     train, test = split_rows(table, frame, notes, fold=fold, private=private, legacy=legacy, whole=whole)
-    encoding = table.encoding or _fit_encoding(
-        table, frame, train, notes, one_class, options.get("auto_encoding", False), legacy_codes
-    )
+    encoding = table.encoding or _fit_encoding(table, frame, train, notes, one_class, version, uses, legacy_codes)
     if other_classes:
         encoding = with_other_classes(encoding, frame)
     if not whole and encoding.target in frame:
@@ -99,6 +102,7 @@ def load_table(
         option_hints=plain_notes(note for note in notes if isinstance(note, OptionHint)),
         fold="" if fold is None else fold.name,
         measured=frozenset(["columns"] if table.encoding is None else []),
+        encoding_version=version,
     )
 
 
@@ -108,15 +112,21 @@ def _fit_encoding(
     train: SourceRows,
     notes: list[str],
     one_class: bool,
-    is_auto: bool,
+    version: int,
+    uses: Mapping[str, TextUse],
     legacy_codes: bool,
 ) -> TablePreprocessing:
     schema = table.schema
-    codes = find_text_codes(frame, train, knows_systems=not legacy_codes) if is_auto else []
-    basic = fit_preprocessing(frame, schema.target, train.positions, schema.task, one_class=one_class, codes=codes)
-    for name in (column.name for column in basic.columns):
+    codes = find_text_codes(frame, train, knows_systems=not legacy_codes) if version else []
+    texts = [name for name in uses if uses[name] in ("words", "dates")]
+    basic = fit_preprocessing(
+        frame, schema.target, train.positions, schema.task, one_class=one_class, codes=[*codes, *texts]
+    )
+    for name in (column.name for column in basic.columns if column.name not in texts):
         notes += filter(None, [id_or_date_warning(name, frame[name]) or person_names_warning(name, frame[name])])
-    encoding = extend_encoding(basic, table, frame.iloc[train.positions]) if is_auto else basic
+    encoding = extend_encoding(basic, table, frame.iloc[train.positions]) if version else basic
+    if version > 1:
+        encoding = extend_to_second_version(encoding, table, frame.iloc[train.positions], uses, codes)
     notes += guess_notes(basic, encoding)
     return encoding if legacy_codes else without_rare_codes(encoding, train)
 

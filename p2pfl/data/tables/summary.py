@@ -1,6 +1,6 @@
 """Summarizes how the columns of a table were interpreted."""
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
@@ -11,7 +11,6 @@ from p2pfl.data.source_rows import SourceRows
 from p2pfl.data.tables.declarations.column import Column, Role
 from p2pfl.data.tables.declarations.schema_file import TableSchema
 from p2pfl.data.tables.declarations.specification import CategoricalColumn, NumericColumn, decode_table_preprocessing
-from p2pfl.data.tables.encoding.auto import is_text_code
 from p2pfl.data.tables.encoding.preprocessing import is_categorical
 from p2pfl.data.tables.encoding.samples import is_task_open
 from p2pfl.data.tables.interpreting.column_types import column_kind, is_date_column
@@ -54,9 +53,11 @@ class ColumnSummary:
         return f"{self.source} → {self.name}" if self.source else self.name
 
 
-def summarize_columns(table: Table) -> list[ColumnSummary]:
-    """Return a summary of each column of a table."""
-    return [_summarize_column(column, table.frame[column.name]) for column in table.schema.columns]
+def summarize_columns(table: Table, data: Data | None = None) -> list[ColumnSummary]:
+    """Return a summary of each column of a table, with the role that it has in the loaded data."""
+    ignored = data.train.rows.schema.names("ignored") if data and data.train.rows else ()
+    columns = (replace(each, role="ignored") if each.name in ignored else each for each in table.schema.columns)
+    return [_summarize_column(column, table.frame[column.name]) for column in columns]
 
 
 def described_schema(table: Table, data: Data | None) -> TableSchema:
@@ -65,24 +66,24 @@ def described_schema(table: Table, data: Data | None) -> TableSchema:
     What `auto` reads differently from other models is left open.
     """
     encoded = decode_table_preprocessing(data.preparation).columns if data else ()
-    codes = {column.name for column in encoded if column.is_code}
+    guessed = {column.name for column in encoded if column.is_code or column.word_slots}
+    guessed |= {column.name for column in encoded if isinstance(column, NumericColumn) and column.is_date}
     task = data.task if data and not (data.task == "regression" and is_task_open(data)) else None
-    columns = (
-        replace(column, kind="category" if is_categorical(table.frame[column.name]) else "number")
-        if column.role == "input" and column.kind is None and column.name not in codes
-        else column
-        for column in table.schema.columns
-    )
-    return replace(table.schema, task=task or table.schema.task, other_columns="ignored", columns=tuple(columns))
 
+    def describe(column: Column) -> Column:
+        cells = table.frame[column.name]
+        if column.role != "input" or column.kind is not None:
+            return column
+        if column_kind(cells) == "text" or is_date_column(cells.dropna()):
+            return replace(column, role="auto")
+        return (
+            column
+            if column.name in guessed
+            else replace(column, kind="category" if is_categorical(cells) else "number")
+        )
 
-def optional_input_notes(table: Table, ignored: Sequence[str]) -> Iterator[str]:
-    """Yield a note for each of the `ignored` columns that `auto` could use."""
-    for name in ignored:
-        is_date = is_date_column(table.frame[name].dropna())
-        if is_date or is_text_code(name, table.frame[name]):
-            contents = "dates" if is_date else "codes"
-            yield f"column {name!r} holds {contents}, and is ignored. Without that --ignore, --model auto uses it."
+    columns = tuple(map(describe, table.schema.columns))
+    return replace(table.schema, task=task or table.schema.task, other_columns="ignored", columns=columns)
 
 
 def _summarize_column(column: Column, cells: "pd.Series[Any]") -> ColumnSummary:
@@ -121,9 +122,9 @@ def summarize_table(data: Data) -> tuple[tuple[str, str], ...]:
     table = decode_table_preprocessing(data.preparation)
     numbers = [column.name for column in table.columns if isinstance(column, NumericColumn)]
     categories = [
-        f"{categorical_column.name} ({'hashed' if categorical_column.is_code else len(categorical_column.categories)})"
-        for categorical_column in table.columns
-        if isinstance(categorical_column, CategoricalColumn)
+        f"{column.name} ({'words' if column.has_words else 'hashed' if column.is_code else len(column.categories)})"
+        for column in table.columns
+        if isinstance(column, CategoricalColumn)
     ]
     target_description = (
         f"classes {format_names(table.labels, _MAX_CLASSES_SHOWN)}" if table.labels else "a numeric value (regression)"

@@ -18,6 +18,7 @@ from p2pfl.data.tables.declarations.specification import InputColumn
 from p2pfl.data.tables.encoding import preprocessing
 from p2pfl.data.tables.encoding.features import list_features
 from p2pfl.data.tables.encoding.preprocessing import NumericColumn, TablePreprocessing
+from p2pfl.data.tables.encoding.words import WORD_PATTERN, word_buckets
 from p2pfl.errors import MissingExtra, ModelError, suppress_warnings
 from p2pfl.learning.decision import decide
 from p2pfl.learning.inference import predict
@@ -35,7 +36,8 @@ except ImportError as error:
 
 _TOLERANCE = 1e-5
 _LETTER_CASES = (str, str.lower, str.upper, str.title, str.capitalize)  # ONNX needs a key for each spelling
-_LOWERCASE = "StringNormalizer"
+_LOWERCASE, _TOKENIZER = "StringNormalizer", "Tokenizer"
+_SAMPLE_TEXTS = ("It works, and 2 more: größer 好评!", " ".join(map(str, range(200))))
 _PILLOW_ONE = 1 << 22  # Pillow resizes with fixed-point weights of this precision
 _ADVICE = "To write only the model card, add --card-only. The model still works with p2pfl.load_model."
 
@@ -67,7 +69,39 @@ def _look_up(keys: torch.Tensor, **table: Any) -> torch.Tensor:
 
 
 def _encode(columns: list[torch.Tensor], table: TablePreprocessing) -> torch.Tensor:
-    """Encode columns like `encode_inputs`. Numbers are scaled in float64, because float32 cannot hold a timestamp."""
+    """Encode columns like `encode_inputs`."""
+    texts = [(values, each.word_slots) for values, each in zip(columns, table.columns, strict=True) if each.word_slots]
+    words = [word_buckets(_word_keys(*text), index).float() for index, text in enumerate(texts)]
+    if table.width == table.word_width:
+        return torch.cat(words, 1)
+    features, start = _encode_features(columns, table), table.width - table.hashed_width
+    return torch.cat([features[:, :start], *words, features[:, start:]], 1) if words else features
+
+
+def _word_keys(texts: torch.Tensor, slots: int) -> torch.Tensor:
+    """Trace `word_keys`. The traced shapes have one word per row, and `_convert` removes them."""
+    options: dict[str, Any] = {"mark": 0, "mincharnum": 1, "pad_value": "", "tokenexp": WORD_PATTERN}
+    shape = (texts.shape[0], 1)
+    words = symbolic(
+        f"com.microsoft::{_TOKENIZER}", [_lowercase(texts)], options, dtype=texts.dtype, shape=shape, version=1
+    )
+    keys = _hash(words).long()
+    return torch.cat([keys, keys.new_zeros(texts.shape[0], slots)], 1)[:, :slots]
+
+
+def _lowercase(texts: torch.Tensor) -> torch.Tensor:
+    options: dict[str, Any] = {"case_change_action": "LOWER", "locale": "C"}
+    return symbolic(f"::{_LOWERCASE}", [texts], options, dtype=texts.dtype, shape=texts.shape)
+
+
+def _hash(texts: torch.Tensor) -> torch.Tensor:
+    """Trace `text_key` for texts in lowercase."""
+    options: dict[str, Any] = {"positive": 0}
+    return symbolic("com.microsoft::MurmurHash3", [texts], options, dtype=torch.int32, shape=texts.shape, version=1)
+
+
+def _encode_features(columns: list[torch.Tensor], table: TablePreprocessing) -> torch.Tensor:
+    """Trace `list_features`. Numbers are scaled in float64, because float32 cannot hold a timestamp."""
     cells: dict[tuple[int, bool], torch.Tensor] = {}
     positions_by_function: dict[Any, list[int]] = {}
     features = [*list_features(table)]
@@ -90,12 +124,7 @@ def _to_numbers(values: torch.Tensor, column: InputColumn, uses_keys: bool) -> t
     if isinstance(column, NumericColumn):
         return values
     if uses_keys:
-        options: dict[str, Any] = {"case_change_action": "LOWER", "locale": "C"}
-        lower = symbolic(f"::{_LOWERCASE}", [values], options, dtype=values.dtype, shape=values.shape)
-        options = {"positive": 0}
-        return symbolic(
-            "com.microsoft::MurmurHash3", [lower], options, dtype=torch.int32, shape=values.shape, version=1
-        ).double()
+        return _hash(_lowercase(values)).double()
     names = {spell(name) for name in column.categories for spell in _LETTER_CASES}
     numbers = pd.to_numeric(pd.Series(column.categories), errors="coerce").dropna().astype(float)
     names |= {format(number, style) for number in numbers for style in ("", ".15g", ".2f")}
@@ -159,9 +188,12 @@ def _convert(pipeline: _Pipeline, feed: dict[str, Any]) -> bytes:
     for value, name in zip([*graph.inputs, *graph.outputs], [*feed, *outputs], strict=True):
         is_string = feed[name].dtype == object if name in feed else name in outputs[:-1]
         value.name, value.dtype = name, ir.DataType.STRING if is_string else value.dtype
+    has_words = pipeline.table is not None and pipeline.table.word_width > 0
     for node in graph:
-        if node.op_type == _LOWERCASE:
+        if node.op_type in (_LOWERCASE, _TOKENIZER):
             node.outputs[0].dtype = ir.DataType.STRING
+        for value in node.outputs:
+            value.shape = None if has_words and not value.is_graph_output() else value.shape
     ir.passes.common.NameFixPass()(model)  # a column may have the name of a tensor
     ir.passes.common.ClearMetadataAndDocStringPass()(model)  # the exporter records local paths and source code
     model.metadata_props["classes"] = json.dumps(pipeline.facts.labels)
@@ -177,7 +209,9 @@ def _random_rows(table: TablePreprocessing) -> Iterator[tuple[dict[str, Any], An
         feed = {
             column.name: np.where(random.random(rows) < 0.1, np.nan, random.normal(column.mean, column.std, rows))
             if isinstance(column, NumericColumn)
-            else random.choice(np.array([*column.categories, "", "(Unknown)"], dtype=object), rows)
+            else random.choice(
+                np.array([*column.categories, "", "(Unknown)", *_SAMPLE_TEXTS * column.has_words], dtype=object), rows
+            )
             for column in table.columns
         }
         yield feed, preprocessing.encode_inputs(pd.DataFrame(feed).mask(lambda frame: frame == ""), table)

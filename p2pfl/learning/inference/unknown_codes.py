@@ -36,7 +36,7 @@ def unknown_code_warnings(model: nn.Module, frame: "pd.DataFrame", table: TableP
     if layer is None:
         return
     is_learned = (layer.effects != 0).any(1).cpu().numpy()
-    for column in (each for each in table.columns if each.is_code and each.name in frame):
+    for column in (each for each in table.columns if each.is_code and not each.word_slots and each.name in frame):
         if is_learned.all():
             yield (
                 f"the codes in column {column.name!r} cannot be checked, because noise or compression has changed all "

@@ -13,14 +13,16 @@ from torch import nn
 
 from p2pfl.data.examples import Data
 from p2pfl.data.lazy_examples import LazyExamples
-from p2pfl.data.tables.declarations.specification import decode_table_preprocessing
+from p2pfl.data.tables.declarations.specification import decode_table_preprocessing, try_parse_float
 from p2pfl.data.text.encoding import NEXT_WORD, decode_text_preprocessing, is_text_preprocessing
 from p2pfl.data.text.vocabulary import Vocabulary
 from p2pfl.errors import ModelError, UsageError
 from p2pfl.learning.devices import fork_default_rng, is_gpu
 from p2pfl.learning.models import next_word, pretrained
+from p2pfl.learning.models.tabm import LOG_CODE_GAIN, WithLogLink, WithWords
 from p2pfl.learning.modules import module_device
 from p2pfl.learning.token_ids import register_token_id_cast
+from p2pfl.optimization.losses import NamedLoss
 from p2pfl.printable import without_period
 from p2pfl.recipe.auto import DataProfile, is_image_shape
 from p2pfl.recipe.size_limits import check_model_size, parse_model_width, require_memory
@@ -34,6 +36,7 @@ from p2pfl.specs.signatures import read_signature
 Builder: TypeAlias = Callable[..., nn.Module]  # (input_shape, outputs) or () -> module
 _DEFAULT_TEXT_MODEL = "gru"
 _TEXT_MODELS = ("gru", "transformer", "bag-of-words")
+_DERIVED_OPTIONS = ("codes", "words", "log")  # of tabm
 _DEFAULT_MODELS = ("mlp", "scattering")  # default models of a recipe, without and with differential privacy
 
 
@@ -53,8 +56,9 @@ def build_model(
     - `resnet18` or another pretrained model of timm (unfreeze=0, size, augment=crop): A linear layer on a pretrained
       backbone, for photos. It needs the `timm` extra. See the manual page "Train on images".
     - `tabm` (hidden=80, layers=3, members=4, dropout=0): An ensemble with shared weights, for tables. The option
-      codes=N says that the last N inputs are hashed codes. With gates=N, a factor per column learns N times as fast as
-      the other weights, and selects columns. With noise=N, training adds noise of size N after these factors.
+      codes=N says that the last N inputs are hashed codes, and words=N that the N before them are hashed words. With
+      log=M, no output is below -M. With gates=N, a factor per column learns N times as fast as the other weights, and
+      selects columns. With noise=N, training adds noise of size N after these factors.
     - `logistic`: A single linear layer.
     - `point`: A learned vector that is also the output, for the quadratic datasets.
     - `log-bilinear` (width=32): A next-word model for the `chats` dataset.
@@ -134,8 +138,9 @@ def data_profile(data: Data) -> DataProfile:
     if data.preparation.get("kind") == NEXT_WORD:
         return DataProfile("chats", data.input_shape, data.outputs)
     if data.preparation.get("kind") == "table":
-        columns = len(decode_table_preprocessing(data.preparation).columns)
-        return DataProfile("table", data.input_shape, data.outputs, columns=columns)
+        table = decode_table_preprocessing(data.preparation)
+        shape = (max(1, data.input_shape[0] - table.word_width),) if table.word_width else data.input_shape
+        return DataProfile("table", shape, data.outputs, columns=len(table.columns), has_hashes=table.hashed_width > 0)
     return DataProfile("image" if is_image_shape(data.input_shape) else "table", data.input_shape, data.outputs)
 
 
@@ -165,7 +170,7 @@ def adapt_model_spec(data: Data, spec: str) -> str:
                 f"{name} is a text model, but dataset {data.name} does not contain text. Use mlp or another model for "
                 "numeric inputs."
             )
-        return _with_codes(name, options, data) if data.preparation.get("kind") == "table" else spec
+        return _with_table_options(name, options, data) if data.preparation.get("kind") == "table" else spec
     if spec in _DEFAULT_MODELS:
         name = _DEFAULT_TEXT_MODEL
     elif name not in _TEXT_MODELS:
@@ -182,12 +187,28 @@ def adapt_model_spec(data: Data, spec: str) -> str:
     return f"{name}:{options}" if options else name
 
 
-def _with_codes(name: str, options: str, data: Data) -> str:
-    if (codes := decode_table_preprocessing(data.preparation).code_width) and "codes=" not in options:
-        if name != "tabm":
-            raise ModelError(f"model {name} cannot use hashed codes. Use --model tabm, or remove --auto-encoding.")
-        options = f"{options},codes={codes}".lstrip(",")
-    return f"{name}:{options}" if options else name
+def _with_table_options(name: str, options: str, data: Data) -> str:
+    """Return a model's name with the options that follow from the encoding of a table."""
+    table = decode_table_preprocessing(data.preparation)
+    if name != "tabm":
+        if table.hashed_width:
+            raise ModelError(
+                f"model {name} cannot use hashed codes or words. Use --model tabm, or remove --auto-encoding and "
+                "--encoding-version."
+            )
+        return f"{name}:{options}" if options else name
+    entries = [entry for entry in options.split(",") if entry and entry.partition("=")[0] not in _DERIVED_OPTIONS]
+    # The mean is rounded down, so that rounding errors cannot make a prediction negative.
+    mean = math.floor(999.9 * table.target_mean / table.target_std) / 1000 if table.is_skewed else 0
+    values = (table.code_width, table.word_width, max(0, mean))
+    entries += (f"{option}={value}" for option, value in zip(_DERIVED_OPTIONS, values, strict=True) if value)
+    return f"{name}:{','.join(entries)}" if entries else name
+
+
+def loss_for_model(spec: str) -> NamedLoss | None:
+    """Return the loss that suits a built-in model better than the default, if there is one."""
+    mean = parse(spec).options.get("log") if spec.startswith("tabm:") else None
+    return None if mean is None else NamedLoss(f"poisson:mean={mean}")
 
 
 def _build_builtin(spec: str, shape: tuple[int, ...], outputs: int, downloads: bool) -> nn.Module:
@@ -338,16 +359,23 @@ def _build_tabm(shape: tuple[int, ...], outputs: int, options: Mapping[str, str]
     if members.bit_count() != 1:
         raise ModelError(f"members={members} is not a power of two. Use a value such as members=8.")
     codes = parse_model_width("codes", options["codes"]) if "codes" in options else 0
-    if codes > shape[0]:
-        raise ModelError(f"codes={codes} exceeds the {shape[0]} inputs of a row. Remove the option.")
-    columns = max(1, shape[0] - codes)
-    model: nn.Module = TabM(columns, outputs, hidden, layers, members, _parse_dropout(options))
+    words = parse_model_width("words", options["words"]) if "words" in options else 0
+    if codes + words > shape[0]:
+        given = " with ".join(f"{name}={options[name]}" for name in ("codes", "words") if name in options)
+        raise ModelError(f"{given} exceeds the {shape[0]} inputs of a row. Remove the option.")
+    columns = max(1, shape[0] - codes - words)
+    model: nn.Module = TabM(columns, outputs, hidden, layers, members, _parse_dropout(options), "log" in options)
     if "gates" in options:
         noise = parse_model_width("noise", options["noise"]) if "noise" in options else 0
         model = WithGates(model, columns, outputs, parse_model_width("gates", options["gates"]), noise)
     elif "noise" in options:
         raise ModelError("the option noise only applies together with gates. Add gates=100, or remove noise.")
-    return WithCodes(model, codes, outputs) if codes else model
+    model = WithWords(model, words, outputs) if words else model
+    if "log" not in options:
+        return WithCodes(model, codes, outputs) if codes else model
+    if not 0 < (mean := try_parse_float(options["log"]) or 0) < math.inf:
+        raise ModelError(f"log={options['log']} is not a positive number. Remove the option.")
+    return WithLogLink(WithCodes(model, codes, outputs, LOG_CODE_GAIN) if codes else model, mean)
 
 
 def _build_bag_of_words(shape: tuple[int, ...], outputs: int, options: Mapping[str, str]) -> nn.Module:
@@ -421,7 +449,7 @@ _BUILDERS: Mapping[str, tuple[Callable[[tuple[int, ...], int, Mapping[str, str]]
     "scattering": (_build_scattering, ("hidden", "dropout")),
     "logistic": (_build_logistic, ()),
     "log-bilinear": (next_word.build_log_bilinear, ("width",)),
-    "tabm": (_build_tabm, ("hidden", "layers", "members", "dropout", "codes", "gates", "noise")),
+    "tabm": (_build_tabm, ("hidden", "layers", "members", "dropout", *_DERIVED_OPTIONS, "gates", "noise")),
     "point": (_build_point, ()),
     "bag-of-words": (_build_bag_of_words, ("words",)),
     "gru": (_build_gru, ("hidden", "words")),

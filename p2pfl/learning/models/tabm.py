@@ -15,8 +15,10 @@ _FREQUENCY_STD = 6.0  # of the initial frequencies, in radians per standard devi
 _MAX_EMBEDDING_SIZE = 6
 _EMBEDDING_BUDGET = 512  # the total size of all embeddings, which are smaller in a wide table
 _WAVES_PER_FEATURE = 3
-_CODE_GAIN = 5.0
-_SOFT_BOUND = 1.5  # in standard deviations
+CODE_GAIN, LOG_CODE_GAIN, _WORD_GAIN = 5.0, 2.0, 5.0
+_MAX_LOG_GAIN = 0.5
+_LOG_BOUND = 10.0  # a prediction is within a factor of 22,000 of the mean
+_SOFT_BOUND, _LINEAR_BOUND = 1.5, 2.0  # in standard deviations
 
 
 class TabM(nn.Module):
@@ -29,9 +31,23 @@ class TabM(nn.Module):
     "TabM: Advancing tabular deep learning with parameter-efficient ensembling", 2025.
     """
 
-    def __init__(self, columns: int, outputs: int, hidden: int, layers: int, members: int, dropout: float) -> None:
-        """Create the network for standardized or one-hot inputs. `members` must be a power of two."""
+    def __init__(
+        self,
+        columns: int,
+        outputs: int,
+        hidden: int,
+        layers: int,
+        members: int,
+        dropout: float,
+        is_bounded: bool = False,
+    ) -> None:
+        """Create the network for standardized or one-hot inputs. `members` must be a power of two.
+
+        Args:
+            is_bounded: Whether the linear path saturates for extreme inputs, whose effect `WithLogLink` would blow up.
+        """
         super().__init__()
+        self.is_bounded = is_bounded
         size = max(1, min(_MAX_EMBEDDING_SIZE, _EMBEDDING_BUDGET // columns))
         waves, features = _WAVES_PER_FEATURE * size, columns * (1 + size)
         self.frequencies = nn.Parameter(torch.randn(columns, 1, waves) * _FREQUENCY_STD)
@@ -60,7 +76,8 @@ class TabM(nn.Module):
         else:
             hidden = self.body(features * self.scales.unsqueeze(1))
         ensemble: torch.Tensor = (hidden @ self.heads * shares.t().unsqueeze(2)).sum(0)
-        return ensemble.add(self.linear(inputs), alpha=self.linear_gain)
+        bounded = _LINEAR_BOUND * (inputs / _LINEAR_BOUND).tanh() if self.is_bounded else inputs
+        return ensemble.add(self.linear(bounded), alpha=self.linear_gain)
 
     def _member_shares(self, inputs: torch.Tensor) -> torch.Tensor:
         """Return the members' weights [batch, members]: one-hot at random in training, and equal in evaluation.
@@ -110,9 +127,9 @@ class WithCodes(nn.Module):
     Source: Weinberger et al., "Feature hashing for large scale multitask learning", 2009.
     """
 
-    def __init__(self, model: nn.Module, codes: int, outputs: int) -> None:
+    def __init__(self, model: nn.Module, codes: int, outputs: int, gain: float = CODE_GAIN) -> None:
         super().__init__()
-        self.model, self.codes = model, codes
+        self.model, self.codes, self.gain = model, codes, gain
         self.effects = nn.Parameter(torch.zeros(CODE_BUCKETS, outputs))
 
     def forward(self, inputs: torch.Tensor) -> torch.Tensor:
@@ -120,4 +137,37 @@ class WithCodes(nn.Module):
         others = inputs[:, : -self.codes] if inputs.shape[1] > self.codes else 0 * inputs[:, :1]
         buckets = inputs[:, -self.codes :].long().clamp(0, CODE_BUCKETS - 1)
         outputs: torch.Tensor = self.model(others)
-        return outputs.add(functional.embedding(buckets, self.effects).sum(1), alpha=_CODE_GAIN)
+        return outputs.add(functional.embedding(buckets, self.effects).sum(1), alpha=self.gain)
+
+
+class WithWords(nn.Module):
+    """A model for a table whose last inputs are hashed words, or 0. Each word adds a learned effect to the outputs."""
+
+    def __init__(self, model: nn.Module, words: int, outputs: int) -> None:
+        super().__init__()
+        self.model, self.words = model, words
+        self.effects = nn.Parameter(torch.zeros(CODE_BUCKETS, outputs))
+
+    def forward(self, inputs: torch.Tensor) -> torch.Tensor:
+        """Map rows [batch, columns] to logits or values [batch, outputs]."""
+        others = inputs[:, : -self.words] if inputs.shape[1] > self.words else 0 * inputs[:, :1]
+        buckets = inputs[:, -self.words :].clamp(0, CODE_BUCKETS - 1)
+        is_word = buckets.clamp(max=1)
+        weights = is_word / is_word.sum(1, keepdim=True).clamp(min=1).sqrt()  # a long text is not more extreme
+        effects = (functional.embedding(buckets.long(), self.effects) * weights.unsqueeze(2)).sum(1)
+        outputs: torch.Tensor = self.model(others)
+        return outputs.add(effects, alpha=_WORD_GAIN)
+
+
+class WithLogLink(nn.Module):
+    """A regression model whose effects multiply, so that no prediction is negative in the target's own unit."""
+
+    def __init__(self, model: nn.Module, mean: float) -> None:
+        """Create the model for a standardized target whose mean is `mean` standard deviations above 0."""
+        super().__init__()
+        self.model, self.mean = model, mean
+
+    def forward(self, inputs: torch.Tensor) -> torch.Tensor:
+        """Map rows [batch, columns] to standardized values [batch, outputs]."""
+        logarithms: torch.Tensor = self.model(inputs) * min(_MAX_LOG_GAIN, 1 / self.mean)
+        return (logarithms.clamp(-_LOG_BOUND, _LOG_BOUND).exp() - 1) * self.mean

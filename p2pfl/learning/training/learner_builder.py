@@ -39,7 +39,13 @@ from p2pfl.data.validation import split_train_validation
 from p2pfl.errors import DataError, RecipeError
 from p2pfl.learning.decision import class_counts, compute_decision_weights, counts_by_label, uses_decision_weights
 from p2pfl.learning.learner import Loss
-from p2pfl.learning.models.named import adapt_model_spec, build_model, check_training_memory, data_profile
+from p2pfl.learning.models.named import (
+    adapt_model_spec,
+    build_model,
+    check_training_memory,
+    data_profile,
+    loss_for_model,
+)
 from p2pfl.learning.models.pretrained import hub_revision
 from p2pfl.learning.step.model_data import with_input_form
 from p2pfl.learning.training.converged import validation_fraction
@@ -53,12 +59,13 @@ from p2pfl.printable import shell_quote
 from p2pfl.privacy.differential import PrivacyPlan, PrivacySettings
 from p2pfl.protocol.schema_types import CLASS_COUNT, LocalSchema, Scales
 from p2pfl.recipe.auto import DataProfile, is_auto, needs_classes
-from p2pfl.recipe.read_options import ReadOptions
+from p2pfl.recipe.read_options import ReadOptions, encoding_version
 from p2pfl.recipe.recipe import NetworkRecipe
 from p2pfl.specs import is_file_function_reference, is_function_reference, strip_function_directory
 from p2pfl.specs.dataset_names import QUADRATIC
 from p2pfl.storage.models.model_files import ModelMetadata
 from p2pfl.storage.models.training_records import TrainingRecord
+from p2pfl.types import AUTO, ENCODING_VERSION
 
 _MAX_COUNTED_CLASSES = 1000  # more classes than this, such as words, would reveal too much about the data owner
 
@@ -121,14 +128,23 @@ class LearnerBuilder:
         model = self.own_model if self._request is None else self._request.model
         saved = {} if self.earlier is None else self.earlier.metadata.preparation
         is_saved = saved.get("buckets") or any(column.keys() & AUTO_TRAITS for column in saved.get("columns", ()))
-        return bool(is_auto(model) or self.options.get("auto_encoding") or is_saved)
+        return bool(is_auto(model) or encoding_version(self.options) or is_saved or saved.get("is_skewed"))
+
+    @property
+    def _encoding_version(self) -> int:
+        """The version of the encoding of `auto`. A continued run and a resolved recipe keep theirs."""
+        if version := self.options.get("encoding_version"):
+            return version
+        if self.earlier is not None:
+            return self.earlier.metadata.encoding_version or 1
+        return 1 if self.options.get("auto_encoding") and not is_auto(self.own_model) else ENCODING_VERSION
 
     @property
     def read_options(self) -> ReadOptions:
         """The options for reading the data, including those that `auto` implies."""
-        options = self.options | ReadOptions(auto_encoding=True)
+        options = self.options | ReadOptions(auto_encoding=True, encoding_version=self._encoding_version)
         if self._is_private or not (self._is_automatic or self._refusal):
-            del options["auto_encoding"]
+            del options["auto_encoding"], options["encoding_version"]
         return options
 
     @property
@@ -457,14 +473,15 @@ class LearnerBuilder:
                 self.record_rows = partial(self.record_rows, validation=(train, validation_set))
             data = replace(data, train=train)
         self.loaded, self.recipe = data, recipe
-        module = build_model(adapt_model_spec(data, model), data.input_shape, data.outputs, recipe.seed_for("init"))
+        model = adapt_model_spec(data, model)
+        module = build_model(model, data.input_shape, data.outputs, recipe.seed_for("init"))
         if str(self.device) == "cpu":
             check_training_memory(module)
         learner = TorchLearner(
             module,
             data.train,
             data.test if len(data.test) else None,
-            loss=_dataset_loss(self.name),
+            loss=_dataset_loss(self.name) or (loss_for_model(model) if recipe.loss == AUTO else None),
             metrics=task_metrics(data, weights=self._common_weights(data.labels, recipe)),
             class_names=data.labels,
             seat=self.seat,

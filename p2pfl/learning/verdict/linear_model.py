@@ -57,8 +57,9 @@ def fit_linear_model(
 def _design_function(train: Examples, preparation: Mapping[str, Any]) -> Callable[[Examples], Any]:
     """Return a function that yields a column of ones, the centered inputs, and one column per word or hash bucket."""
     is_text = preparation.get("kind") == "text"
-    codes = decode_table_preprocessing(preparation).code_width if preparation.get("kind") == "table" else 0
-    width = 0 if is_text else train.inputs.shape[1] - codes
+    table = decode_table_preprocessing(preparation) if preparation.get("kind") == "table" else None
+    width = 0 if is_text else train.inputs.shape[1] - (table.hashed_width if table else 0)
+    words = train.inputs.shape[1] if is_text else table.word_width if table else 0
     numbers = train.inputs[:, :width].double().numpy()
     center, scale = numbers.mean(0), numbers.std(0).clip(min=1)  # a rare category is not blown up
     tokens, counts = np.unique(train.inputs[:, width:].numpy(), return_counts=True)
@@ -71,8 +72,9 @@ def _design_function(train: Examples, preparation: Mapping[str, Any]) -> Callabl
         if not own.size:
             return dense
         columns = np.searchsorted(tokens, own).clip(max=len(tokens) - 1)
-        values = (tokens[columns] == own) * (idf[columns] if is_text else 1.0)
-        values /= np.linalg.norm(values, axis=1, keepdims=True).clip(min=1) if is_text else 1
+        values = (tokens[columns] == own).astype(np.float64)
+        values[:, :words] *= idf[columns[:, :words]]
+        values[:, :words] /= np.linalg.norm(values[:, :words], axis=1, keepdims=True).clip(min=1)
         starts = np.arange(len(own) + 1) * own.shape[1]
         bag = sparse.csr_matrix((values.ravel(), columns.ravel(), starts), (len(own), len(tokens)))
         return sparse.hstack([dense, bag], format="csr")

@@ -161,11 +161,15 @@ def _local_schema_contents(encoded: bytes, has_fingerprint: bool, resumed: bool)
     )
     is_declared = local_schema.decided and not resumed
     parts = {
-        "column names": local_schema.columns,
+        "column names": local_schema.columns or local_schema.texts,
         "categories": any(column.categories for column in local_schema.columns),
         "guessed column types": local_schema.dates
         or local_schema.open_task
+        or local_schema.texts
+        or local_schema.spare_texts
         or any(c.traits for c in local_schema.columns),
+        "that the target is never negative": local_schema.target_shape,
+        "that the target is skewed": local_schema.target_shape == "skewed",
         "that the table is small": local_schema.is_small,
         "declared column scales": is_declared and local_schema.scales,
         "declared units": local_schema.units,

@@ -237,6 +237,7 @@ class _Column(msgspec.Struct):
     categories: tuple[str, ...] = ()
     is_date: bool = False
     is_code: bool = False
+    has_words: bool = False
 
 
 class _Table(msgspec.Struct):
@@ -325,6 +326,8 @@ def _describe_field(column: _Column, has_declared_range: bool) -> dict[str, Any]
     If `has_declared_range` is true, the column's mean and standard deviation were derived from a declared range, not
     from the data.
     """
+    if column.has_words:
+        return {"name": column.name, "text": "any text"}
     if column.is_date or column.is_code:
         return {"name": column.name, "text": "a date such as 2024-01-31" if column.is_date else "a code"}
     if column.kind == "category":

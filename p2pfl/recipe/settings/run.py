@@ -31,7 +31,7 @@ from p2pfl.recipe.settings.info import (
     SettingInfo,
 )
 from p2pfl.recipe.settings.network import NetworkSettings
-from p2pfl.types import Missing
+from p2pfl.types import ENCODING_VERSION, Missing
 
 
 def _reading(
@@ -149,6 +149,19 @@ class RunSettings(NetworkSettings, frozen=True, kw_only=True, forbid_unknown_fie
             unused_if=(NO_TABLE_OR_TEXT,),
         ),
     ] = False
+    encoding_version: Annotated[
+        int,
+        Meta(ge=0, le=ENCODING_VERSION),
+        SettingInfo(
+            "Version of the encoding of auto, which this setting turns on. Version 2 adds the words of texts, the time "
+            "of day and skewed targets. The default is 2 with --model auto, and 1 with --auto-encoding.",
+            DATA,
+            LIVE_COMMANDS,
+            reads=True,
+            since="0.4.0",
+            unused_if=(NO_TABLE_OR_TEXT,),
+        ),
+    ] = 0
     image_size: Annotated[
         str,
         _reading(

@@ -10,6 +10,7 @@ import torch
 from p2pfl.data.heterogeneity import measure_heterogeneity
 from p2pfl.graphs.named import is_generator_spec
 from p2pfl.learning.decision import class_counts
+from p2pfl.learning.models.named import loss_for_model
 from p2pfl.recipe.protocol_rules import build_averaging
 from p2pfl.simulation.results.final_scores import AdaptedModels, FinalScores, collect_final_scores
 from p2pfl.simulation.results.record import SimulationRecorder
@@ -165,13 +166,16 @@ def adaptation_entries(problem: Problem, adapted: AdaptedModels) -> dict[str, An
 
 
 def _trivial_loss(problem: Problem) -> float | None:
-    """Return the test loss of the best constant prediction, if the loss is the cross-entropy or the squared error."""
+    """Return the test loss of the best constant prediction, if the run has its default loss."""
     test = problem.test
-    has_default_loss = problem.loss is None and problem.recipe.loss == AUTO and problem.objective is None
+    model_loss = loss_for_model(problem.recipe.model)
+    has_default_loss = problem.loss == model_loss and problem.recipe.loss == AUTO and problem.objective is None
     if test is None or not has_default_loss or not getattr(test, "is_standard", True):
         return None
     if counts := class_counts(test):
         fractions = np.array([count for count in counts if count]) / sum(counts)
         return float(-fractions @ np.log(fractions))
     is_regression = problem.data.task == "regression" and len(test) > 1
+    if is_regression and model_loss is not None:
+        return float(model_loss(test.targets.mean(0).expand_as(test.targets), test.targets))
     return float(test.targets.double().var(dim=0, correction=0).mean()) if is_regression else None

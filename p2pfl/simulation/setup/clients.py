@@ -208,7 +208,9 @@ def _pool(source: _Source, clients: Sequence[Client]) -> ClientData:
             raise DataError(
                 "the clients' files provide the test samples. Remove test, or give each client a test file."
             )
-        is_auto = recipe.auto_encoding or implies_encoding(msgspec.structs.asdict(recipe))
+        is_auto = (
+            recipe.auto_encoding or recipe.encoding_version > 0 or implies_encoding(msgspec.structs.asdict(recipe))
+        )
         files = [_load_file(recipe, client, source.legacy_codes) for client in clients]
         pooled = pool_files([client.name for client in clients], files, _POOLED_NAME, is_auto=is_auto)
         if note := describe_trained_test_data(pooled.names):

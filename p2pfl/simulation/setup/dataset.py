@@ -14,7 +14,7 @@ from p2pfl.data.text.reading import parse_text_source
 from p2pfl.errors import DataError, RecipeError
 from p2pfl.learning.learner import DatasetLike
 from p2pfl.recipe.auto import implies_encoding, needs_classes
-from p2pfl.recipe.read_options import option_entries, read_options
+from p2pfl.recipe.read_options import AUTO_OPTIONS, option_entries, read_options
 from p2pfl.recipe.recipe import Recipe
 from p2pfl.runtime.input_paths import input_path
 from p2pfl.simulation.setup.data_split import client_key, fold_of, is_quadratic
@@ -109,7 +109,7 @@ def data_in(
             if error.absent_ignored_column != key:  # the split has its own message for a missing column
                 raise
     settings = msgspec.structs.asdict(recipe)
-    options = read_options({**settings, "auto_encoding": recipe.auto_encoding or implies_encoding(settings)})
+    options = AUTO_OPTIONS | read_options(settings) if implies_encoding(settings) else read_options(settings)
     data = load_data(
         recipe.data,
         **options,

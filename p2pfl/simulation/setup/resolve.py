@@ -35,7 +35,7 @@ from p2pfl.learning.devices import (
     widest_float_dtype,
 )
 from p2pfl.learning.learner import DatasetLike, Loss
-from p2pfl.learning.models.named import Builder, adapt_model_spec, build_model, data_profile
+from p2pfl.learning.models.named import Builder, adapt_model_spec, build_model, data_profile, loss_for_model
 from p2pfl.learning.modules import (
     cast_module,
     check_is_model,
@@ -185,7 +185,7 @@ def resolve(
         _select_test_set(recipe, data),
         schedule,
         build,
-        loss or quadratic.loss_for_dataset(recipe.data),
+        loss or quadratic.loss_for_dataset(recipe.data) or loss_for_model(recipe.model),
         names,
         None if objective is None else objective.lowest,
         of_object,
@@ -289,7 +289,9 @@ def _complete_from_data(
         settings = resolve_auto(recipe_to_settings(recipe), profile, recipe.peers)
         is_encoded = bool(data.train.origin) and data.preparation.get("kind") in ("table", "text")
         settings |= {"exact_average": recipe.exact_average} if recipe.participation < 1 else {}  # it needs all peers
-        recipe = build_run_recipe({**settings, "auto_encoding": is_encoded and not recipe.privacy})
+        is_encoded &= not recipe.privacy
+        settings |= {"auto_encoding": is_encoded, "encoding_version": data.encoding_version * is_encoded}
+        recipe = build_run_recipe(settings)
     recipe = msgspec.structs.replace(recipe, validation=validation_fraction(data.train, recipe.validation, recipe))
     data = replace(data, train=with_stream_length(data.train, recipe.peers * recipe.steps * recipe.batch_size))
     if loader_note := batch_size_note(data.train, recipe.batch_size):

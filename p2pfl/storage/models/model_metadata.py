@@ -91,6 +91,7 @@ class ModelMetadata(msgspec.Struct, frozen=True, kw_only=True):
         result_of: For an agreed model, the ID of its run, and those of the runs that it continues or has merged with.
         run_end: For an agreed model, the agreed record and the members. See `RunEnd`.
         provenance: The runs that the weights come from. Unset without a ledger, and in the files of earlier releases.
+        encoding_version: The version of the encoding of `auto` that the run read its table with. Unset below 2.
     """
 
     model: str = ""
@@ -114,6 +115,7 @@ class ModelMetadata(msgspec.Struct, frozen=True, kw_only=True):
     result_of: tuple[str, ...] | msgspec.UnsetType = msgspec.UNSET
     run_end: dict[str, Any] | msgspec.UnsetType = msgspec.UNSET
     provenance: Provenance | msgspec.UnsetType = msgspec.UNSET
+    encoding_version: int | msgspec.UnsetType = msgspec.UNSET
 
     @property
     def rounds_done(self) -> int:

@@ -171,7 +171,7 @@ class RunFolderSink:
         self.control_bytes_sent = 0
         self.settings: dict[str, Any] = {}
         self.recipe: NetworkRecipe | None = None  # to write instead of the agreed settings, such as with the data
-        self.is_auto_encoded: Callable[[], bool] = bool  # a local setting, which the recipe needs to repeat the run
+        self.encoding_version: Callable[[], int] = int  # a local setting, which the recipe needs to repeat the run
         self.arguments: Mapping[str, Sequence[str]] | None = None  # of the command, from which another can be built
 
     def open(self) -> None:
@@ -255,7 +255,8 @@ class RunFolderSink:
             case Started():
                 recipe = self.recipe or build_network_recipe(event.settings)
                 self._flush_round = recipe.rounds - 1 if recipe.overlap else None
-                local = b"auto_encoding = true\n" if self.is_auto_encoded() else b""
+                version = self.encoding_version()
+                local = b"auto_encoding = true\nencoding_version = %d\n" % version if version else b""
                 self._writer.replace(RECIPE_FILE, format_recipe_file(recipe) + local)
                 if self.arguments is not None:
                     self._writer.replace(ARGUMENTS_FILE, json.dumps(self.arguments).encode())

@@ -72,10 +72,13 @@ _MODEL_OPTIONS = {
     "dropout": "Dropout probability after each fully connected hidden layer, at least 0 and less than 1.",
     "channels": "Number of channels of the first convolutional layer. The second layer has twice as many.",
     "width": "Size of the word embeddings.",
-    "words": "Size of the vocabulary. It is set automatically if the dataset has a custom vocabulary.",
+    "words": "Size of the vocabulary. It is set automatically if the dataset has a custom vocabulary. For "
+    "`tabm`, the number of inputs that are hashed words, which is always set automatically.",
     "layers": "Number of transformer layers, or of hidden layers for `tabm`.",
     "members": "Number of members of the ensemble, a power of two. More members make evaluation slower.",
     "codes": "Number of inputs, at the end of a row, that are hashed codes. It is set automatically.",
+    "log": "The mean of a skewed target in standard deviations. No prediction is then negative, and the default loss "
+    "is `poisson`. It is set automatically.",
     "gates": "Adds a factor per column, which selects the useful columns of a wide table. The factors learn this many "
     "times as fast as the other weights.",
     "noise": "Size of the noise that training adds to the inputs after the gates, in standard deviations.",

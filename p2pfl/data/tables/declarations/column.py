@@ -6,7 +6,9 @@ from typing import Annotated, Literal, TypeAlias
 import msgspec
 from msgspec.structs import replace
 
-Role: TypeAlias = Literal["input", "target", "ignored", "group", "time"]
+Role: TypeAlias = Literal[
+    "input", "target", "ignored", "group", "time", "auto"
+]  # "auto" is an input only for --model auto
 Cell: TypeAlias = str | int | float
 Range: TypeAlias = tuple[float, float]
 ColumnDeclaration: TypeAlias = Range | tuple[str, ...]  # a numeric range, or a list of categories

@@ -57,6 +57,11 @@ class TableSchema(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True,
         """Return the names of the columns that have a role."""
         return tuple(column.name for column in self.columns if column.role == role)
 
+    def with_role(self, old: Role, new: Role) -> "TableSchema":
+        """Return the schema in which the columns with one role have another."""
+        columns = (replace(column, role=new) if column.role == old else column for column in self.columns)
+        return replace(self, columns=tuple(columns))
+
     @property
     def is_complete(self) -> bool:
         """Whether the encoding of the target and of every listed input column is declared."""

@@ -17,6 +17,7 @@ from p2pfl.types import JSON, Task
 MISSING = "missing"  # the category for empty cells, and for all rows of a file that lacks the column
 CODE_BUCKETS = 1 << 15
 HASHES_PER_CODE = 2  # two codes rarely share both of their buckets
+SHORT_TEXT_WORDS, LONG_TEXT_WORDS = 16, 128  # the words of a cell that are used
 
 
 class NumericColumn(msgspec.Struct, frozen=True, omit_defaults=True, tag_field="kind", tag="number"):
@@ -26,6 +27,8 @@ class NumericColumn(msgspec.Struct, frozen=True, omit_defaults=True, tag_field="
         is_date: Whether the values are days since 1970. Four further inputs hold the time of the year and of the week.
         marks_gaps: Whether a further input is 1 for an empty cell.
         is_code: Whether each value is also a category of its own. See `TablePreprocessing.code_width`.
+        has_time: Whether three further inputs hold the time of day.
+        from_text: Whether dates stay text until they are encoded, because version 1 of the encoding hashes them.
     """
 
     name: str
@@ -34,10 +37,16 @@ class NumericColumn(msgspec.Struct, frozen=True, omit_defaults=True, tag_field="
     is_date: bool = False
     marks_gaps: bool = False
     is_code: bool = False
+    has_time: bool = False
+    from_text: bool = False
 
     @property
     def width(self) -> int:
-        return 1 + 4 * self.is_date + self.marks_gaps
+        return 1 + 4 * self.is_date + 3 * self.has_time + self.marks_gaps
+
+    @property
+    def word_slots(self) -> int:
+        return 0
 
 
 class CategoricalColumn(msgspec.Struct, frozen=True, omit_defaults=True, tag_field="kind", tag="category"):
@@ -49,10 +58,20 @@ class CategoricalColumn(msgspec.Struct, frozen=True, omit_defaults=True, tag_fie
     name: str
     categories: tuple[str, ...]
     is_code: bool = False  # whether the values, including those that are not listed, are also hashed
+    has_words: bool = False  # whether each word of a value is hashed. See `TablePreprocessing.word_width`.
+    is_long: bool = False
 
     @property
     def width(self) -> int:
         return len(self.categories)
+
+    @property
+    def word_slots(self) -> int:
+        return (LONG_TEXT_WORDS if self.is_long else SHORT_TEXT_WORDS) * self.has_words
+
+    @property
+    def is_hashed(self) -> bool:
+        return self.is_code or self.has_words
 
 
 InputColumn: TypeAlias = NumericColumn | CategoricalColumn
@@ -72,6 +91,7 @@ class TablePreprocessing(msgspec.Struct, frozen=True, tag_field="kind", tag="tab
     target_mean: float = 0.0
     target_std: float = 1.0
     units: tuple[tuple[str, str], ...] | msgspec.UnsetType = msgspec.UNSET  # (column, unit) that the members declared
+    is_skewed: bool | msgspec.UnsetType = msgspec.UNSET  # whether the target is never negative and has a long tail
 
     @property
     def names(self) -> tuple[str, ...]:
@@ -86,8 +106,12 @@ class TablePreprocessing(msgspec.Struct, frozen=True, tag_field="kind", tag="tab
 
     @property
     def date_columns(self) -> tuple[str, ...]:
-        """The names of the columns that must contain dates."""
-        return tuple(column.name for column in self.columns if isinstance(column, NumericColumn) and column.is_date)
+        """The names of the columns that are converted to days when a file is read."""
+        return tuple(
+            each.name
+            for each in self.columns
+            if isinstance(each, NumericColumn) and each.is_date and not each.from_text
+        )
 
     @property
     def text_code_columns(self) -> tuple[str, ...]:
@@ -105,6 +129,7 @@ class TablePreprocessing(msgspec.Struct, frozen=True, tag_field="kind", tag="tab
         """The names of the columns that must not be parsed as numbers, such as one with "250.0" and "250.00"."""
         values = {column.name: column.categories for column in self.columns if isinstance(column, CategoricalColumn)}
         names = [*self.literal_na_columns, *self.text_code_columns]
+        names += (each.name for each in self.columns if each.word_slots or getattr(each, "from_text", False))
         for name, texts in {**values, self.target: self.labels}.items():
             numbers = {try_parse_float(text) for text in texts if text != MISSING}
             are_distinct_numbers = None not in numbers and len(numbers) == len({*texts} - {MISSING})
@@ -115,7 +140,17 @@ class TablePreprocessing(msgspec.Struct, frozen=True, tag_field="kind", tag="tab
     @property
     def width(self) -> int:
         """The number of input features per row after encoding."""
-        return sum(column.width for column in self.columns) + self.code_width
+        return sum(column.width for column in self.columns) + self.hashed_width
+
+    @property
+    def hashed_width(self) -> int:
+        """The number of inputs, at the end of a row, that are hash buckets: first of words, and then of codes."""
+        return self.word_width + self.code_width
+
+    @property
+    def word_width(self) -> int:
+        """The number of inputs that are the hash buckets of words. A slot without a word is 0."""
+        return sum(column.word_slots for column in self.columns)
 
     @property
     def code_width(self) -> int:

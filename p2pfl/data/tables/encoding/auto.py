@@ -14,6 +14,7 @@ from p2pfl.data.tables.interpreting.column_types import column_kind
 from p2pfl.data.tables.interpreting.personal import is_person_id, split_column_name
 from p2pfl.data.tables.interpreting.reading import Table
 from p2pfl.data.tables.parsing.notes import OptionHint
+from p2pfl.data.tables.parsing.rows import MAX_COLUMNS_LISTED
 from p2pfl.limits import MIN_ROWS
 from p2pfl.printable import format_names
 
@@ -32,6 +33,12 @@ _MAX_ROWS = 20_000  # the rows that a guess inspects
 _MIN_Z_SCORE = 4.0
 _MIN_CODE_EFFECT = 0.05  # the share of the target's variance that the jumps must explain
 _MIN_TREND_SHARE = 0.75
+_GUESS_PHRASES = {
+    "has_words": "the hashed words of",
+    "is_code": "the hashed codes of",
+    "has_time": "the time of day of",
+    "marks_gaps": "a mark for the empty cells of",
+}
 
 
 def is_text_code(name: str, cells: "pd.Series[Any]", *, knows_systems: bool = True) -> bool:
@@ -45,7 +52,7 @@ def is_text_code(name: str, cells: "pd.Series[Any]", *, knows_systems: bool = Tr
         return False
     if knows_systems and is_clinical_code(name, cells):
         return True
-    return _is_named_code(name, cells) or 2 * len(counts) <= counts.sum()
+    return is_named_code(name, cells) or 2 * len(counts) <= counts.sum()
 
 
 def find_text_codes(frame: "pd.DataFrame", rows: SourceRows, *, knows_systems: bool) -> list[str]:
@@ -63,7 +70,7 @@ def without_rare_codes(encoding: TablePreprocessing, rows: SourceRows) -> TableP
     """Return an encoding whose hashed columns list no code that fewer than 10 patients have."""
 
     def restrict(column: InputColumn) -> InputColumn:
-        if isinstance(column, NumericColumn) or not column.is_code:
+        if isinstance(column, NumericColumn) or not column.is_hashed:
             return column
         frequent = {MISSING, *disclosable_counts(rows.table[column.name].dropna().astype(str), rows).index}
         return replace(column, categories=tuple(code for code in column.categories if code in frequent))
@@ -101,13 +108,14 @@ def as_regression(encoding: TablePreprocessing, target: "pd.Series[Any]") -> Tab
 
 def guess_notes(basic: TablePreprocessing, extended: TablePreprocessing) -> Sequence[str]:
     """Return a note for each guess that the user may want to correct."""
-    notes = [
-        f"column {column.name!r} holds codes, so each of its values is hashed and gets an effect of its own"
-        for column in extended.columns
-        if column.is_code
+    parts = [
+        f"{phrase} {format_names(names, MAX_COLUMNS_LISTED)}"
+        for trait, phrase in _GUESS_PHRASES.items()
+        if (names := [column.name for column in extended.columns if getattr(column, trait, False)])
     ]
-    if gaps := [column.name for column in extended.columns if getattr(column, "marks_gaps", False)]:
-        notes.append(f"a further input tells the model whether a cell is empty in {format_names(gaps)}")
+    notes = [f"the model gets {'; '.join(parts)}"] if parts else []
+    if extended.is_skewed:
+        notes.append(f"the target {basic.target!r} is skewed and never negative, so auto predicts no negative values")
     if basic.task != extended.task:
         notes.append(
             OptionHint(
@@ -117,7 +125,7 @@ def guess_notes(basic: TablePreprocessing, extended: TablePreprocessing) -> Sequ
     return notes
 
 
-def _is_named_code(name: str, cells: "pd.Series[Any]") -> bool:
+def is_named_code(name: str, cells: "pd.Series[Any]") -> bool:
     """Return whether a column is named like a code. A vague name needs repeated values, since it may also be an ID."""
     words = split_column_name(name)
     return bool(words & _CODE_WORDS or (words & _VAGUE_WORDS and cells.nunique() <= _MAX_DISTINCT * cells.count()))
@@ -131,7 +139,7 @@ def _is_numeric_code(name: str, rows: "pd.DataFrame", encoding: TablePreprocessi
     if is_person_id(name) or column_kind(cells) != "number" or (cells % 1 != 0).any() or cells.nunique() <= _MIN_CODES:
         return False
     repeats = len(cells) - cells.nunique()
-    if (is_named := _is_named_code(name, cells)) or repeats <= _MIN_CODES:
+    if (is_named := is_named_code(name, cells)) or repeats <= _MIN_CODES:
         return is_named
     target = rows[encoding.target][cells.index]
     values = pd.get_dummies(target, dtype=float) if encoding.labels else target.rank().to_frame()

@@ -33,14 +33,18 @@ class Feature(NamedTuple):
 
 
 def list_features(table: TablePreprocessing) -> Iterator[Feature]:
-    """Yield the model inputs of a table in their order."""
+    """Yield the model inputs of a table in their order, except for the words, which precede the codes."""
     for position, column in enumerate(table.columns):
         if not isinstance(column, NumericColumn):
             yield from (Feature(_equals, position, index) for index in range(column.width))
             continue
         yield Feature(_standardize, position, column.mean, column.std)
         for period in _PERIODS_IN_DAYS * column.is_date:
-            yield from (Feature(_wave, position, phase, period) for phase in (0, period / 4))
+            wave = _wave_of_day if column.has_time else _wave
+            yield from (Feature(wave, position, phase, period) for phase in (0, period / 4))
+        if column.has_time:
+            yield from (Feature(_wave, position, phase, 1.0) for phase in (0, 0.25))
+            yield Feature(_time_of_day, position)
         if column.marks_gaps:
             yield Feature(_is_empty, position)
     codes = [(position, column) for position, column in enumerate(table.columns) if column.is_code]
@@ -59,6 +63,14 @@ def _standardize(xp: Any, cells: Any, mean: Any, std: Any) -> Any:
 
 def _wave(xp: Any, days: Any, phase: Any, period: Any) -> Any:
     return xp.where(xp.isfinite(days), xp.sin(xp.fmod(days + phase, period) / period * (2 * math.pi)), 0)
+
+
+def _wave_of_day(xp: Any, days: Any, phase: Any, period: Any) -> Any:
+    return _wave(xp, xp.floor(days), phase, period)
+
+
+def _time_of_day(xp: Any, days: Any, *_: Any) -> Any:
+    return xp.where(xp.isfinite(days), (days - xp.floor(days)) * 3.5 - 1.75, 0)  # with a variance of about 1
 
 
 def _is_empty(xp: Any, cells: Any, *_: Any) -> Any:

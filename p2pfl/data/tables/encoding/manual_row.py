@@ -37,7 +37,7 @@ def parse_manual_row(
             except DataError as error:
                 problems[column.name] = str(error)
             continue
-        category = text if column.is_code else find_name(text, column.categories)
+        category = text if column.is_hashed else find_name(text, column.categories)
         if text and category is None:
             problems[column.name] = "the model does not know this value. Choose a value from the list."
         else:

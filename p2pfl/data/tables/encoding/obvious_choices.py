@@ -1,12 +1,15 @@
 """Makes a table usable for `--model auto` where `--missing`, `--ignore` and `--task` have only one sensible value."""
 
+from collections.abc import Mapping
 from dataclasses import replace
+from typing import TYPE_CHECKING, Any
 
 from msgspec import structs
 
 from p2pfl.data.tables.declarations.column import Column
 from p2pfl.data.tables.encoding.auto import is_text_code
 from p2pfl.data.tables.encoding.preprocessing import MAX_CLASSES
+from p2pfl.data.tables.encoding.text_columns import TextUse, text_use
 from p2pfl.data.tables.interpreting.column_types import (
     column_kind,
     id_or_date_warning,
@@ -14,31 +17,46 @@ from p2pfl.data.tables.interpreting.column_types import (
     is_date_column,
     is_free_text,
     is_id_name,
+    is_measurement_text,
 )
 from p2pfl.data.tables.interpreting.personal import is_name_heading
 from p2pfl.data.tables.interpreting.reading import Table
 from p2pfl.data.tables.parsing.rows import MAX_COLUMNS_LISTED
 from p2pfl.printable import format_names, shell_quote
 
+if TYPE_CHECKING:
+    import pandas as pd
+
 _MIN_ROWS_PER_CLASS = 10
 _MIN_UNIQUE = 0.95  # the fraction of distinct values in a column of names or IDs, some of which are equal by chance
 _MAX_EMPTY_TARGETS = 0.1  # as a fraction of the rows
-_MEASUREMENT = r"[<>]?\d+([/:.,]\d+)* ?[^\d\s]{0,6}"  # such as 120/80, 13:45 or 71.5 kg
+_REASONS: Mapping[TextUse, str] = {"people": "names or addresses", "spare": "names or IDs"}
 
 
-def with_obvious_choices(table: Table, *, keeps_empty: bool) -> Table:
+def text_uses(table: Table) -> dict[str, TextUse]:
+    """Return how version 2 of the encoding uses each input of texts whose type is open."""
+    names = (column.name for column in table.schema.columns if _is_open(table, column))
+    return {name: text_use(name, table.frame[name]) for name in names if is_categorical(table.frame[name])}
+
+
+def with_obvious_choices(table: Table, uses: Mapping[str, TextUse], *, keeps_empty: bool) -> Table:
     """Return a table that ignores the inputs that no model can use, and that fills in its empty cells.
 
     Only what would otherwise be refused changes, so a table that needs no choice keeps its split and its encoding.
 
     Args:
+        uses: The result of `text_uses`, or nothing for version 1 of the encoding.
         keeps_empty: Whether an entirely empty column remains an input, because other peers may have its values.
     """
-    reasons = {column.name: _reason_to_ignore(table, column, keeps_empty) for column in table.schema.columns}
+    reasons = {
+        column.name: _reason_to_ignore(table.frame[column.name].dropna(), column.name, uses, keeps_empty)
+        for column in table.schema.columns
+        if _is_open(table, column)
+    }
     reasons = {name: reason for name, reason in reasons.items() if reason}
     remaining = (name for name in table.schema.names("input") if name not in reasons)
     if any(not id_or_date_warning(name, table.frame[name]) for name in remaining):
-        table = _ignoring(table, reasons)
+        table = replace(_ignoring(table, reasons), spare_texts=tuple(name for name in uses if uses[name] == "spare"))
     if table.schema.task is None and _has_text_classes(table):
         table = replace(table, schema=structs.replace(table.schema, task="classification"))
     used = table.frame[[*table.schema.names("input"), *table.schema.names("target")]].dropna(axis=1, how="all")
@@ -50,27 +68,30 @@ def with_obvious_choices(table: Table, *, keeps_empty: bool) -> Table:
     return replace(table, schema=structs.replace(table.schema, missing="category"), rules=rules)
 
 
-def _reason_to_ignore(table: Table, column: Column, keeps_empty: bool) -> str:
-    """Return what an input holds if no model can use it and no correction would change that, or else ""."""
+def _is_open(table: Table, column: Column) -> bool:
+    """Return whether a column is an input whose type is neither declared nor known."""
     is_damaged = column.file_name in table.file.column_errors  # numbers with a few invalid cells
-    if column.role != "input" or column.kind or is_damaged or column.name in table.numeral_codes:
-        return ""
-    cells = table.frame[column.name].dropna()
+    return column.role == "input" and not (column.kind or is_damaged or column.name in table.numeral_codes)
+
+
+def _reason_to_ignore(cells: "pd.Series[Any]", name: str, uses: Mapping[str, TextUse], keeps_empty: bool) -> str:
+    """Return what an input holds if no model can use it and no correction would change that, or else ""."""
     if cells.empty:
         return "" if keeps_empty else "empty"
-    if column_kind(cells) != "text" or is_text_code(column.name, cells):
+    grouping = f"names; if rows with equal names belong together, add --group {shell_quote(name)}"
+    is_grouping = is_name_heading(name) and cells.nunique() < _MIN_UNIQUE * len(cells)
+    if name in uses:
+        return grouping if is_grouping and uses[name] in _REASONS else _REASONS.get(uses[name], "")
+    if column_kind(cells) != "text" or is_text_code(name, cells):
         return ""
     if is_free_text(cells):
         return "free text"
-    is_measurement = not is_id_name(column.name) and cells.astype(str).str.fullmatch(_MEASUREMENT).all()
-    if is_measurement:
+    if not is_id_name(name) and is_measurement_text(cells):
         return ""
     if cells.nunique() >= _MIN_UNIQUE * len(cells):
         return "names or IDs"
     # Other repeated texts may be groups, or codes that a larger site uses as an input.
-    if is_name_heading(column.name):
-        return f"names; if rows with equal names belong together, add --group {shell_quote(column.name)}"
-    return ""
+    return grouping if is_grouping else ""
 
 
 def _has_text_classes(table: Table) -> bool:

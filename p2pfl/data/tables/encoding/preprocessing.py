@@ -19,12 +19,14 @@ from p2pfl.data.tables.declarations.specification import (
     try_parse_float,
 )
 from p2pfl.data.tables.encoding.features import list_features, text_key
+from p2pfl.data.tables.encoding.words import word_buckets, word_keys
 from p2pfl.data.tables.interpreting.column_types import (
     column_kind,
     is_boolean_column,
     is_categorical,
     unusable_column_message,
 )
+from p2pfl.data.tables.interpreting.times import parse_days
 from p2pfl.data.tables.parsing.files import ignore_column_hint
 from p2pfl.data.tables.parsing.numbers import MISSING_MARKERS
 from p2pfl.errors import DataError
@@ -135,18 +137,34 @@ def encode_inputs(
             "--missing mean to treat its values as missing."
         )
 
+    def cells_of(name: str) -> "pd.Series[Any]":
+        return frame[name] if name in frame else pd.Series(np.nan, index=frame.index)
+
     @lru_cache(maxsize=1)  # the features of a column follow each other
     def numbers(position: int, uses_keys: bool) -> npt.NDArray[Any]:
         column = table.columns[position]
-        cells = frame[column.name] if column.name in frame else pd.Series(np.nan, index=frame.index)
+        cells = cells_of(column.name)
         if isinstance(column, NumericColumn):
-            return to_float_array(column.name, cells)
+            return to_float_array(column.name, to_days(column.name, cells) if column.is_date else cells)
         return _text_keys(cells) if uses_keys else category_indices(cells, column.categories)
 
     out = np.empty((len(frame), table.width), dtype=np.float32)
+    start, words = table.width - table.hashed_width, table.word_width
     for index, (function, position, a, b, uses_keys) in enumerate(list_features(table)):
-        out[:, index] = function(np, numbers(position, uses_keys), a, b)
+        out[:, index + words if index >= start else index] = function(np, numbers(position, uses_keys), a, b)
+    for index, column in enumerate(each for each in table.columns if each.word_slots):
+        out[:, start : start + column.word_slots] = word_buckets(
+            word_keys(cells_of(column.name), column.word_slots), index
+        )
+        start += column.word_slots
     return out
+
+
+def to_days(name: str, cells: "pd.Series[Any]") -> "pd.Series[Any]":
+    """Return a column of dates as days since 1970, whether or not it was converted when its file was read."""
+    import pandas as pd
+
+    return cells if column_kind(cells) == "number" else pd.Series(parse_days(name, cells), index=cells.index)
 
 
 def _text_keys(cells: "pd.Series[Any]") -> npt.NDArray[np.float64]:

@@ -23,6 +23,8 @@ def sample_cells(samples: Examples, local: TablePreprocessing, names: Sequence[s
     """Return the input and target cells of samples that `local` has encoded, with columns spelled as in `names`."""
     if samples.rows is not None:
         cells = samples.rows.frame
+        for name in samples.rows.spare_texts:
+            cells = cells.assign(**{name: samples.rows.table[name].to_numpy()[samples.rows.positions]})
     else:  # built-in data and users' own tensors have no file
         targets = samples.targets.numpy()
         cells = decode_inputs(samples.inputs.numpy(), local)
@@ -76,6 +78,4 @@ def with_task(data: Data, task: Task) -> Data:
 
     targets = [sample_cells(part, local, local.names)[local.target] for part in (data.train, data.test)]
     labels = class_names(pd.concat(targets))
-    return encode_dataset(
-        data, msgspec.structs.replace(local, task=task, labels=labels, target_mean=0.0, target_std=1.0)
-    )
+    return encode_dataset(data, TablePreprocessing(local.columns, local.target, task, labels, units=local.units))

@@ -22,6 +22,7 @@ _DATE = re.compile(
 )
 _ID = re.compile(r"(.*[_\W])?(id|nr|no|index|key|uuid|row|rownum)|.*[a-z]I[dD]", re.DOTALL)
 _GENOTYPE = re.compile(r"(([a-z])[/|]?\2 ?)+")  # the match key of Aa, A/a or AaBb
+_MEASUREMENT = r"[<>]?\d+([/:.,]\d+)* ?[^\d\s]{0,6}"
 _MIN_SPACES_IN_FREE_TEXT = 3  # mean number of spaces per cell in free text; names and addresses have fewer
 _MAX_CHARS_SHOWN = 40  # maximum number of characters of a cell quoted in a message
 _MAX_PAIRS_SHOWN = 3
@@ -135,6 +136,11 @@ def unusable_column_message(name: str, column: "pd.Series[Any]") -> str:
 def is_free_text(cells: "pd.Series[Any]") -> bool:
     """Return whether non-empty cells hold sentences, rather than names, codes or dates."""
     return not is_date_column(cells) and cells.astype(str).str.count(" ").mean() >= _MIN_SPACES_IN_FREE_TEXT
+
+
+def is_measurement_text(cells: "pd.Series[Any]") -> bool:
+    """Return whether all cells are values such as 120/80, 13:45 or 71.5 kg."""
+    return bool(cells.astype(str).str.fullmatch(_MEASUREMENT).all())
 
 
 def is_date_column(cells: "pd.Series[Any]") -> bool:

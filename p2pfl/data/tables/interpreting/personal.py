@@ -21,6 +21,7 @@ PersonalKind: TypeAlias = Literal["id", "name", "date", "text"]
 
 _MAX_VALUES_INSPECTED = 1000  # number of distinct values inspected per column
 _MIN_MATCH_FRACTION = 0.9  # fraction of the inspected values that must match a pattern
+_MIN_NAME_FRACTION = 0.7  # some names have five words, or a particle such as "van"
 _MIN_DISTINCT_IDS = 20  # with fewer values, all are often distinct by chance
 _MIN_ID_DIGITS = 7  # minimum digits of a numeric identifier; measurements are rarely this precise
 _MAX_ROUND_FRACTION = 0.3  # maximum fraction of identifiers that end in zero; 10% do so by chance
@@ -109,6 +110,23 @@ def is_person_id(name: str) -> bool:
     subject = words - _ID_KEYWORDS - _NUMBER_KEYWORDS - _GENERIC_NAME_KEYWORDS
     is_person = all(word in _GROUP_KEYWORDS or _JOINED_ID.fullmatch(word) for word in subject)
     return is_person and bool(subject or words & _ID_KEYWORDS)
+
+
+def identifies_people(name: str, cells: "pd.Series[str]", *, repeats: bool) -> bool:
+    """Return whether short texts are the names, IDs, addresses or contact details of people.
+
+    Args:
+        repeats: Whether the texts repeat. Capitalized words are then taken for the names of products or places.
+    """
+    words = split_column_name(name)
+    if is_person_id(name) or words & (_PERSON_NAME_KEYWORDS | _CONTACT_KEYWORDS | _LOCATION_KEYWORDS):
+        return True
+    if words & _GENERIC_NAME_KEYWORDS and words & _PERSON_KEYWORDS:
+        return True
+    matches = cells.map(lambda text: bool(_MAIL.fullmatch(text) or _TITLE.fullmatch(text)))
+    if not repeats:
+        matches |= cells.map(_looks_like_person_name)
+    return bool(matches.mean() >= _MIN_NAME_FRACTION)
 
 
 def is_name_heading(name: str) -> bool:

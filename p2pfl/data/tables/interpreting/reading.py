@@ -66,6 +66,7 @@ class Table:
         numeral_codes: The columns that contain only numbers, but were read as text because they hold codes.
         rules: The rules for reading further tables in the same way.
         noted_id: The ID column with repeated values that `notes` reports, if any.
+        spare_texts: The columns that `auto` ignores unless another member hashes them.
     """
 
     file: TableFile
@@ -78,6 +79,7 @@ class Table:
     numeral_codes: tuple[str, ...] = ()
     rules: ReadingRules | None = None
     noted_id: str | None = None
+    spare_texts: tuple[str, ...] = ()
 
     @property
     def notes(self) -> tuple[str, ...]:
@@ -149,6 +151,8 @@ def read_with_schema(
         DataError: If the file or schema is invalid, or an option names a column that the file lacks.
     """
     schema = decode_table_schema(resolve_preparation(options.get("preparation")) or {})
+    uses_all = encoding is not None or (options.get("auto_encoding", False) and schema.encoding() is None)
+    schema = schema.with_role("auto", "input" if uses_all else "ignored")
     # A saved model checks for its own inputs, and so does a declared encoding.
     roles = () if encoding else ("group", "time") if schema.encoding() else ("input", "group", "time")
     required = [ColumnOption("--preparation", each.file_name, {}) for each in schema.columns if each.role in roles]
@@ -206,7 +210,9 @@ def read_with_schema(
             frame[column.name] = parse_days(column.name, frame[column.name], schema.date_order)
         elif column.role in ("input", "target"):
             notes += (*file.column_notes.get(column.file_name, ()), *_unused_recoding_notes(file, column))
-            _convert_column(frame, column, notes, merges_spellings=encoding is None and not legacy)
+            note = _convert_column(frame, column, merges_spellings=encoding is None and not legacy)
+            is_hashed = uses_all and column.role == "input" and note and column_kind(frame[column.name]) == "text"
+            notes += [note] if note and not is_hashed else []  # hashing always ignores letter case
     ignored |= {column.name for column in columns if column.role == "ignored"}
     schema = replace(schema, columns=tuple(columns))
     numeral_codes = tuple(name for name in numerals if name in code_names)
@@ -389,8 +395,8 @@ def value_key(text: str) -> str | float:
         return match_key(text)
 
 
-def _convert_column(frame: "pd.DataFrame", column: Column, notes: list[str], *, merges_spellings: bool) -> None:
-    """Multiply a numeric column by its factor, or merge the spellings of a text column, in place."""
+def _convert_column(frame: "pd.DataFrame", column: Column, *, merges_spellings: bool) -> str:
+    """Multiply a numeric column by its factor, or merge the spellings of a text column, in place. Return any note."""
     cells: pd.Series[Any] = frame[column.name]
     if column_kind(cells) in ("number", "bool") or is_boolean_column(cells):
         if column.factor != 1:
@@ -405,4 +411,5 @@ def _convert_column(frame: "pd.DataFrame", column: Column, notes: list[str], *, 
         merged, note = merge_spellings(column.name, cells)
         if note:
             frame[column.name] = merged
-            notes.append(note)
+        return note
+    return ""

@@ -147,7 +147,9 @@ def _clean_numbers(
     is_ordinal = not is_declared and distinct <= _MAX_LEVELS and 2 * len(counts) < rows
     if words:
         are_levels = any(map(str.isdigit, "".join(words))) or 2 * sum(counts[word] for word in words) > rows
-        if distinct <= len(words) or (is_ordinal and are_levels):
+        codes = sum(any(map(str.isdigit, word)) for word in words)  # such as "PC 17599" among ticket numbers
+        are_codes = not is_declared and codes > max(_MAX_LEVELS, distinct / 10)
+        if distinct <= len(words) or (is_ordinal and are_levels) or are_codes:
             return None
         word = max(words, key=counts.__getitem__)
         hint = OptionHint(

@@ -47,7 +47,15 @@ def split_rows(
     train, test = hold_back(split.row_contents(table.file, index, used), whole=whole)
     order = np.concatenate([test, train])
     groups = split.group_keys(cells[group], split.row_contents(table.file, index, used)) if group else None
-    rows = SourceRows(cells, table.schema, order, groups, rules=table.rules, numeral_codes=table.numeral_codes)
+    rows = SourceRows(
+        cells,
+        table.schema,
+        order,
+        groups,
+        rules=table.rules,
+        numeral_codes=table.numeral_codes,
+        spare_texts=table.spare_texts,
+    )
     if whole:
         return replace(rows, positions=test), replace(rows, positions=test)
     if time and fold is not None:

@@ -1,0 +1,55 @@
+"""Decides for all members whether version 2 of the encoding of `auto` applies to their tables."""
+
+from msgspec.structs import replace
+
+from p2pfl.data.schema.common_schema import MemberSchemas
+from p2pfl.data.schema.schema import SECOND_TRAITS, InputColumnSchema, PeerSchema
+from p2pfl.specs.matching import match_key
+
+
+def with_common_version(members: MemberSchemas) -> dict[int, PeerSchema]:
+    """Return the schemas with the additions of version 2 among their columns, or else without these additions."""
+    if blocking_members(members) or not any(schema.is_auto or schema.decided for schema in members.values()):
+        return {index: as_first_version(schema) for index, schema in members.items()}
+    hashed = {
+        match_key(column.name)
+        for schema in members.values()
+        for column in schema.columns + schema.texts
+        if column.categories is not None and {"is_code", "has_words"} & {*column.traits}
+    }
+    # A small site takes its few IDs for categories.
+    ids = {match_key(name) for schema in members.values() for name in schema.spare_texts} - hashed
+
+    def extend(schema: PeerSchema) -> PeerSchema:
+        own = (
+            _with_dates_as_days(column)
+            for column in schema.columns
+            if schema.decided or column.categories is None or match_key(column.name) not in ids
+        )
+        spare = (InputColumnSchema(name, ()) for name in schema.spare_texts if match_key(name) in hashed)
+        return replace(schema, columns=(*own, *schema.texts, *spare))
+
+    return {index: extend(schema) for index, schema in members.items()}
+
+
+def blocking_members(members: MemberSchemas) -> list[int]:
+    """Return the members that keep the network at version 1."""
+    binding = [index for index, schema in members.items() if schema.decided][:1]
+    return [index for index in binding or members if members[index].encoding_version < 2]
+
+
+def has_additions(schema: PeerSchema) -> bool:
+    """Return whether version 2 encodes a table differently from version 1."""
+    traits = {trait for column in schema.columns + schema.dates + schema.texts for trait in column.traits}
+    return schema.target_shape == "skewed" or not traits.isdisjoint(SECOND_TRAITS)
+
+
+def as_first_version(schema: PeerSchema) -> PeerSchema:
+    """Return a schema as an earlier release reads it."""
+    return replace(schema.without_traits(SECOND_TRAITS), target_shape="")
+
+
+def _with_dates_as_days(column: InputColumnSchema) -> InputColumnSchema:
+    if "from_text" not in column.traits:
+        return column
+    return replace(column, categories=None, traits=tuple("is_date" if t == "is_code" else t for t in column.traits))
