@@ -23,7 +23,7 @@ class SourceRows:
             the earliest time in the row's group. An unknown time is -inf.
         rules: The `tables.declarations.reading_rules.ReadingRules` that the table was read with, if they are known.
         numeral_codes: The columns that contain only numbers, but were read as text because they hold codes.
-        spare_texts: The columns that `auto` ignores unless another member hashes them.
+        spare_texts: The columns that `auto` ignores unless another member uses them.
     """
 
     table: "pd.DataFrame"

@@ -130,7 +130,7 @@ def huber(delta: float = 1.0) -> LossFunction:
     )
 
 
-def poisson(mean: float = 1.0) -> LossFunction:
+def poisson(mean: float) -> LossFunction:
     """Poisson deviance for a standardized target that is never negative. Like `mse`, it keeps predicted totals right.
 
     `mean` is the target's mean in standard deviations. For a skewed target, `auto` uses this loss and sets `mean`.

@@ -62,9 +62,12 @@ def agree(*datasets):
         ("name", lambda row: f"Swift {row} VDI", "words"),
         ("genres", lambda row: f"{letters(row)}|drama", "words"),
         ("pressure", lambda row: f"{90 + row % 70}/{50 + row % 43}", "words"),
-        ("评论", lambda row: f"很好用{chr(0x4E00 + row)}", "words"),
+        ("评论", lambda row: f"这个东西很好用{chr(0x4E00 + row)}", "words"),
         ("name", lambda row: f"{letters(row).title()} {letters(999 - row).title()}", "ignored"),
         ("street", lambda row: f"{row} long road", "ignored"),
+        ("address", lambda row: f"Flat {row}, 6 Long Road, Little Town, Kent AB3 3CD", "ignored"),
+        ("insurance", lambda row: f"943 {row:03} {5000 + row}", "ignored"),
+        ("姓名", lambda row: f"王{chr(0x4E00 + row)}明", "ignored"),
         ("sender", lambda row: f"{letters(row)}@example.org", "ignored"),
         ("ticket", lambda row: f"PC {row}" if row % 4 == 0 else str(3000 + row), "ignored"),
         ("reference", lambda row: f"{letters(row)}-{row}", "ignored"),
@@ -103,6 +106,8 @@ def test_measurement_with_a_unit_is_no_code(load):
 def test_small_site_treats_each_column_as_a_large_one_does(load, rows):
     columns = {"review": REVIEWS, "part": [f"p{row % 100}x" for row in range(ROWS)]}
     columns["at"] = TIMES.strftime("%Y%m%dT%H%M%S")
+    columns["car"] = [f"Toyota {letters(row % 90).title()}" for row in range(ROWS)]
+    columns["shop"] = [f"s{row % 40}x" for row in range(ROWS)]
     _, table, (small, large) = agree(load(columns, slice(rows)), load(columns))
     assert ({each.name for each in table.columns}, table.is_skewed) == ({"x", *columns}, True)
     large_rows = {tuple(row) for part in (large.train, large.test) for row in part.inputs.tolist()}
@@ -121,6 +126,17 @@ def test_member_with_version_1_decides_for_all(load):
     assert (table.word_width, table.is_skewed) == (0, msgspec.UNSET)
     assert [each.width for each in table.columns] == [each.width for each in agree(old, old)[1].columns]
     assert any("version 1" in remark and "site0" in remark for remark in remarks)
+
+
+def test_member_with_version_1_is_told_that_it_cannot_continue_a_model_with_version_2(load):
+    schemas = [build_peer_schema(load({}), decided=True), build_peer_schema(load({}, version=1))]
+    refused = merge_schemas(tuple((str(seat), encode_schema(each)) for seat, each in enumerate(schemas))).refused
+    assert ([*refused], "version 2" in refused[1]) == ([1], True)
+
+
+def test_measurements_with_some_ranges_are_not_hashed(load):
+    with pytest.raises(DataError, match="100-110"):
+        load({"area": [f"{100 + row}-{110 + row}" if row % 8 == 0 else str(500 + row) for row in range(ROWS)]})
 
 
 def test_negative_target_at_one_site_rules_out_the_logarithm(load):

@@ -45,7 +45,7 @@ from p2pfl.lazy_torch import import_with_torch
 from p2pfl.printable import format_names, pluralize, printable
 from p2pfl.recipe.auto import suggest_auto, without_auto
 from p2pfl.recipe.extensions import load_extensions
-from p2pfl.recipe.read_options import encoding_version, read_arguments, read_options
+from p2pfl.recipe.read_options import read_arguments, read_options
 from p2pfl.recipe.settings import SETTINGS
 from p2pfl.runtime.thread_limits import threads_for_new_libraries
 from p2pfl.service.units import EXIT_TERMINATED
@@ -322,7 +322,7 @@ class _PeerStart:
         command_after = self._join_command_maker()
         self._printer = self._create_printer(command_after(self._part))
         self._files = RunFolderSink(self._folder, self._printer.print_message, self._rotation)
-        self._files.encoding_version = lambda: encoding_version(self._builder.read_options)
+        self._files.encoding_version = lambda: self._builder.used_encoding_version
         self._files.arguments = recorded_arguments(self._context, self._network)
         if not self._insecure_warning:  # an insecure network has no invitations
             next_machine = NextMachineRecorder(self._network, self._name, self._part, command_after)

@@ -213,7 +213,7 @@ def _convert_table(data: Data, common: TablePreprocessing) -> ConvertedData:
     is_own_task = data.task == common.task
     data = with_task(data, common.task)
     local = decode_table_preprocessing(data.preparation)
-    if common.columns == with_column_digest(local).columns:
+    if is_too_wide := common.columns == with_column_digest(local).columns:
         common = msgspec.structs.replace(common, columns=without_guesses(local).columns)
     if local == common and is_own_task:
         return ConvertedData(data)
@@ -276,9 +276,8 @@ def _convert_table(data: Data, common: TablePreprocessing) -> ConvertedData:
             f"{format_names(missing_columns)}",
         )
     if unused:
-        notes += (
-            f"these columns are ignored because fewer than half of the members can use them: {format_names(unused)}",
-        )
+        reason = "the table is too wide for words" if is_too_wide else "fewer than half of the members can use them"
+        notes += (f"these columns are ignored because {reason}: {format_names(unused)}",)
     return ConvertedData(data, notes, tuple(finding.column for finding in findings))
 
 
@@ -288,11 +287,11 @@ def _has_negative_targets(data: Data, local: TablePreprocessing) -> bool:
 
 
 def _with_texts_as_agreed(data: Data, local: TablePreprocessing, common: TablePreprocessing) -> TablePreprocessing:
-    """Return `local` with the texts that the network hashes, although this peer would ignore them or read dates."""
-    hashed = [each.name for each in common.columns if isinstance(each, CategoricalColumn) and each.is_hashed]
+    """Return `local` with the texts that the network uses, although this peer would ignore them or read dates."""
+    agreed = [each.name for each in common.columns if isinstance(each, CategoricalColumn)]
     spare = data.train.rows.spare_texts if data.train.rows else ()
     from_text = [each.name for each in local.columns if isinstance(each, NumericColumn) and each.from_text]
-    texts = {name: CategoricalColumn(name, ()) for name in (*from_text, *spare) if find_name(name, hashed)}
+    texts = {name: CategoricalColumn(name, ()) for name in (*from_text, *spare) if find_name(name, agreed)}
     return msgspec.structs.replace(local, columns=tuple(({each.name: each for each in local.columns} | texts).values()))
 
 

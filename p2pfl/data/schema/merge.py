@@ -30,7 +30,13 @@ from p2pfl.data.schema.schema import (
     decode_peer_schema,
     with_names,
 )
-from p2pfl.data.schema.second_version import as_first_version, blocking_members, has_additions, with_common_version
+from p2pfl.data.schema.second_version import (
+    as_first_version,
+    blocking_members,
+    has_additions,
+    outdated_members,
+    with_common_version,
+)
 from p2pfl.data.tables.declarations.column import Column
 from p2pfl.errors import ProtocolError
 from p2pfl.printable import format_names
@@ -63,6 +69,12 @@ def merge_schemas(
                 " sent a data schema that this release of p2pfl cannot read. Update the peer that runs the older "
                 "release."
             )
+    for index in outdated_members(reported):
+        del reported[index]
+        refused[index] = (
+            " lacks version 2 of the encoding, which the network's model uses. Update p2pfl there, and do not pass "
+            "--encoding-version 1."
+        )
     earlier = [names[index] for index, schema in reported.items() if not schema.matches_spelling]
     is_current = not earlier and all(schema for _, schema in reports)
     blocking = [names[index] for index in blocking_members(reported)]

@@ -110,7 +110,7 @@ class PeerSchema(msgspec.Struct, frozen=True, omit_defaults=True):
         encoding_version: The newest encoding of `auto` that the peer can use for its table. The following fields, and
             the `SECOND_TRAITS`, count only if all members can use version 2, or if a binding schema has it.
         texts: The input columns of which only the words are used.
-        spare_texts: The names of the ignored columns that the peer can hash if another member does.
+        spare_texts: The names of the ignored columns that the peer can use if another member does.
         target_shape: "nonnegative" if the target is never negative, or "skewed" if it also has a long tail.
     """
 

@@ -1,5 +1,8 @@
 """Decides for all members whether version 2 of the encoding of `auto` applies to their tables."""
 
+from collections.abc import Mapping
+from typing import Any
+
 from msgspec.structs import replace
 
 from p2pfl.data.schema.common_schema import MemberSchemas
@@ -11,23 +14,16 @@ def with_common_version(members: MemberSchemas) -> dict[int, PeerSchema]:
     """Return the schemas with the additions of version 2 among their columns, or else without these additions."""
     if blocking_members(members) or not any(schema.is_auto or schema.decided for schema in members.values()):
         return {index: as_first_version(schema) for index, schema in members.items()}
-    hashed = {
+    texts = {
         match_key(column.name)
         for schema in members.values()
         for column in schema.columns + schema.texts
-        if column.categories is not None and {"is_code", "has_words"} & {*column.traits}
+        if column.categories is not None
     }
-    # A small site takes its few IDs for categories.
-    ids = {match_key(name) for schema in members.values() for name in schema.spare_texts} - hashed
 
     def extend(schema: PeerSchema) -> PeerSchema:
-        own = (
-            _with_dates_as_days(column)
-            for column in schema.columns
-            if schema.decided or column.categories is None or match_key(column.name) not in ids
-        )
-        spare = (InputColumnSchema(name, ()) for name in schema.spare_texts if match_key(name) in hashed)
-        return replace(schema, columns=(*own, *schema.texts, *spare))
+        spare = (InputColumnSchema(name, ()) for name in schema.spare_texts if match_key(name) in texts)
+        return replace(schema, columns=(*map(_with_dates_as_days, schema.columns), *schema.texts, *spare))
 
     return {index: extend(schema) for index, schema in members.items()}
 
@@ -38,10 +34,24 @@ def blocking_members(members: MemberSchemas) -> list[int]:
     return [index for index in binding or members if members[index].encoding_version < 2]
 
 
+def outdated_members(members: MemberSchemas) -> list[int]:
+    """Return the members that cannot follow a binding schema, because it needs version 2."""
+    binding = next((schema for schema in members.values() if schema.decided), None)
+    if binding is None or not has_additions(binding):
+        return []
+    return [index for index, schema in members.items() if schema.kind == "table" and schema.encoding_version < 2]
+
+
 def has_additions(schema: PeerSchema) -> bool:
     """Return whether version 2 encodes a table differently from version 1."""
     traits = {trait for column in schema.columns + schema.dates + schema.texts for trait in column.traits}
     return schema.target_shape == "skewed" or not traits.isdisjoint(SECOND_TRAITS)
+
+
+def needs_second_version(preparation: Mapping[str, Any]) -> bool:
+    """Return whether a stored preprocessing has anything that version 1 lacks."""
+    columns = preparation.get("columns", ())
+    return bool(preparation.get("is_skewed")) or any(column.keys() & SECOND_TRAITS for column in columns)
 
 
 def as_first_version(schema: PeerSchema) -> PeerSchema:

@@ -36,7 +36,6 @@ from p2pfl.specs.signatures import read_signature
 Builder: TypeAlias = Callable[..., nn.Module]  # (input_shape, outputs) or () -> module
 _DEFAULT_TEXT_MODEL = "gru"
 _TEXT_MODELS = ("gru", "transformer", "bag-of-words")
-_DERIVED_OPTIONS = ("codes", "words", "log")  # of tabm
 _DEFAULT_MODELS = ("mlp", "scattering")  # default models of a recipe, without and with differential privacy
 
 
@@ -57,8 +56,9 @@ def build_model(
       backbone, for photos. It needs the `timm` extra. See the manual page "Train on images".
     - `tabm` (hidden=80, layers=3, members=4, dropout=0): An ensemble with shared weights, for tables. The option
       codes=N says that the last N inputs are hashed codes, and words=N that the N before them are hashed words. With
-      log=M, no output is below -M. With gates=N, a factor per column learns N times as fast as the other weights, and
-      selects columns. With noise=N, training adds noise of size N after these factors.
+      log=M, no output is below -M. For a table file, its encoding decides `words` and `log`. With gates=N, a factor per
+      column learns N times as fast as the other weights, and selects columns. With noise=N, training adds noise
+      of size N after these factors.
     - `logistic`: A single linear layer.
     - `point`: A learned vector that is also the output, for the quadratic datasets.
     - `log-bilinear` (width=32): A next-word model for the `chats` dataset.
@@ -197,11 +197,12 @@ def _with_table_options(name: str, options: str, data: Data) -> str:
                 "--encoding-version."
             )
         return f"{name}:{options}" if options else name
-    entries = [entry for entry in options.split(",") if entry and entry.partition("=")[0] not in _DERIVED_OPTIONS]
+    # A resolved recipe may be used with other data, so its `words` and `log` do not count.
+    entries = [entry for entry in options.split(",") if entry and entry.partition("=")[0] not in ("words", "log")]
     # The mean is rounded down, so that rounding errors cannot make a prediction negative.
     mean = math.floor(999.9 * table.target_mean / table.target_std) / 1000 if table.is_skewed else 0
-    values = (table.code_width, table.word_width, max(0, mean))
-    entries += (f"{option}={value}" for option, value in zip(_DERIVED_OPTIONS, values, strict=True) if value)
+    derived = {"codes": 0 if "codes=" in options else table.code_width, "words": table.word_width, "log": mean}
+    entries += (f"{option}={value}" for option, value in derived.items() if value > 0)
     return f"{name}:{','.join(entries)}" if entries else name
 
 
@@ -449,7 +450,7 @@ _BUILDERS: Mapping[str, tuple[Callable[[tuple[int, ...], int, Mapping[str, str]]
     "scattering": (_build_scattering, ("hidden", "dropout")),
     "logistic": (_build_logistic, ()),
     "log-bilinear": (next_word.build_log_bilinear, ("width",)),
-    "tabm": (_build_tabm, ("hidden", "layers", "members", "dropout", *_DERIVED_OPTIONS, "gates", "noise")),
+    "tabm": (_build_tabm, ("hidden", "layers", "members", "dropout", "codes", "words", "log", "gates", "noise")),
     "point": (_build_point, ()),
     "bag-of-words": (_build_bag_of_words, ("words",)),
     "gru": (_build_gru, ("hidden", "words")),

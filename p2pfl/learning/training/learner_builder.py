@@ -33,6 +33,7 @@ from p2pfl.data.schema.schema import (
     with_names,
     without_scales,
 )
+from p2pfl.data.schema.second_version import needs_second_version
 from p2pfl.data.sources.load import BUNDLED, Data, image_source, is_builtin_data, is_table_source, load_data, part_of
 from p2pfl.data.tables.declarations.specification import TablePreprocessing
 from p2pfl.data.validation import split_train_validation
@@ -128,7 +129,7 @@ class LearnerBuilder:
         model = self.own_model if self._request is None else self._request.model
         saved = {} if self.earlier is None else self.earlier.metadata.preparation
         is_saved = saved.get("buckets") or any(column.keys() & AUTO_TRAITS for column in saved.get("columns", ()))
-        return bool(is_auto(model) or encoding_version(self.options) or is_saved or saved.get("is_skewed"))
+        return bool(is_auto(model) or encoding_version(self.options) or is_saved or needs_second_version(saved))
 
     @property
     def _encoding_version(self) -> int:
@@ -146,6 +147,14 @@ class LearnerBuilder:
         if self._is_private or not (self._is_automatic or self._refusal):
             del options["auto_encoding"], options["encoding_version"]
         return options
+
+    @property
+    def used_encoding_version(self) -> int:
+        """The version that repeats the run. It is 1 if another member has kept the network from using version 2."""
+        version = encoding_version(self.read_options)
+        if version > 1 and self.loaded is not None and needs_second_version(self.read().preparation):
+            return version if needs_second_version(self.loaded.preparation) else 1
+        return version
 
     @property
     def _is_automatic(self) -> bool:

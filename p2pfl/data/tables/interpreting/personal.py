@@ -59,6 +59,7 @@ _FREE_TEXT_KEYWORDS = _word_set(
     "note notes comment comments remark remarks description notiz notizen bemerkung bemerkungen kommentar freitext "
     "anamnesis anamnese transcript narrative"
 )
+_PROSE_KEYWORDS = _FREE_TEXT_KEYWORDS | _word_set("text body content message subject email mail")
 
 _GROUP_KEYWORDS = _word_set(
     "patient patienten pat pt person subject subj participant proband donor customer client user student pupil employee"
@@ -69,6 +70,7 @@ _MIN_PERSONS = 5  # minimum number of values of a column whose name says that it
 
 _MAIL = re.compile(r"[^@\s]+@[^@\s]+\.\w+")
 _TITLE = re.compile(r"(dr|prof|mr|mrs|ms|herr|frau|mme|sr|sra)\b\.? .+", re.IGNORECASE)
+_DIGIT_GROUPS = re.compile(rf"(?:[-+()/ ]*\d){{{_MIN_ID_DIGITS},}}")  # 943 476 5001
 _CODE = re.compile(r"(?=.*\d)\S+")
 _COMPACT_DATE = re.compile(r"(19|20)\d\d(0[1-9]|1[0-2])(0[1-9]|[12]\d|3[01])")  # 20240131
 
@@ -112,20 +114,25 @@ def is_person_id(name: str) -> bool:
     return is_person and bool(subject or words & _ID_KEYWORDS)
 
 
-def identifies_people(name: str, cells: "pd.Series[str]", *, repeats: bool) -> bool:
-    """Return whether short texts are the names, IDs, addresses or contact details of people.
+def identifies_people(name: str, cells: "pd.Series[str]", *, is_prose: bool) -> bool:
+    """Return whether a heading or the form of the texts shows the names, IDs, addresses or contact details of people.
 
     Args:
-        repeats: Whether the texts repeat. Capitalized words are then taken for the names of products or places.
+        is_prose: Whether the texts are long. They are then no names, even under a heading such as "doctor".
     """
     words = split_column_name(name)
-    if is_person_id(name) or words & (_PERSON_NAME_KEYWORDS | _CONTACT_KEYWORDS | _LOCATION_KEYWORDS):
+    if words & (_CONTACT_KEYWORDS | _LOCATION_KEYWORDS) and not (is_prose and words & _PROSE_KEYWORDS):
         return True
-    if words & _GENERIC_NAME_KEYWORDS and words & _PERSON_KEYWORDS:
-        return True
-    matches = cells.map(lambda text: bool(_MAIL.fullmatch(text) or _TITLE.fullmatch(text)))
-    if not repeats:
-        matches |= cells.map(_looks_like_person_name)
+    is_named = words & _PERSON_NAME_KEYWORDS or (words & _GENERIC_NAME_KEYWORDS and words & _PERSON_KEYWORDS)
+    has_form = (
+        cells.map(lambda text: bool(_MAIL.fullmatch(text) or _TITLE.fullmatch(text))).mean() >= _MIN_NAME_FRACTION
+    )
+    return not is_prose and bool(is_person_id(name) or is_named or has_form)
+
+
+def may_identify_people(cells: "pd.Series[str]") -> bool:
+    """Return whether texts look like the names of people or products, or like long numbers with spaces."""
+    matches = cells.map(lambda text: _looks_like_person_name(text) or bool(_DIGIT_GROUPS.fullmatch(text)))
     return bool(matches.mean() >= _MIN_NAME_FRACTION)
 
 

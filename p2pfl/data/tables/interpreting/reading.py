@@ -66,7 +66,7 @@ class Table:
         numeral_codes: The columns that contain only numbers, but were read as text because they hold codes.
         rules: The rules for reading further tables in the same way.
         noted_id: The ID column with repeated values that `notes` reports, if any.
-        spare_texts: The columns that `auto` ignores unless another member hashes them.
+        spare_texts: The columns that `auto` ignores unless another member uses them.
     """
 
     file: TableFile

@@ -34,6 +34,7 @@ _AMOUNT, _QUANTITY = (
 )
 _ONE_GROUP = re.compile(r"[-+−]?[1-9]\d{0,2}[.,]\d{3}")
 _NINES = [float("9" * digits + tail) for digits in range(1, 10) for tail in ("", ".9", ".99") if digits > 1 or not tail]
+_PREFIXED_NUMBER = re.compile(r"[A-Z][^a-z]*\d\d")  # such as PC 17599 among ticket numbers
 _REPEATED = [int(digit * count) for digit in "12345678" for count in range(2 if digit > "5" else 3, 10)]
 _LARGE_CODES = [*_NINES, *_REPEATED, *(10**digits - below for digits in range(2, 10) for below in range(2, 6))]
 _CODES = [*_LARGE_CODES, *(-code for code in _LARGE_CODES), -1, -7, -8]
@@ -147,8 +148,8 @@ def _clean_numbers(
     is_ordinal = not is_declared and distinct <= _MAX_LEVELS and 2 * len(counts) < rows
     if words:
         are_levels = any(map(str.isdigit, "".join(words))) or 2 * sum(counts[word] for word in words) > rows
-        codes = sum(any(map(str.isdigit, word)) for word in words)  # such as "PC 17599" among ticket numbers
-        are_codes = not is_declared and codes > max(_MAX_LEVELS, distinct / 10)
+        codes = sum(bool(_PREFIXED_NUMBER.fullmatch(word)) for word in words)
+        are_codes = not is_declared and len(counts) > MAX_CATEGORIES and 10 * codes > distinct
         if distinct <= len(words) or (is_ordinal and are_levels) or are_codes:
             return None
         word = max(words, key=counts.__getitem__)
