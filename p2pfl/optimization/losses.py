@@ -130,15 +130,18 @@ def huber(delta: float = 1.0) -> LossFunction:
     )
 
 
-def poisson(mean: float) -> LossFunction:
+def poisson(mean: float = 0.0) -> LossFunction:
     """Poisson deviance for a standardized target that is never negative. Like `mse`, it keeps predicted totals right.
 
     `mean` is the target's mean in standard deviations. For a skewed target, `auto` uses this loss and sets `mean`.
     """
-    if not mean > 0:
-        raise RecipeError(f"loss poisson: mean must be greater than 0, got {mean:g}")
 
     def loss_function(outputs: Tensor, targets: Tensor) -> Tensor:
+        if not mean > 0 or not targets.is_floating_point():
+            raise RecipeError(
+                "loss poisson needs a regression target, and its mean divided by its standard deviation, as in "
+                "poisson:mean=1.5. With --model auto and no --loss, a skewed target gets this loss."
+            )
         predicted, true = 1 + outputs / mean, (1 + _dense_targets(outputs, targets) / mean).clamp(min=0)
         # Below the floor, the logarithm continues as a line, so that any model's predictions have a finite loss.
         floored = predicted.clamp(min=_POISSON_FLOOR)

@@ -13,7 +13,7 @@ from p2pfl.data.schema.merge import merge_schemas
 from p2pfl.data.schema.own_schema import build_peer_schema, local_scales
 from p2pfl.data.schema.schema import decode_agreed_schema, encode_schema
 from p2pfl.data.tables.declarations.specification import decode_table_preprocessing
-from p2pfl.errors import DataError
+from p2pfl.errors import DataError, RecipeError
 from p2pfl.optimization.losses import named_loss
 
 ROWS = 400
@@ -151,6 +151,8 @@ def test_poisson_loss_is_the_deviance_in_the_targets_unit():
     outputs, targets = (torch.tensor((values - 1500) / 2000)[:, None] for values in (predicted, true))
     expected = mean_poisson_deviance(true, predicted) * 1500 / 2000**2
     assert float(named_loss("poisson:mean=0.75")(outputs, targets)) == pytest.approx(expected)
+    with pytest.raises(RecipeError, match="mean"):
+        named_loss("poisson")(outputs, targets)
 
 
 def train(folder, table, **settings):
