@@ -14,7 +14,7 @@ from typing import Any, TypeAlias
 
 from p2pfl.errors import RecipeError
 from p2pfl.lazy_torch import Tensor, torch
-from p2pfl.specs import create_from_spec, parse_name, plugins
+from p2pfl.specs import create_from_spec, parse, parse_name, plugins
 from p2pfl.specs.signatures import read_signature
 
 LossFunction: TypeAlias = Callable[[Tensor, Tensor], Tensor]  # (outputs, targets) -> mean loss
@@ -67,6 +67,12 @@ def named_loss(spec: str) -> NamedLoss | None:
         return None
     _resolve_loss(spec)
     return NamedLoss(spec)
+
+
+def loss_for_model(model: str) -> NamedLoss | None:
+    """Return the loss that suits a built-in model better than the default, if there is one."""
+    mean = parse(model).options.get("log") if model.startswith("tabm:") else None
+    return None if mean is None else NamedLoss(f"poisson:mean={mean}")
 
 
 def parse_class_weights(spec: str, *, is_private: bool) -> dict[str, float]:

@@ -74,6 +74,7 @@ def test_different_loss_functions_are_ranked_by_a_common_score():
     result = study([run_with(squared, loss="mse"), run_with(huber, loss="huber")])
     assert (result.ranking_metric, [group.label for group in result.best_groups(())]) == ("mae", ["mse"])
     assert not study([run_with({"loss": 9.1}, loss="mse"), run_with({"loss": 2.2}, loss="huber")]).can_rank
+    assert study([run_with(squared, model="tabm"), run_with(huber, model="tabm:log=1.5")]).ranking_metric == "mae"
 
 
 @pytest.mark.slow

@@ -44,13 +44,15 @@ def columns_of(data):
 
 
 def agree(*datasets):
-    """Return the remarks and the agreed table, after checking that all members get the same number of inputs."""
+    """Return the remarks and the agreed table, after checking that members get equal inputs, and can resume."""
     schemas = [msgspec.structs.replace(build_peer_schema(data, local_scales(data)), is_auto=True) for data in datasets]
     agreement = merge_schemas(tuple((f"site{seat}", encode_schema(each)) for seat, each in enumerate(schemas)))
     assert not agreement.refused
     table = decode_agreed_schema(agreement.common)
     converted = [convert_to_schema(data, table).data for data in datasets]
     assert {data.train.inputs.shape[1] for data in converted} == {table.width}
+    resumed = msgspec.structs.replace(build_peer_schema(converted[0], decided=True), is_auto=True)
+    assert merge_schemas((("resumed", encode_schema(resumed)),)).common == agreement.common
     return agreement.remarks, table, converted
 
 

@@ -22,7 +22,13 @@ from p2pfl.data.schema.schema import (
     encode_schema,
 )
 from p2pfl.data.tables.declarations.column import Column
-from p2pfl.data.tables.declarations.specification import MISSING, CategoricalColumn, NumericColumn, TablePreprocessing
+from p2pfl.data.tables.declarations.specification import (
+    MISSING,
+    CategoricalColumn,
+    NumericColumn,
+    TablePreprocessing,
+    with_dates_last,
+)
 from p2pfl.data.text.encoding import CLASS, WORD_BUCKETS
 from p2pfl.privacy.aggregation.masks import MIN_SENDERS_FOR_TOTALS
 from p2pfl.protocol.schema_types import CLASS_COUNT, SchemaAgreement
@@ -149,9 +155,8 @@ def _build_table_preprocessing(
     mean, std = scales.get(first.target, (0.0, 1.0)) if first.task == "regression" else (0.0, 1.0)
     shapes = [schema.target_shape for schema in schemas]
     is_skewed = first.task == "regression" and all(shapes) and "skewed" in shapes
-    return TablePreprocessing(
-        tuple(columns), first.target, first.task, (), mean, std, is_skewed=is_skewed or msgspec.UNSET
-    )
+    ordered = with_dates_last(columns) if all(schema.encoding_version > 1 for schema in schemas) else tuple(columns)
+    return TablePreprocessing(ordered, first.target, first.task, (), mean, std, is_skewed=is_skewed or msgspec.UNSET)
 
 
 def _fields_of(column_type: type[msgspec.Struct], traits: Mapping[str, bool]) -> dict[str, bool]:

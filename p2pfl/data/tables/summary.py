@@ -13,7 +13,7 @@ from p2pfl.data.tables.declarations.schema_file import TableSchema
 from p2pfl.data.tables.declarations.specification import CategoricalColumn, NumericColumn, decode_table_preprocessing
 from p2pfl.data.tables.encoding.preprocessing import is_categorical
 from p2pfl.data.tables.encoding.samples import is_task_open
-from p2pfl.data.tables.interpreting.column_types import column_kind, is_date_column
+from p2pfl.data.tables.interpreting.column_types import column_kind, has_compact_times, is_date_column
 from p2pfl.data.tables.interpreting.reading import Table
 from p2pfl.data.tables.parsing.cleaning import MAX_CATEGORIES
 from p2pfl.data.tables.parsing.numbers import is_number
@@ -94,7 +94,7 @@ def _summarize_column(column: Column, cells: "pd.Series[Any]") -> ColumnSummary:
         values = f"{known.min():.6g} to {known.max():.6g}"
         if column.unit:
             values += f" {column.unit}"
-    elif is_date_column(known):
+    elif is_date_column(known) or has_compact_times(known):
         kind, values = "date", pluralize(known.nunique(), "date")
     elif known.nunique() <= MAX_CATEGORIES and column.role in ("input", "target"):
         counts = known.astype(str).value_counts()

@@ -22,7 +22,6 @@ from p2pfl.learning.models import next_word, pretrained
 from p2pfl.learning.models.tabm import LOG_CODE_GAIN, WithLogLink, WithWords
 from p2pfl.learning.modules import module_device
 from p2pfl.learning.token_ids import register_token_id_cast
-from p2pfl.optimization.losses import NamedLoss
 from p2pfl.printable import without_period
 from p2pfl.recipe.auto import DataProfile, is_image_shape
 from p2pfl.recipe.size_limits import check_model_size, parse_model_width, require_memory
@@ -204,12 +203,6 @@ def _with_table_options(name: str, options: str, data: Data) -> str:
     derived = {"codes": 0 if "codes=" in options else table.code_width, "words": table.word_width, "log": mean}
     entries += (f"{option}={value}" for option, value in derived.items() if value > 0)
     return f"{name}:{','.join(entries)}" if entries else name
-
-
-def loss_for_model(spec: str) -> NamedLoss | None:
-    """Return the loss that suits a built-in model better than the default, if there is one."""
-    mean = parse(spec).options.get("log") if spec.startswith("tabm:") else None
-    return None if mean is None else NamedLoss(f"poisson:mean={mean}")
 
 
 def _build_builtin(spec: str, shape: tuple[int, ...], outputs: int, downloads: bool) -> nn.Module:

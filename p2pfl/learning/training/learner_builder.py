@@ -45,7 +45,6 @@ from p2pfl.learning.models.named import (
     build_model,
     check_training_memory,
     data_profile,
-    loss_for_model,
 )
 from p2pfl.learning.models.pretrained import hub_revision
 from p2pfl.learning.step.model_data import with_input_form
@@ -56,6 +55,7 @@ from p2pfl.learning.training.peer_metrics import attach_metrics
 from p2pfl.learning.training.task_metrics import task_metrics
 from p2pfl.learning.training.torch_learner import TorchLearner
 from p2pfl.limits import MIN_ROWS
+from p2pfl.optimization.losses import loss_for_model
 from p2pfl.printable import shell_quote
 from p2pfl.privacy.differential import PrivacyPlan, PrivacySettings
 from p2pfl.protocol.schema_types import CLASS_COUNT, LocalSchema, Scales

@@ -10,7 +10,7 @@ import torch
 from p2pfl.data.heterogeneity import measure_heterogeneity
 from p2pfl.graphs.named import is_generator_spec
 from p2pfl.learning.decision import class_counts
-from p2pfl.learning.models.named import loss_for_model
+from p2pfl.optimization.losses import loss_for_model
 from p2pfl.recipe.protocol_rules import build_averaging
 from p2pfl.simulation.results.final_scores import AdaptedModels, FinalScores, collect_final_scores
 from p2pfl.simulation.results.record import SimulationRecorder

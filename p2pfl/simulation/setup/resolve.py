@@ -35,7 +35,7 @@ from p2pfl.learning.devices import (
     widest_float_dtype,
 )
 from p2pfl.learning.learner import DatasetLike, Loss
-from p2pfl.learning.models.named import Builder, adapt_model_spec, build_model, data_profile, loss_for_model
+from p2pfl.learning.models.named import Builder, adapt_model_spec, build_model, data_profile
 from p2pfl.learning.modules import (
     cast_module,
     check_is_model,
@@ -50,7 +50,7 @@ from p2pfl.learning.step.loss import BatchLoss, FixedDeviceLoss, InputConversion
 from p2pfl.learning.step.model_data import initialize_lazy_layers, select_examples, with_input_form
 from p2pfl.learning.training.converged import validation_fraction
 from p2pfl.old_names import lazy_getattr
-from p2pfl.optimization.losses import NamedLoss, named_loss
+from p2pfl.optimization.losses import NamedLoss, loss_for_model, named_loss
 from p2pfl.printable import format_names, pluralize
 from p2pfl.recipe.auto import is_auto
 from p2pfl.recipe.from_settings import DP_SGD_DEFAULTS, build_run_recipe, recipe_to_settings, resolve_auto

@@ -9,6 +9,8 @@ from collections.abc import Callable, Collection, Iterable, Mapping
 from dataclasses import dataclass
 from typing import Any
 
+from p2pfl.optimization.losses import AUTO, loss_for_model
+from p2pfl.specs import parse_name
 from p2pfl.specs.dataset_names import QUADRATIC
 from p2pfl.telemetry.run_folder.final_scores import final_scores
 from p2pfl.telemetry.run_folder.outcome import Outcome, is_higher_better
@@ -154,13 +156,22 @@ def explain_unranked(key: str, runs: Iterable[tuple[Mapping[str, Any], Mapping[s
         return "the local training loss measures each peer only on its own batches"
     if key not in _DEFINED_BY:
         return ""
-    definitions = [{**settings, "objective_decay": summary.get("objective_decay", 0.0)} for settings, summary in runs]
+    definitions = [
+        {**settings, "loss": _loss_name(settings), "objective_decay": summary.get("objective_decay", 0.0)}
+        for settings, summary in runs
+    ]
     for setting in _DEFINED_BY[key]:
         if len({definition.get(setting) for definition in definitions}) > 1:
             return (
                 f"the runs differ in their {_SETTING_NAMES[setting]}, so the {QUANTITIES[key].name} is not comparable"
             )
     return ""
+
+
+def _loss_name(settings: Mapping[str, Any]) -> object:
+    """Return the `loss` setting of a run, or the loss that its model has selected."""
+    named = loss_for_model(str(settings.get("model"))) if settings.get("loss") == AUTO else None
+    return settings.get("loss") if named is None else parse_name(named.spec)
 
 
 def is_quadratic(data: object) -> bool:

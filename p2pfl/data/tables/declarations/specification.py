@@ -5,7 +5,7 @@ must not import the table readers.
 """
 
 import math
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from typing import TypeAlias
 
 import msgspec
@@ -163,6 +163,11 @@ class TablePreprocessing(msgspec.Struct, frozen=True, tag_field="kind", tag="tab
         for column in self.columns:
             yield column, offset
             offset += column.width
+
+
+def with_dates_last(columns: Iterable[InputColumn]) -> tuple[InputColumn, ...]:
+    """Return columns in the order in which a peer lists them, which a continued run must not change."""
+    return tuple(sorted(columns, key=lambda column: isinstance(column, NumericColumn) and column.is_date))
 
 
 def try_parse_float(name: str) -> float | None:

@@ -7,7 +7,13 @@ import numpy as np
 from msgspec.structs import replace
 
 from p2pfl.data.source_rows import SourceRows
-from p2pfl.data.tables.declarations.specification import MISSING, InputColumn, NumericColumn, TablePreprocessing
+from p2pfl.data.tables.declarations.specification import (
+    MISSING,
+    InputColumn,
+    NumericColumn,
+    TablePreprocessing,
+    with_dates_last,
+)
 from p2pfl.data.tables.encoding.preprocessing import encode_inputs, is_continuous, mean_and_std
 from p2pfl.data.tables.interpreting.codes import disclosable_counts, is_clinical_code, patient_columns
 from p2pfl.data.tables.interpreting.column_types import column_kind
@@ -91,8 +97,7 @@ def extend_encoding(encoding: TablePreprocessing, table: Table, train: "pd.DataF
         is_code = not is_date and column.name not in typed and _is_numeric_code(column.name, rows, encoding)
         return replace(column, is_date=is_date, marks_gaps=gaps >= MIN_ROWS, is_code=is_code)
 
-    columns = sorted(map(extend, encoding.columns), key=lambda column: column.name in table.dates)  # as peers list them
-    return replace(encoding, columns=tuple(columns))
+    return replace(encoding, columns=with_dates_last(map(extend, encoding.columns)))
 
 
 def has_open_task(target: "pd.Series[Any]", declared: str | None) -> bool:

@@ -12,6 +12,7 @@ from p2pfl.data.tables.declarations.specification import (
     InputColumn,
     NumericColumn,
     TablePreprocessing,
+    with_dates_last,
 )
 from p2pfl.data.tables.encoding.auto import is_named_code
 from p2pfl.data.tables.encoding.preprocessing import mean_and_std, to_days
@@ -60,7 +61,7 @@ def extend_to_second_version(
         is_code = column.is_code and not _is_measurement(column.name, cells, table)
         return replace(column, is_code=is_code, has_time=column.is_date and _has_time(cells))
 
-    encoding = replace(encoding, columns=tuple(map(extend, encoding.columns)))
+    encoding = replace(encoding, columns=with_dates_last(map(extend, encoding.columns)))
     is_skewed = encoding.task == "regression" and target_shape(train[encoding.target]) == "skewed"
     return replace(encoding, is_skewed=True) if is_skewed else encoding
 

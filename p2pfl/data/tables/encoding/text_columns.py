@@ -5,7 +5,13 @@ from typing import TYPE_CHECKING, Any, Literal, TypeAlias
 
 from p2pfl.data.tables.encoding.auto import is_text_code
 from p2pfl.data.tables.encoding.words import IDEOGRAPH
-from p2pfl.data.tables.interpreting.column_types import column_kind, is_free_text, is_id_name, is_measurement_text
+from p2pfl.data.tables.interpreting.column_types import (
+    column_kind,
+    has_compact_times,
+    is_free_text,
+    is_id_name,
+    is_measurement_text,
+)
 from p2pfl.data.tables.interpreting.personal import identifies_people, may_identify_people
 
 if TYPE_CHECKING:
@@ -14,7 +20,6 @@ if TYPE_CHECKING:
 # "spare" texts are short and rarely repeat. They are IDs or names, or categories of which a small site has few rows.
 TextUse: TypeAlias = Literal["categories", "dates", "words", "people", "spare"]
 
-_COMPACT_TIME = re.compile(r"\d{4}[01]\d[0-3]\dT\d{4}(\d\d(\.\d+)?)?(Z|[-+]\d\d(:?\d\d)?)?")  # 20141013T093000
 _GAP, _IDEOGRAPH = re.compile(r"[\s,;|]+"), re.compile(IDEOGRAPH)
 _MAX_RARE_CATEGORIES = 20
 _MIN_GAPS, _MIN_GAPS_IN_PROSE = 0.5, 5  # on average per cell
@@ -26,7 +31,7 @@ def text_use(name: str, cells: "pd.Series[Any]") -> TextUse:
     cells = cells.dropna()
     if cells.empty:
         return "categories"
-    if all(_COMPACT_TIME.fullmatch(str(cell)) for cell in cells.unique()):
+    if has_compact_times(cells):
         return "dates"
     sample = cells.iloc[:: 1 + len(cells) // _SAMPLE_ROWS].astype(str)
     is_code, is_unlisted = is_text_code(name, cells), column_kind(cells) == "text"

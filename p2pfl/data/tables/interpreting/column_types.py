@@ -20,6 +20,7 @@ _DATE = re.compile(
     rf"|\d\d?[-. ]*{_MONTH}[- ]*(\d{{4}}|\d\d)|{_MONTH} \d\d?,? \d{{4}}){_TIME}",  # 31 Jan 2024, January 31, 2024
     re.IGNORECASE,
 )
+_COMPACT_TIME = re.compile(r"\d{4}[01]\d[0-3]\dT\d{4}(\d\d(\.\d+)?)?(Z|[-+]\d\d(:?\d\d)?)?")
 _ID = re.compile(r"(.*[_\W])?(id|nr|no|index|key|uuid|row|rownum)|.*[a-z]I[dD]", re.DOTALL)
 _GENOTYPE = re.compile(r"(([a-z])[/|]?\2 ?)+")  # the match key of Aa, A/a or AaBb
 _MEASUREMENT = r"[<>]?\d+([/:.,]\d+)* ?[^\d\s]{0,6}"
@@ -112,7 +113,7 @@ def unusable_column_message(name: str, column: "pd.Series[Any]") -> str:
         return (
             f"column {name!r} contains free text, such as {str(cells.iloc[0])[:_MAX_CHARS_SHOWN]!r}. Either "
             f"{ignore_column_hint(name)}, or train a text model on this column with --data "
-            f"FILE.csv:text={shell_quote(name)}."
+            f"FILE.csv:text={shell_quote(name)}. Without differential privacy, --model auto uses its words."
         )
     if is_date_column(cells):
         return (
@@ -129,7 +130,7 @@ def unusable_column_message(name: str, column: "pd.Series[Any]") -> str:
     return (
         f"column {name!r} has {cells.nunique()} distinct text values, such as {sample!r}, but a categorical column "
         f"can have at most {MAX_CATEGORIES}. Either {ignore_column_hint(name)}, or merge its values into fewer "
-        "categories. With --model auto, more are allowed if they occur at least twice on average."
+        "categories. Without differential privacy, --model auto handles such columns."
     )
 
 
@@ -141,6 +142,11 @@ def is_free_text(cells: "pd.Series[Any]") -> bool:
 def is_measurement_text(cells: "pd.Series[Any]") -> bool:
     """Return whether all cells are values such as 120/80, 13:45 or 71.5 kg."""
     return bool(cells.astype(str).str.fullmatch(_MEASUREMENT).all())
+
+
+def has_compact_times(cells: "pd.Series[Any]") -> bool:
+    """Return whether all cells are times such as 20141013T093000, which only version 2 of the encoding reads."""
+    return len(cells) > 0 and all(_COMPACT_TIME.fullmatch(str(cell)) for cell in cells.unique())
 
 
 def is_date_column(cells: "pd.Series[Any]") -> bool:
