@@ -188,18 +188,27 @@ def test_recipe_repeats_its_version(tmp_path):
     assert ([*columns_of(earlier)], "is_skewed" in earlier.preparation) == (["x"], False)
 
 
+@pytest.mark.slow
+def test_empty_cells_at_one_site_are_no_other_reading_options(tmp_path):
+    table = pd.DataFrame({"x": X, "z": np.r_[np.nan, X[1:] ** 2], "y": PRICES})
+    p2pfl.simulate(
+        clients={"a": table[:200], "b": table[200:]}, target="y", model="auto", rounds=1, out=tmp_path / "run"
+    )
+    assert len(p2pfl.load_model(tmp_path / "run/models/mean.safetensors").predict(table[1:])) == ROWS - 1  # no warning
+
+
 @pytest.mark.system
 def test_onnx_file_takes_raw_texts_and_times(tmp_path):
     from p2pfl.learning.inference.onnx_export import export_onnx, onnxruntime
     from p2pfl.learning.inference.predictor import open_saved_model
 
-    table = pd.DataFrame({"x": X, "review": REVIEWS, "at": TIMES.strftime("%Y%m%dT%H%M%S"), "y": PRICES})
+    table = pd.DataFrame({"x": X, "review": REVIEWS[:100] * 4, "at": TIMES.strftime("%Y%m%dT%H%M%S"), "y": PRICES})
     model = train(tmp_path, table, rounds=2)
     session = onnxruntime.InferenceSession(
         export_onnx(open_saved_model(tmp_path / "run/models/mean.safetensors", None))[0]
     )
     days = ((TIMES - pd.Timestamp(0)) / pd.Timedelta(days=1)).to_numpy()
-    for texts in (REVIEWS[:3], ["?!", "!"], ["GREAT box"]):
+    for texts in (REVIEWS[:3], ["?!", "!"], [REVIEWS[0].upper().replace(" ", "  ")]):
         rows = table[: len(texts)].assign(review=texts)
         feed = {"x": X[: len(texts)], "review": np.array(texts, object), "at": days[: len(texts)]}
         np.testing.assert_allclose(session.run(None, feed)[0], np.ravel(model.predict(rows)), rtol=1e-4)

@@ -37,7 +37,7 @@ except ImportError as error:
 _TOLERANCE = 1e-5
 _LETTER_CASES = (str, str.lower, str.upper, str.title, str.capitalize)  # ONNX needs a key for each spelling
 _LOWERCASE, _TOKENIZER = "StringNormalizer", "Tokenizer"
-_SAMPLE_TEXTS = ("It works, and 2 more: größer 好评!", " ".join(map(str, range(200))))
+_SAMPLE_TEXTS = (" It works,  and 2 more: größer 好评!", " ".join(map(str, range(200))))
 _PILLOW_ONE = 1 << 22  # Pillow resizes with fixed-point weights of this precision
 _ADVICE = "To write only the model card, add --card-only. The model still works with p2pfl.load_model."
 
@@ -123,6 +123,8 @@ def _to_numbers(values: torch.Tensor, column: InputColumn, uses_keys: bool) -> t
     """Trace the conversion of a raw column to the cells of a `Feature`."""
     if isinstance(column, NumericColumn):
         return values
+    if uses_keys and column.has_words:
+        return _word_keys(values, column.word_slots).double().sum(1)
     if uses_keys:
         return _hash(_lowercase(values)).double()
     names = {spell(name) for name in column.categories for spell in _LETTER_CASES}

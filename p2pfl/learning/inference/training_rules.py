@@ -24,6 +24,7 @@ from p2pfl.recipe.read_options import ReadOptions, read_arguments, read_options
 from p2pfl.specs.matching import find_name
 from p2pfl.storage.models.model_metadata import ModelMetadata
 from p2pfl.storage.models.training_records import TrainingRecord
+from p2pfl.types import Missing
 
 _SIMILAR_SIZE = log(1.25)
 _MIN_ROWS_FOR_UNIT = 20  # fewer values do not show their unit
@@ -80,6 +81,9 @@ def _load_rules(model: Path, metadata: ModelMetadata, warn: Callable[[str], None
         saved = msgspec.convert(metadata.reading or {}, ReadingRules).for_model_file()
     except msgspec.ValidationError as error:
         raise ModelError(f"{model} has invalid reading rules ({error}). Use a file written by p2pfl.") from error
+    # A table without empty cells needs no rule for them.
+    missing: Missing = next((rules.missing for rules in known if rules.missing != "refuse"), "refuse")
+    known = [replace(rules, missing=missing) if rules.missing == "refuse" else rules for rules in known]
     if any(rules != known[0] for rules in known):
         warn("the model's training tables were read with different options. Pass those that apply to this table.")
         return saved

@@ -22,7 +22,7 @@ class Feature(NamedTuple):
     """One model input: `function(xp, cells, a, b)`, where `xp` is NumPy or PyTorch.
 
     The cells are the float64 numbers of a column, with NaN if empty. Those of a categorical column are the indices of
-    its categories or, if `uses_keys` is set, the values of `text_key`.
+    its categories or, if `uses_keys` is set, the values of `text_key`, summed over the words if it has any.
     """
 
     function: Callable[[Any, Any, Any, Any], Any]

@@ -146,6 +146,8 @@ def encode_inputs(
         cells = cells_of(column.name)
         if isinstance(column, NumericColumn):
             return to_float_array(column.name, to_days(column.name, cells) if column.is_date else cells)
+        if uses_keys and column.has_words:  # spacing and punctuation then matter neither here nor in ONNX
+            return word_keys(cells, column.word_slots).sum(1, dtype=np.float64)
         return _text_keys(cells) if uses_keys else category_indices(cells, column.categories)
 
     out = np.empty((len(frame), table.width), dtype=np.float32)
