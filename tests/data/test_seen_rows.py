@@ -2,6 +2,7 @@
 
 from pathlib import Path
 
+import msgspec
 import numpy as np
 import pandas as pd
 import pytest
@@ -68,6 +69,16 @@ def test_repeated_rows_are_counted_and_new_ones_are_copies(tmp_path):
     assert keep_sides(record, old.train, old.test, "test", True)[:2] == (old.train, old.test)
     new = match_rows(record, load_data(write(tmp_path / "new.csv", coarse(50, 1)), target="ill", whole=True).test)
     assert (new.reused.sum(), new.copies.sum()) == (0, 50)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("is_earlier", [False, True])
+def test_record_of_an_earlier_release_leaves_out_single_trained_rows(tmp_path, monkeypatch, is_earlier):
+    record, old = recorded(tmp_path, patients(200))
+    splits = [msgspec.structs.replace(split, excludes_chance=not is_earlier) for split in record.splits(own=True)]
+    monkeypatch.setattr(record, "splits", lambda own: splits if own else [])
+    file = write(tmp_path / "new.csv", pd.concat([patients(200).iloc[old.train.rows.positions[:5]], patients(50, 1)]))
+    assert rows_left_out(record, file, target="ill") == ([0, 1, 2, 3, 4] if is_earlier else [])
 
 
 def rows_left_out(record, file, **options):

@@ -18,6 +18,7 @@ import torch
 from p2pfl.data.examples import Examples, is_sequences
 from p2pfl.data.lazy_examples import LazyExamples
 from p2pfl.data.source_rows import SourceRows
+from p2pfl.data.sources.earlier_matches import find_seen_rows
 from p2pfl.data.sources.row_pairing import Mask, RowKeys, count_among, keys_without_a_column, pair_rows, tell_rows_apart
 from p2pfl.data.sources.row_values import hash_column, round_at_precisions, round_half_up
 from p2pfl.data.tables.interpreting.personal import find_group_column
@@ -197,7 +198,9 @@ def _hash_split(stages: tuple[str, ...], parts: list[Examples], identity: int, h
         hasher.column_id(match_key(name)): _hash_ids(rows, name, hasher).tobytes() for name in filter(None, [id_name])
     }
     reading = msgspec.to_builtins(rows.rules)
-    return HashedSplit(stages, len(parts[0]), columns, targets, groups, group_column, ids, reading)
+    return HashedSplit(
+        stages, len(parts[0]), columns, targets, groups, group_column, ids, reading, excludes_chance=True
+    )
 
 
 def _hash_groups(split: HashedSplit, examples: Examples, hasher: CellHasher) -> Words:
@@ -227,7 +230,14 @@ def _match_split(
         was_held_out = np.isin(exact.new, exact.recorded[n:])
         similar = np.any([equal, *(np.isin(keys.new, keys.recorded[:n]) for keys in corrected)], axis=0)
         return _SplitMatches(similar & ~was_held_out, was_held_out & ~equal, equal, is_export=True)
-    trained, held_out = pair_rows([exact, *corrected, *_confirmed_ids(split, examples, inputs, hasher)], n)
+    ids = [*_confirmed_ids(split, examples, inputs, hasher)]
+    if _CELLS in _identities(examples) and not split.excludes_chance:
+        trained, held_out = pair_rows([exact, *ids], n)
+        is_certain = bool(trained.sum() >= _MIN_CONTAINED * n or len(columns) > len(inputs) + 1)  # or rows have groups
+        cells = recorded[: len(inputs), :n], new[: len(inputs)]
+        seen = find_seen_rows(*cells, trained, held_out, are_pairs_certain=is_certain)
+        return _SplitMatches(seen, held_out, equal, is_export=True)
+    trained, held_out = pair_rows([exact, *corrected, *ids], n)
     if _CELLS not in _identities(examples) and tell_rows_apart(inputs[0].recorded):  # an equal image is a copy
         trained |= np.isin(inputs[0].new, inputs[0].recorded[:n]) & ~held_out
         return _SplitMatches(trained, held_out, equal, is_export=True)

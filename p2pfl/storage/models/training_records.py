@@ -36,6 +36,7 @@ class HashedSplit(msgspec.Struct, frozen=True):
         group_column: The column ID of the groups.
         ids: The hash of each row's value in an ID column with unique values, by column ID, if there is such a column.
         reading: The `ReadingRules` of a table.
+        excludes_chance: False in the records of releases before 0.3.0, whose models keep their scores.
     """
 
     stages: tuple[str, ...]
@@ -46,6 +47,7 @@ class HashedSplit(msgspec.Struct, frozen=True):
     group_column: int = 0
     ids: dict[int, bytes] = {}
     reading: dict[str, Any] | None = None
+    excludes_chance: bool = False
 
 
 class TrainingRecord:
