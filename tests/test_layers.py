@@ -386,7 +386,7 @@ def test_plain_peer_loads_no_unused_feature(tmp_path: Path) -> None:
         "averaging.compression": {"compressor", "encoding", "named"},
         "averaging.robust": {"apply", "named", "rule"},
         "data.images": {"specification"},
-        "data.sources": {"load"},
+        "data.sources": {"frames", "load"},
         "data.tables": {
             *("declarations", "declarations.column", "declarations.declared_preprocessing"),
             *("declarations.specification", "parsing", "parsing.numbers"),

@@ -21,7 +21,7 @@ from p2pfl.errors import UsageError
 from p2pfl.privacy.provenance import Provenance
 from p2pfl.storage.models.model_metadata import ModelMetadata
 
-ORIGIN_ATTRIBUTE = "_p2pfl_origin"
+ORIGIN_ATTRIBUTE = "__p2pfl_origin__"
 
 
 class ModuleOrigin(NamedTuple):

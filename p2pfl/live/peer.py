@@ -15,7 +15,7 @@ from p2pfl.budget.account import Account
 from p2pfl.budget.gate import ReleaseAccount, ReleasePolicy
 from p2pfl.budget.source import random_id
 from p2pfl.data.examples import JSON, Data, Task
-from p2pfl.data.frames import frame_as_file
+from p2pfl.data.sources.frames import frame_as_file
 from p2pfl.errors import IdentityTaken, UsageError
 from p2pfl.events import Sink
 from p2pfl.learning.devices import explain_device_errors

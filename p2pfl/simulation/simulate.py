@@ -13,9 +13,9 @@ import torch
 from torch import nn
 
 from p2pfl.averaging.method import CustomComponent
-from p2pfl.data.frames import with_frames_as_files
 from p2pfl.data.lazy_examples import stop_loader_workers
 from p2pfl.data.sources.fields import check_read_options
+from p2pfl.data.sources.frames import with_frames_as_files
 from p2pfl.data.sources.load import check_default_model, mixed_writers
 from p2pfl.data.tables.summary import summarize_table
 from p2pfl.errors import RecipeError, UsageError

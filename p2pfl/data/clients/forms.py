@@ -11,8 +11,8 @@ import numpy as np
 import torch
 
 from p2pfl.data.examples import Data
-from p2pfl.data.frames import frame_as_file, is_frame
 from p2pfl.data.partition import Indices
+from p2pfl.data.sources.frames import frame_as_file, is_frame
 from p2pfl.errors import DataError
 from p2pfl.lazy_torch import on_cpu
 from p2pfl.printable import printable

@@ -17,10 +17,10 @@ import torch
 
 from p2pfl.data.examples import JSON, Data, Examples, Task, assemble, fixed_fifth, hold_back
 from p2pfl.data.folds import Fold, with_fold
-from p2pfl.data.frames import frame_as_file
 from p2pfl.data.from_python import to_data
 from p2pfl.data.images.specification import DEFAULT_SHAPE, declared_shape, has_shape, image_preprocessing
 from p2pfl.data.partition import Indices, split_samples
+from p2pfl.data.sources.frames import frame_as_file
 from p2pfl.data.tables.declarations.declared_preprocessing import declared_classes, resolve_preparation
 from p2pfl.data.tables.declarations.specification import decode_table_preprocessing
 from p2pfl.data.text.encoding import decode_text_preprocessing, is_text_preprocessing

@@ -19,7 +19,6 @@ from p2pfl.data.text.vocabulary import Vocabulary
 from p2pfl.errors import ModelError, UsageError
 from p2pfl.learning.devices import fork_default_rng, is_gpu
 from p2pfl.learning.models import next_word, pretrained
-from p2pfl.learning.models.tabm import LOG_CODE_GAIN, WithLogLink, WithWords
 from p2pfl.learning.modules import module_device
 from p2pfl.learning.token_ids import register_token_id_cast
 from p2pfl.printable import without_period
@@ -344,7 +343,7 @@ def _build_cnn(shape: tuple[int, ...], outputs: int, options: Mapping[str, str])
 
 
 def _build_tabm(shape: tuple[int, ...], outputs: int, options: Mapping[str, str]) -> nn.Module:
-    from p2pfl.learning.models.tabm import TabM, WithCodes, WithGates
+    from p2pfl.learning.models.tabm import LOG_CODE_GAIN, TabM, WithCodes, WithGates, WithLogLink, WithWords
 
     if len(shape) != 1:
         raise ModelError(f"model tabm needs the rows of a table, but the input shape is {list(shape)}. Use cnn or mlp.")

@@ -15,9 +15,9 @@ from torch import nn
 from p2pfl.averaging.algorithms.named import ALGORITHMS
 from p2pfl.averaging.compression.named import make_compressor
 from p2pfl.command_lines import command_line, setting_arguments
-from p2pfl.data.frames import frame_as_file, with_frames_as_files
 from p2pfl.data.heterogeneity import Heterogeneity, measure_heterogeneity
 from p2pfl.data.lazy_examples import stop_loader_workers
+from p2pfl.data.sources.frames import frame_as_file, with_frames_as_files
 from p2pfl.errors import RecipeError, UsageError
 from p2pfl.learning.devices import explain_device_errors
 from p2pfl.learning.learner import DatasetLike, Loss

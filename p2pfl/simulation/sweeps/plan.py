@@ -11,7 +11,7 @@ from typing import Any
 
 import msgspec
 
-from p2pfl.data.frames import frame_as_file, with_frames_as_files
+from p2pfl.data.sources.frames import frame_as_file, with_frames_as_files
 from p2pfl.data.sources.load import check_default_model
 from p2pfl.errors import RecipeError, UsageError
 from p2pfl.graphs.schedule import Schedule

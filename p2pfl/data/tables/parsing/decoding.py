@@ -75,7 +75,7 @@ class TableText:
     @classmethod
     def of_frame(cls, frame: "pd.DataFrame") -> "TableText":
         """Convert a DataFrame to CSV, with its index if that is named. An added column keeps every row non-empty."""
-        frame = with_named_index(frame).assign(**{unused_name("(position)", frame): range(len(frame))})
+        frame = _with_named_index(frame).assign(**{unused_name("(position)", frame): range(len(frame))})
         return cls(frame.to_csv(index=False, lineterminator="\r\n").encode(errors="replace"), "utf-8")
 
     def lines(self) -> Iterator[str]:
@@ -279,7 +279,7 @@ def _parquet_to_csv(path: Path) -> tuple[bytes, Mapping[int, str]]:
     except (ArrowException, ValueError) as error:
         reason = without_period(str(error).splitlines()[0])
         raise DataError(f"cannot read {path} as a Parquet file: {reason}. Copy or export it again.") from error
-    frame = with_named_index(frame)
+    frame = _with_named_index(frame)
     stored = (meta.schema.to_arrow_schema().pandas_metadata or {}).get("columns", [])
     categories = {column["name"] for column in stored if column["pandas_type"] == "categorical"}
     stored_types = {
@@ -290,7 +290,12 @@ def _parquet_to_csv(path: Path) -> tuple[bytes, Mapping[int, str]]:
     return frame.to_csv(index=False, lineterminator="\n").encode(), stored_types
 
 
-def with_named_index(frame: "pd.DataFrame") -> "pd.DataFrame":
+def frame_as_csv(frame: "pd.DataFrame") -> bytes:
+    """Return a DataFrame as the content of a file that only the table reader is to open."""
+    return _with_named_index(frame).to_csv(index=False, lineterminator="\r\n").encode(errors="replace")
+
+
+def _with_named_index(frame: "pd.DataFrame") -> "pd.DataFrame":
     """Return a DataFrame with the levels of its index as columns, if they are named."""
     if copies := [name for name in frame.index.names if name in frame.columns]:
         frame = frame.reset_index(copies, drop=True)

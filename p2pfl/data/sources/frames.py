@@ -36,12 +36,12 @@ def frame_as_file(value: Any) -> Any:
     """
     if not is_frame(value):
         return value
-    from p2pfl.data.tables.parsing.decoding import with_named_index
+    from p2pfl.data.tables.parsing.decoding import frame_as_csv
     from p2pfl.storage.keys.row_key import load_or_create_key
 
     if value.columns.nlevels > 1:
         raise DataError("the columns of the DataFrame have several levels of names. Give each column a single name.")
-    content = with_named_index(value).to_csv(index=False, lineterminator="\r\n").encode(errors="replace")
+    content = frame_as_csv(value)
     folder = home() / "frames"
     with create_and_lock_folder(folder):
         key = load_or_create_key(folder)  # a model file states the name, which must not confirm a guessed table
