@@ -54,7 +54,7 @@ def make(name):
         inputs = torch.randint(2, WORDS, (ROWS, 6), generator=source).float()
     if kind == "test_resnet":
         pytest.importorskip("timm")
-    values = {"dropout": 0.5, "hidden": 16, "words": WORDS, "size": 32}
+    values = {"dropout": 0.5, "hidden": 16, "words": 2 if kind == "tabm" else WORDS, "size": 32}
     options = ",".join(f"{key}={values[key]}" for key in _BUILDERS.get(kind, (0, ["size"]))[1] if key in values)
     model = build_model(f"{kind}:{options}".rstrip(":"), shape, WORDS if kind == "log-bilinear" else 2, downloads=False)
     for parameter in model.parameters():  # a last layer of zeros would hide the others
