@@ -42,6 +42,9 @@ server.sendall(b"go")
 sys.exit(int(server.recv(20)))
 """
 
+# A child that multiprocessing forks drops the exit handlers. Without this reference, it would then delete the folder.
+_UNTIL_EXIT = ExitStack()
+
 
 @cache
 def python() -> str:
@@ -52,10 +55,9 @@ def python() -> str:
     """
     if sys.platform != "linux":
         return sys.executable
-    stack = ExitStack()
-    atexit.register(stack.close)
-    folder = Path(stack.enter_context(TemporaryDirectory()))
-    stack.enter_context(commands(folder))
+    atexit.register(_UNTIL_EXIT.close)
+    folder = Path(_UNTIL_EXIT.enter_context(TemporaryDirectory()))
+    _UNTIL_EXIT.enter_context(commands(folder))
     return str(folder / "python")
 
 
