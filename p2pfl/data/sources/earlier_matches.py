@@ -22,7 +22,8 @@ def find_seen_rows(trained: Words, new: Words, paired: Mask, held_out: Mask, *, 
         held_out: The new rows that are paired with a held-out row.
         are_pairs_certain: Whether pairs count even if the table has few distinct rows.
     """
-    rows, old_rows, new_rows = trained.shape[1], trained.sum(axis=0), new.sum(axis=0)
+    rows = trained.shape[1]
+    old_rows, new_rows = trained.sum(axis=0), new.sum(axis=0)
     counts = np.array([count_among(column, column) for column in trained])
     is_distinctive = rows * np.prod((counts - 1) / rows, axis=0) < _MAX_TWINS
     similar = np.isin(new_rows, old_rows[is_distinctive])

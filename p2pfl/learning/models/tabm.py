@@ -15,7 +15,9 @@ _FREQUENCY_STD = 6.0  # of the initial frequencies, in radians per standard devi
 _MAX_EMBEDDING_SIZE = 6
 _EMBEDDING_BUDGET = 512  # the total size of all embeddings, which are smaller in a wide table
 _WAVES_PER_FEATURE = 3
-CODE_GAIN, LOG_CODE_GAIN, _WORD_GAIN = 5.0, 2.0, 5.0
+_CODE_GAIN = 5.0
+LOG_CODE_GAIN = 2.0  # under `WithLogLink`, where rare codes overfit sooner
+_WORD_GAIN = 5.0
 _MAX_LOG_GAIN = 0.5
 _LOG_BOUND = 10.0  # a prediction is within a factor of 22,000 of the mean
 _SOFT_BOUND, _LINEAR_BOUND = 1.5, 2.0  # in standard deviations
@@ -127,9 +129,10 @@ class WithCodes(nn.Module):
     Source: Weinberger et al., "Feature hashing for large scale multitask learning", 2009.
     """
 
-    def __init__(self, model: nn.Module, codes: int, outputs: int, gain: float = CODE_GAIN) -> None:
+    def __init__(self, model: nn.Module, codes: int, outputs: int, gain: float = _CODE_GAIN) -> None:
         super().__init__()
-        self.model, self.codes, self.gain = model, codes, gain
+        self.model, self.codes = model, codes
+        self.gain = gain
         self.effects = nn.Parameter(torch.zeros(CODE_BUCKETS, outputs))
 
     def forward(self, inputs: torch.Tensor) -> torch.Tensor:

@@ -290,7 +290,7 @@ def _complete_from_data(
         is_encoded = bool(data.train.origin) and data.preparation.get("kind") in ("table", "text")
         settings |= {"exact_average": recipe.exact_average} if recipe.participation < 1 else {}  # it needs all peers
         is_encoded &= not recipe.privacy
-        settings |= {"auto_encoding": is_encoded, "encoding_version": data.encoding_version * is_encoded}
+        settings |= {"auto_encoding": is_encoded, "encoding_version": data.encoding_version if is_encoded else 0}
         recipe = build_run_recipe(settings)
     recipe = msgspec.structs.replace(recipe, validation=validation_fraction(data.train, recipe.validation, recipe))
     data = replace(data, train=with_stream_length(data.train, recipe.peers * recipe.steps * recipe.batch_size))

@@ -67,7 +67,9 @@ class CategoricalColumn(msgspec.Struct, frozen=True, omit_defaults=True, tag_fie
 
     @property
     def word_slots(self) -> int:
-        return (LONG_TEXT_WORDS if self.is_long else SHORT_TEXT_WORDS) * self.has_words
+        if not self.has_words:
+            return 0
+        return LONG_TEXT_WORDS if self.is_long else SHORT_TEXT_WORDS
 
     @property
     def is_hashed(self) -> bool:

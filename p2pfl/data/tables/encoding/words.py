@@ -40,8 +40,9 @@ def word_keys(cells: "pd.Series[Any]", slots: int) -> npt.NDArray[np.int32]:
 
 def word_buckets(keys: Any, column: int) -> Any:
     """Return the bucket of each key in a NumPy array or a tensor, or 0 where there is no word."""
-    buckets = (keys % (CODE_BUCKETS - 1) + column * _COLUMN_SHIFT) % (CODE_BUCKETS - 1)
-    return (buckets + 1) * (keys != 0)
+    buckets = (keys % (CODE_BUCKETS - 1) + column * _COLUMN_SHIFT) % (CODE_BUCKETS - 1) + 1
+    has_word = keys != 0
+    return buckets * has_word
 
 
 def count_words(cells: "pd.Series[Any]") -> npt.NDArray[np.int64]:
