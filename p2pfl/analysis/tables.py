@@ -18,6 +18,7 @@ from p2pfl.analysis.statistics import mean_std
 from p2pfl.errors import DataError
 from p2pfl.old_names import renamed_getattr
 from p2pfl.printable import format_percent, to_percent
+from p2pfl.storage.files import atomic_files
 from p2pfl.telemetry.run_folder.quantities import LOCAL_LOSS, QUANTITIES, quantity_of
 
 if TYPE_CHECKING:
@@ -435,7 +436,7 @@ def write(path: Path, text: str) -> Path:
     """Write text to a file, creating its parent folders, or raise `DataError` if that fails."""
     try:
         path.parent.mkdir(parents=True, exist_ok=True)
-        path.write_text(text, encoding="utf-8", newline="")
+        atomic_files.overwrite(path, text.encode())
     except OSError as error:
         raise DataError(f"cannot write {path}: {error.strerror}") from error
     return path

@@ -29,6 +29,7 @@ from p2pfl.fits.requests.request import (
 from p2pfl.fits.requests.times import round_times
 from p2pfl.fits.tables import INTERCEPT, estimate_columns, format_survival, format_table, to_records
 from p2pfl.printable import escape_html, format_columns, html_table, pluralize, printable, without_period
+from p2pfl.storage.files import atomic_files
 from p2pfl.telemetry.csv_text import dataframe_to_csv
 
 if TYPE_CHECKING:
@@ -206,7 +207,8 @@ class FitResult:
                 return style.save(self.plot(), file)
         try:
             file.parent.mkdir(parents=True, exist_ok=True)
-            file.write_text(self.csv_text() if suffix == ".csv" else self.to_latex(), encoding="utf-8", newline="")
+            text = self.csv_text() if suffix == ".csv" else self.to_latex()
+            atomic_files.overwrite(file, text.encode())
         except OSError as error:
             raise DataError(f"cannot write {file}: {error.strerror}") from error
         return file

@@ -11,7 +11,7 @@ from threading import Barrier
 import pytest
 
 from p2pfl.storage.files import atomic_files
-from tests.support.platforms import needs_permission_bits, needs_resource_limits
+from tests.support.platforms import needs_fifos, needs_permission_bits, needs_resource_limits, needs_symlinks
 from tests.support.shares import fail_syncs, failing
 
 
@@ -192,3 +192,34 @@ def test_claim_of_crashed_creator_only_delays(tmp_path: Path, monkeypatch: pytes
     (tmp_path / ".key.claim").mkdir()
     assert atomic_files.create(tmp_path / "key", b"secret")
     assert file_names(tmp_path) == ["key"]
+
+
+@needs_symlinks
+@needs_permission_bits
+def test_overwrite_keeps_link_and_permissions(tmp_path: Path) -> None:
+    target, link = tmp_path / "target", tmp_path / "link"
+    target.touch(0o600)
+    link.symlink_to(target)
+    atomic_files.overwrite(link, b"new")
+    assert link.is_symlink()
+    assert (target.read_bytes(), target.stat().st_mode & 0o777) == (b"new", 0o600)
+
+
+@needs_fifos
+def test_overwrite_writes_into_a_pipe(tmp_path: Path) -> None:
+    os.mkfifo(pipe := tmp_path / "pipe")
+    with os.fdopen(os.open(pipe, os.O_RDONLY | os.O_NONBLOCK), "rb") as reader:
+        atomic_files.overwrite(pipe, b"new")
+        assert reader.read() == b"new"
+
+
+def test_overwrite_writes_in_place_only_if_the_file_cannot_be_replaced(tmp_path: Path, monkeypatch) -> None:
+    path = tmp_path / "mounted"
+    path.write_bytes(b"old")
+    monkeypatch.setattr(atomic_files, "replace_path", failing(errno.ENOSPC))
+    with pytest.raises(OSError, match=os.strerror(errno.ENOSPC)):
+        atomic_files.overwrite(path, b"new")
+    assert path.read_bytes() == b"old"
+    monkeypatch.setattr(atomic_files, "replace_path", failing(errno.EBUSY))
+    atomic_files.overwrite(path, b"new")
+    assert path.read_bytes() == b"new"

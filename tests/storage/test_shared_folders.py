@@ -101,3 +101,28 @@ def test_resumed_run_and_sweep_on_a_bare_share_equal_those_on_a_disk(tmp_path, m
     on_disk = run(tmp_path / "disk")
     use_bare_share(monkeypatch)
     assert run(tmp_path / "share") == on_disk
+
+
+def write_table(path):
+    from p2pfl.analysis import tables
+
+    tables.write(path, "new")
+
+
+def write_figure(path):
+    from matplotlib.figure import Figure
+
+    from p2pfl.analysis.plots import style
+
+    style.save(Figure((1, 1)), path)
+
+
+@needs_flock  # Windows cannot replace an open file either
+@pytest.mark.parametrize("write", [write_table, pytest.param(write_figure, marks=pytest.mark.slow)])
+def test_analysis_does_not_disturb_a_reader_of_its_last_output(write, tmp_path):
+    path = tmp_path / "output.svg"
+    path.write_bytes(b"old")
+    with path.open("rb") as reader:
+        write(path)
+        assert reader.read() == b"old"
+    assert path.read_bytes() != b"old"

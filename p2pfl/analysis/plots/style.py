@@ -18,6 +18,7 @@ from matplotlib.text import Text
 
 from p2pfl.errors import DataError, UsageError
 from p2pfl.runtime.worker_pool import run_on_all_cores
+from p2pfl.storage.files import atomic_files
 
 COLUMN = 3.4  # width of one column of a two-column page, in inches
 PAGE = 7.0  # width of both columns, in inches
@@ -214,7 +215,7 @@ def save_all(figures: Mapping[Path, Figure]) -> None:
 def _write(path: Path, content: bytes) -> Path:
     try:
         path.parent.mkdir(parents=True, exist_ok=True)
-        path.write_bytes(content)
+        atomic_files.overwrite(path, content)
     except OSError as error:
         raise DataError(f"cannot write {path}: {error.strerror}") from error
     return path

@@ -10,6 +10,7 @@ from typing import TypeAlias
 
 import msgspec
 
+from p2pfl.storage.files import atomic_files
 from p2pfl.storage.run_layout import EVENTS_FILE, SWEEP_RESULTS_FILE
 
 _RECORD_FILE = ".figures.json"
@@ -63,7 +64,8 @@ class FigureRecord:
         """Record that the figures and the report have been written. Without the record, they are only drawn again."""
         self.captions = captions
         with suppress(OSError):
-            (self._folder / _RECORD_FILE).write_bytes(msgspec.json.encode(_Record(self._digest(captions), captions)))
+            record = _Record(self._digest(captions), captions)
+            atomic_files.overwrite(self._folder / _RECORD_FILE, msgspec.json.encode(record))
 
     def _digest(self, names: Iterable[str]) -> str:
         outputs = _stamps([*(self._folder / name for name in names), *self._reports])

@@ -14,6 +14,7 @@ from p2pfl.cli.output.printing import print_json
 from p2pfl.cli.output.tables import number_column, print_table
 from p2pfl.errors import UsageError
 from p2pfl.printable import format_percent, pluralize
+from p2pfl.storage.files import atomic_files
 from p2pfl.telemetry.csv_text import dataframe_to_csv
 
 if TYPE_CHECKING:
@@ -104,7 +105,7 @@ def run_and_report(run: "Callable[[ProgressCallback], Averaging]", json: bool, c
         result = run(lambda done, total: progress_bar.update(task, completed=done, total=total))
     if csv is not None:
         try:
-            csv.write_text(dataframe_to_csv(result.metrics), encoding="utf-8", newline="")
+            atomic_files.overwrite(csv, dataframe_to_csv(result.metrics).encode())
         except OSError as error:
             raise UsageError(f"cannot write {csv}: {error.strerror}. Choose another file with --csv.") from error
     if json:

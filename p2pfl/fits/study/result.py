@@ -15,6 +15,7 @@ from p2pfl.fits.requests.plan import StudyPlan, parse_plan
 from p2pfl.fits.requests.request import METHOD_TITLES, FitError, FitReport, FitRequest, StudyReport
 from p2pfl.fits.result import FitResult, check_writable, to_result
 from p2pfl.printable import format_names, printable, without_period
+from p2pfl.storage.files import atomic_files
 from p2pfl.telemetry.csv_text import dataframe_to_csv
 from p2pfl.telemetry.version import installed_version
 
@@ -96,11 +97,11 @@ class StudyResult:
             "results.json": msgspec.json.format(msgspec.json.encode(self.to_json())).decode(),
             "report.html": report_html,
         }
-        try:
-            for name, content in texts.items():
-                (folder / name).write_text(content, encoding="utf-8", newline="")
-        except OSError as error:
-            raise DataError(f"cannot write {error.filename or folder}: {error.strerror}") from error
+        for name, content in texts.items():
+            try:
+                atomic_files.overwrite(folder / name, content.encode())
+            except OSError as error:
+                raise DataError(f"cannot write {folder / name}: {error.strerror}") from error
 
 
 def describe_refusal(name: str, reason: str) -> str:

@@ -3,6 +3,7 @@
 import contextlib
 import errno
 import os
+import stat
 import sys
 import time
 from collections.abc import Callable, Iterator, Sequence
@@ -20,6 +21,8 @@ if sys.platform == "darwin":
 _UNSUPPORTED_ERRORS = frozenset(
     {errno.EINVAL, errno.ENOTSUP, errno.EOPNOTSUPP, errno.ENOSYS, errno.ENOTTY, errno.EBADF, errno.EISDIR}
 )
+# Why a writable file may not be replaceable: its folder is protected, it is a mount point, or its name is very long.
+_NOT_REPLACEABLE_ERRORS = frozenset({errno.EACCES, errno.EPERM, errno.EROFS, errno.EBUSY, errno.ENAMETOOLONG})
 _CLAIM_ATTEMPTS = 500
 _CLAIM_DELAY_S = 0.02
 
@@ -58,6 +61,25 @@ def create(path: Path, data: bytes, mode: int = 0o644) -> bool:
     folder has no working locks.
     """
     return _write_then_place(path, [data], mode, partial(_place_unless_exists, path))
+
+
+def overwrite(path: Path, data: bytes) -> None:
+    """Write a file as `Path.write_bytes` does, but atomically where that is possible. Raises OSError.
+
+    Unlike `write`, this follows a symbolic link, respects the file's permissions, and accepts a pipe or a device.
+    """
+    try:
+        mode = path.stat().st_mode
+    except FileNotFoundError:
+        mode = stat.S_IFREG | 0o666
+    if stat.S_ISREG(mode) and mode & stat.S_IWUSR:
+        try:
+            write(path.resolve(), data, mode=stat.S_IMODE(mode))
+            return
+        except OSError as error:
+            if error.errno not in _NOT_REPLACEABLE_ERRORS:
+                raise
+    path.write_bytes(data)
 
 
 def write_output(path: Path, data: bytes, mode: int = 0o644) -> None:
