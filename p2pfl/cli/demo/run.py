@@ -145,7 +145,7 @@ class Demo:
     def _print_header(self) -> None:
         from p2pfl.data.sources.load import load_data
         from p2pfl.data.tables.interpreting.reading import reads_as_table
-        from p2pfl.learning.training.learner_builder import preprocessing_privacy_warning
+        from p2pfl.learning.training.peer_data import preprocessing_privacy_warning
         from p2pfl.recipe.from_settings import build_network_recipe
 
         recipe = build_network_recipe(self.settings)

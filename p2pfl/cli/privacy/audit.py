@@ -77,7 +77,7 @@ def command(
     with console.status("loading PyTorch …") as status:
         from p2pfl.audit.audit import audit
         from p2pfl.grid.training.auditing import load_audit_problem
-        from p2pfl.learning.training.learner_builder import preprocessing_privacy_warning
+        from p2pfl.learning.training.peer_data import preprocessing_privacy_warning
         from p2pfl.live.driver.driver import use_single_thread
         from p2pfl.simulation.setup.resolve import resolve
         from p2pfl.simulation.simulate import merge_recipe

@@ -5,7 +5,7 @@ from functools import partial
 from p2pfl.averaging.peer_averaging import PeerAverager
 from p2pfl.graphs.mixing import mixing_csr
 from p2pfl.graphs.schedule import cache_per_topology
-from p2pfl.learning.training.learner_builder import preprocessing_privacy_warning
+from p2pfl.learning.training.peer_data import preprocessing_privacy_warning
 from p2pfl.recipe.from_settings import dp_defaults_hint
 from p2pfl.recipe.protocol_rules import build_averaging
 from p2pfl.simulation.event.batched import BatchedTrainer, batching_failure
