@@ -10,7 +10,9 @@ import numpy as np
 import pytest
 
 import p2pfl
+from p2pfl.data.clients.files import find_clients
 from p2pfl.data.libsvm.files import find_libsvm_file
+from p2pfl.data.libsvm.loading import with_common_features
 from p2pfl.data.schema.public_schema import with_public_schema
 from p2pfl.data.sources.load import load_data
 from p2pfl.errors import DataError, ModelError, RecipeError
@@ -207,3 +209,35 @@ def test_saved_model_is_evaluated_on_its_own_features(test, monkeypatch, capsys)
     capsys.readouterr()
     status, output, _ = run_command(monkeypatch, capsys, "evaluate", "run", "--data", "new", "--json")
     assert (status, json.loads(output)["accuracy"]) == (0, 1)
+
+
+@pytest.mark.parametrize(
+    ("files", "clients"),
+    [
+        (["a", "a.t", "b"], [("a", "a", "a.t"), ("b", "b", None)]),
+        (["a.bz2", "a.t.bz2", "b.xz"], [("a", "a.bz2", "a.t.bz2"), ("b", "b.xz", None)]),
+        (["a9a.00", "a9a.01", "a9a.01.t"], [("a9a.00", "a9a.00", None), ("a9a.01", "a9a.01", "a9a.01.t")]),
+    ],
+)
+def test_folder_of_clients_may_use_the_usual_file_names(files, clients):
+    Path("sites").mkdir()
+    for name in files:
+        write(f"sites/{name}", TRAIN)
+    found = find_clients(["sites"])
+    assert [(each.name, each.train.name, each.test and each.test.name) for each in found] == clients
+
+
+@pytest.mark.parametrize(
+    ("other", "is_shifted"), [("+1 0:1 3:1\n", True), ("+1 0:1 4:1\n", False), ("+1 1:1 3:1\n", False)]
+)
+def test_files_that_count_from_0_and_from_1_are_reported(other, is_shifted):
+    write("other", other)
+    datasets = with_common_features([load_data(name, whole=True) for name in ("a9a", "other")])
+    for data in (load_data("a9a:test=other"), load_data("other:test=a9a"), datasets[1]):
+        assert any(mentions(note, "0 to 3", "1 to 4") for note in data.notes) == is_shifted
+
+
+def test_describe_names_the_format(monkeypatch, capsys):
+    status, _, error = run_command(monkeypatch, capsys, "describe", "a9a")
+    assert status == 2
+    assert mentions(error, "a9a", "LIBSVM")

@@ -104,12 +104,14 @@ def command(
 
 def _describe(path: Path, reading: ReadOptions) -> _Description:
     from p2pfl.data.images.labels import read_label_table
+    from p2pfl.data.libsvm.files import find_libsvm_file
     from p2pfl.data.sources.load import load_data
     from p2pfl.data.tables.interpreting.reading import read_with_schema
     from p2pfl.data.tables.summary import described_schema, summarize_columns
 
-    if path.is_dir():
-        raise UsageError(f"{path} is a folder, but describe reads tables. Pass a file such as patients.csv.")
+    if path.is_dir() or find_libsvm_file(path):
+        kind = "a folder" if path.is_dir() else "a LIBSVM file"
+        raise UsageError(f"{path} is {kind}, but describe reads tables. Pass a file such as patients.csv.")
     notes: list[str] = []
     if labels := read_label_table(path, reading):
         notes.append(f"column {labels.column!r} names image files. To train on the images, do not ignore that column.")

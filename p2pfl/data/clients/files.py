@@ -42,7 +42,7 @@ def find_clients(entries: Sequence[str]) -> list[Client]:
         if train_files and all(path.suffix == ".json" for path in train_files):
             return read_leaf_clients(train_files, test_files)
         return _pair_by_name(train_files, test_files)
-    held_out = [path for path in files if _HELD_OUT_NAME.search(path.name)]
+    held_out = [path for path in files if _is_held_out(path)]
     if not 0 < len(held_out) < len(files):
         return _without_tests(files)
     train_files = [path for path in files if path not in held_out]
@@ -80,7 +80,7 @@ def with_files_of_folder(client: Client) -> Client:
     if client.test is not None or not input_path(client.train).is_dir():
         return client
     paths = _list_data(input_path(client.train))
-    if len(paths) == 1 and _is_sample_file(paths[0]) and not _HELD_OUT_NAME.search(paths[0].name):
+    if len(paths) == 1 and _is_sample_file(paths[0]) and not _is_held_out(paths[0]):
         return Client(client.name, paths[0])
     if len(paths) != 2 or any(path.is_dir() or path.suffix == ".txt" for path in paths):
         return client
@@ -124,7 +124,7 @@ def with_test_file(train: Data, test: Data) -> Data:
 
 def _list_data(folder: Path) -> list[Path]:
     paths = [path for path in folder.iterdir() if not path.name.lower().startswith(_NON_DATA_PREFIXES)]
-    return sorted(paths, key=lambda path: seat_order(path.stem))
+    return sorted(paths, key=lambda path: (seat_order(path.stem), seat_order(path.name)))
 
 
 def _find_train_and_test(paths: Sequence[Path]) -> tuple[Path, Path] | tuple[None, None]:
@@ -140,6 +140,11 @@ def _is_sample_file(path: Path) -> bool:
     from p2pfl.data.tables.parsing.decoding import is_table
 
     return path.is_file() and (is_table(path) or path.suffix.lower() == ".npz" or bool(find_libsvm_file(path)))
+
+
+def _is_held_out(path: Path) -> bool:
+    """Return whether a path is named like test data, such as a_test.csv or the LIBSVM file a9a.t.bz2."""
+    return bool(_HELD_OUT_NAME.search(path.name) or (".t" in path.suffixes and find_libsvm_file(path)))
 
 
 def _role(path: Path) -> str:

@@ -1,5 +1,6 @@
 """Defines `Client`, and recognizes the forms in which users pass a collection of clients."""
 
+import re
 from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
@@ -182,7 +183,8 @@ def file_names(paths: Sequence[Any]) -> list[str]:
 
 
 def name_without_suffix(path: Path) -> str:
-    """Return "a" for the files a.csv and a.csv.gz. A folder keeps its whole name."""
+    """Return "a" for the files a.csv and a.csv.gz. A folder keeps its whole name, and a9a.01 keeps its number."""
     if path.is_dir():
         return path.name
-    return Path(path.name.removesuffix(".gz")).stem
+    file = Path(re.sub(r"\.(gz|bz2|xz)$", "", path.name))
+    return file.name if file.suffix[1:].isdecimal() else file.stem

@@ -118,7 +118,10 @@ def with_common_features(datasets: Sequence[Data]) -> list[Data]:
     if not all(ranges):
         return list(datasets)
     common = range(min(each.start for each in ranges), max(each.stop for each in ranges))
-    return [_with_indices(data, common) for data in datasets]
+    return [
+        replace(_with_indices(data, common), notes=(*data.notes, *_shift_notes(own, ranges)))
+        for data, own in zip(datasets, ranges, strict=True)
+    ]
 
 
 def with_model_features(data: Data, preparation: Mapping[str, JSON], input_shape: Sequence[int]) -> Data:
@@ -224,8 +227,20 @@ def _to_targets(train: _Samples, test: _Samples, task: Task | None) -> tuple[lis
     return [np.searchsorted(labels, part.labels) for part in (train, test)], names
 
 
+def _shift_notes(own: range, others: Sequence[range]) -> Iterator[str]:
+    """Yield a note if a file seems to count the features from 0, and another file to count the same ones from 1."""
+    if own.start == 0 and range(1, own.stop + 1) in others:
+        yield (
+            f"one file has the features 0 to {own[-1]}, and another has 1 to {own.stop}. Equal indices are read as the "
+            "same feature, so check that all files count from the same number."
+        )
+
+
 def _notes(files: Sequence[_Samples], guessed_classes: int) -> Iterator[str]:
     train, path = files[0], files[0].path
+    ranges = [_used_indices([file]) for file in files]
+    for own in ranges:
+        yield from _shift_notes(own, ranges)
     if len(files) == 1 and (test_path := path.with_name(f"{path.name}.t")).is_file():
         yield f"a fifth of the samples is held out. To test on {test_path.name}, use --data {path}:test={test_path}."
     if guessed_classes > _MAX_USUAL_CLASSES:
