@@ -122,3 +122,12 @@ def test_later_clusters_of_the_user_are_unchanged(ray, monkeypatch):
     with pytest.raises(KeyboardInterrupt), offline_options(ray):
         raise KeyboardInterrupt
     assert read_state() == before
+
+
+@pytest.mark.parametrize(
+    ("job_mebibytes", "store_bytes"), [(0, None), (1000, 300 << 20), (100, 75 << 20), (500_000, 10**10)]
+)
+def test_object_store_of_a_local_cluster_fits_the_slurm_job(ray, monkeypatch, job_mebibytes, store_bytes):
+    monkeypatch.setenv("SLURM_MEM_PER_NODE", str(job_mebibytes))
+    with connect_to_cluster("local"):
+        assert ray.init.call_args.kwargs.get("object_store_memory") == store_bytes

@@ -17,6 +17,7 @@ from typing import TYPE_CHECKING, Any
 
 from p2pfl.errors import NetworkError, P2pflError, UsageError
 from p2pfl.printable import without_period
+from p2pfl.runtime import slurm
 from p2pfl.runtime.random_state import keep_python_rng
 from p2pfl.runtime.resources import available_cores
 from p2pfl.simulation.ray.offline import UnsupportedRayError, offline_options
@@ -26,6 +27,9 @@ if TYPE_CHECKING:
     from types import ModuleType
 
 _PROBE_TIMEOUT_S = 10.0
+_STORE_PERCENT = 30  # the share of the memory that Ray gives its object store by default
+_MIN_STORE_BYTES = 75 << 20  # Ray refuses less
+_MAX_STORE_BYTES = 10**10  # Ray refuses more unless /dev/shm is as large
 
 
 def missing_ray_message() -> str:
@@ -86,6 +90,14 @@ def _existing_cluster(address: str | None) -> str | None:
     return None if address == "local" else address  # for Ray, "local" means a new cluster
 
 
+def _object_store_bytes() -> int | None:
+    """Return the size of the object store in a Slurm job, for which Ray would use the node's memory, or else None."""
+    granted = slurm.task_memory_bytes()
+    if granted is None:
+        return None
+    return min(max(granted * _STORE_PERCENT // 100, _MIN_STORE_BYTES), _MAX_STORE_BYTES)
+
+
 def _connect(ray: Any, address: str | None, cpus: int) -> None:
     # Let the workers import the user's modules from the script's folder and the working directory.
     paths = os.pathsep.join((*user_module_paths(), "${PYTHONPATH}"))  # Ray expands this on the worker's machine
@@ -105,7 +117,8 @@ def _connect(ray: Any, address: str | None, cpus: int) -> None:
         return
     try:
         with offline_options(ray) as offline:
-            ray.init("local", num_cpus=cpus or available_cores(), **offline, **options)
+            limits = {"num_cpus": cpus or available_cores(), "object_store_memory": _object_store_bytes()}
+            ray.init("local", **limits, **offline, **options)
     except UnsupportedRayError as error:
         raise UsageError(
             f"{error}. Install an earlier release of Ray, or pass the address of a cluster that you started yourself."
