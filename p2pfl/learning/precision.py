@@ -25,8 +25,12 @@ def full_float32_precision() -> Iterator[None]:
     operations = (backends.cuda.matmul, cudnn.conv, cudnn.rnn, mkldnn.matmul, mkldnn.conv, mkldnn.rnn)
     # The settings apply to the whole process, so no other peer may train in the meantime.
     with DEFAULT_RNG_LOCK, suppress_warnings(".*TF32"), ExitStack() as on_exit:
-        for operation in operations:  # restored last, because the older flags overwrite them
-            on_exit.callback(_restore, operation, operation.fp32_precision)
+        # These are restored last, because the older flags overwrite them.
+        if hasattr(backends, "_get_fp32_precision_state"):  # only this keeps cuDNN's default, which a parent overrides
+            on_exit.callback(backends._set_fp32_precision_state, backends._get_fp32_precision_state())
+        else:
+            for operation in operations:
+                on_exit.callback(_restore, operation, operation.fp32_precision)
         with suppress(RuntimeError):
             if (precision := torch.get_float32_matmul_precision()) != "highest":
                 torch.set_float32_matmul_precision("highest")

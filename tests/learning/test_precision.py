@@ -9,6 +9,7 @@ from torch import nn
 
 from p2pfl.learning.training.torch_learner import TorchLearner
 from p2pfl.privacy.differential import PrivacySettings
+from tests.support import programs
 from tests.support.emulated_gpu import on_gpu
 
 OPERATIONS = ("cuda.matmul", "cudnn.conv", "cudnn.rnn", "mkldnn.matmul")
@@ -67,3 +68,23 @@ def test_tf32_is_not_mistaken_for_mixing(statement: str) -> None:
         device="gpu",
     )
     assert readable_settings() == before
+
+
+@pytest.mark.slow
+def test_user_can_still_turn_off_tf32_for_all_operations() -> None:
+    program = """
+import torch
+from p2pfl.learning.precision import full_float32_precision
+
+def convolution_precisions():
+    with torch.backends.flags(fp32_precision="ieee"):
+        inherited = torch.backends.cudnn.conv.fp32_precision
+    return inherited, torch.backends.cudnn.conv.fp32_precision
+
+before = convolution_precisions()
+with full_float32_precision():
+    pass
+assert convolution_precisions() == before, convolution_precisions()
+"""
+    process = programs.python("-c", program, within_s=60)  # in this process, another test may have changed the settings
+    assert process.returncode == 0, process.stderr
