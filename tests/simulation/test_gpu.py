@@ -1,5 +1,7 @@
 """Tests that simulations on the emulated GPU give the same results as on the CPU."""
 
+import gc
+import weakref
 from itertools import count, product
 from pathlib import Path
 from typing import Any
@@ -11,6 +13,7 @@ from torch import nn
 
 from p2pfl.simulation.results.simulated_run import SimulatedRun
 from p2pfl.simulation.simulate import simulate
+from p2pfl.simulation.training.optimizer_state import BlockOptimizerState
 from p2pfl.simulation.training.vectorized import VectorizedTrainer
 from tests.support import emulated_gpu
 from tests.support.emulated_gpu import on_gpu
@@ -144,6 +147,46 @@ def test_blocks_shrink_if_memory_runs_out_after_a_step(case: dict[str, Any]) -> 
     assert on_device.summary["facts"]["path"] == "vectorized"
     assert_same_results(on_device, on_cpu, case)
     torch.testing.assert_close(dict(on_device.memory), dict(on_cpu.memory), atol=1e-4, rtol=1e-4, check_device=False)
+
+
+@pytest.mark.slow
+@on_gpu
+def test_round_counts_once_if_memory_runs_out_while_its_results_are_stored() -> None:
+    store = BlockOptimizerState.store
+    calls = count(1)
+
+    def store_and_fail_once(state: BlockOptimizerState, peers: list[int]) -> None:
+        store(state, peers)
+        if next(calls) == 2:  # this round has no verification
+            raise torch.OutOfMemoryError("CUDA out of memory")
+
+    settings = {**SMALL, "model": "mlp:hidden=4", "optimizer": "sgd:momentum=.9", "rounds": 3}
+    on_cpu = simulate(**settings)
+    BlockOptimizerState.store = store_and_fail_once
+    assert_same_results(simulate(**settings, device="gpu"), on_cpu, "momentum")
+    assert next(calls) > 4  # the blocks have shrunk
+
+
+@pytest.mark.slow
+@on_gpu
+def test_earlier_blocks_release_their_memory_for_smaller_blocks_and_the_next_run() -> None:
+    train = VectorizedTrainer.train
+    trainers: weakref.WeakSet[VectorizedTrainer] = weakref.WeakSet()
+    sizes = []
+
+    def train_in_room_for_two(trainer: VectorizedTrainer, round: int, peers: list[int], *others: Any) -> list[float]:
+        if others[1:]:  # not the trial
+            trainers.add(trainer)
+            sizes.append(sum(each.peers_per_block for each in trainers))
+            if sizes[-1] > 2:
+                raise torch.OutOfMemoryError("CUDA out of memory")
+        return train(trainer, round, peers, *others)
+
+    VectorizedTrainer.train = train_in_room_for_two
+    gc.disable()  # the collector does not know that the GPU is full
+    for _ in range(2):
+        simulate(**{**SMALL, "model": SMALL_CNN, "peers": 4, "rounds": 1}, device="gpu")
+    assert sizes == [4, 2, 2] * 2, sizes
 
 
 @pytest.mark.slow
