@@ -2,14 +2,16 @@
 
 import os
 import sys
+from contextlib import nullcontext
 from pathlib import Path
 from typing import Any
 
 import pytest
+import torch
 
 import p2pfl
 from p2pfl.learning import devices
-from p2pfl.simulation.sweeps import processes
+from p2pfl.simulation.sweeps import on_ray, processes
 from p2pfl.simulation.sweeps.gpu_slots import VISIBLE_GPU_VARIABLES, plan_slots
 from p2pfl.simulation.sweeps.jobs import SweepJob
 from p2pfl.telemetry.run_folder.training_devices import describe_mixed_devices
@@ -47,6 +49,8 @@ def describe_slots(jobs: list[SweepJob], count: int, is_requested: bool = False)
     [
         ({"device": "auto"}, {"device": "cuda"}, ["a b 0", "a b 1"]),
         ({"device": "cuda:0"}, {"device": "cuda:1"}, ["a", "b"]),
+        ({"device": "cuda"}, {"device": "cuda:1"}, ["a", "b"]),
+        ({"device": "auto"}, {"device": "cuda:0"}, ["a b"]),
         ({"device": "cuda"}, {}, ["a 0", "a 1", "b", "b", "b"]),
         ({"device": "auto", "loss_rate": 0.1}, {"device": "auto", "epsilon": 1.0}, ["a b"] * 5),
     ],
@@ -59,6 +63,49 @@ def test_each_gpu_gets_one_run_and_the_other_cores_get_cpu_runs(first, second, e
 def test_requested_runs_take_turns_on_the_granted_gpus(monkeypatch):
     monkeypatch.setenv("CUDA_VISIBLE_DEVICES", "5,GPU-8f6e")
     assert describe_slots(jobs_with("a", device="cuda"), 3, is_requested=True) == ["a 5", "a GPU-8f6e", "a 5"]
+
+
+@pytest.mark.usefixtures("two_gpus")
+@pytest.mark.parametrize(("hip", "variable"), [(None, "CUDA_VISIBLE_DEVICES"), ("7.0", "HIP_VISIBLE_DEVICES")])
+def test_workers_get_the_variable_that_pytorch_reads(hip, variable, monkeypatch):
+    monkeypatch.setattr(torch.version, "hip", hip)
+    for name in VISIBLE_GPU_VARIABLES:
+        monkeypatch.setenv(name, "2,3")
+    slots = plan_slots(jobs_with("a", device="cuda"), 4, is_requested=False)
+    assert [slot.environment for slot in slots] == [{variable: "2"}, {variable: "3"}]
+
+
+class PausedRay(ForkingRay):
+    """A cluster that runs no task, and interrupts the sweep when it first waits."""
+
+    def wait(self, references, num_returns, timeout):
+        raise InterruptedError([reference.task for reference in references])
+
+
+def first_ray_tasks(jobs, address, monkeypatch, tmp_path) -> list[tuple[str, float]]:
+    """Return the names and the reserved GPUs of the jobs that a sweep starts together on 4 cores and 2 GPUs."""
+    ray = PausedRay(tmp_path, tmp_path)
+    ray.resources = {"CPU": 4, "GPU": 2}
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr(on_ray, "connect_to_cluster", lambda *arguments: nullcontext(ray))
+    monkeypatch.setattr(on_ray._Scheduler, "close", lambda self: None)
+    with pytest.raises(InterruptedError) as interrupt:
+        next(on_ray.run_on_ray(jobs, tmp_path, 0, address, lambda: False, None))
+    tasks = interrupt.value.args[0]
+    return [(Path(task.job.folder).parent.name, options.get("num_gpus", 0)) for _, (task, *_), options in tasks]
+
+
+def test_ray_makes_one_run_at_a_time_on_each_named_gpu(monkeypatch, tmp_path):
+    names = {"a": "cuda:1", "b": "cuda:2", "c": "cuda", "d": "cpu"}
+    jobs = [job for name, device in names.items() for job in jobs_with(name, device=device)]
+    tasks = first_ray_tasks(jobs, "auto", monkeypatch, tmp_path)
+    assert tasks == [(name, 0) for name in "abcddd"]
+
+
+@pytest.mark.parametrize(("gpus", "share"), [({"cuda": 2}, 1), ({}, 0)])
+def test_local_ray_reserves_only_gpus_that_the_runs_will_use(gpus, share, monkeypatch, tmp_path):
+    monkeypatch.setattr(devices, "_gpu_counts", lambda: gpus)  # Ray also counts GPUs that PyTorch cannot use
+    assert set(first_ray_tasks(jobs_with("a", device="auto"), None, monkeypatch, tmp_path)) == {("a", share)}
 
 
 @pytest.mark.exhaustive

@@ -15,7 +15,8 @@ from p2pfl.recipe.user_code.loading import register_custom_functions
 from p2pfl.simulation.engines import may_train_on_gpu
 from p2pfl.simulation.sweeps.jobs import SweepJob, resolve_job
 
-VISIBLE_GPU_VARIABLES = ("HIP_VISIBLE_DEVICES", "CUDA_VISIBLE_DEVICES")  # the first overrides the second on AMD's GPUs
+_CUDA_VARIABLE = "CUDA_VISIBLE_DEVICES"
+VISIBLE_GPU_VARIABLES = ("HIP_VISIBLE_DEVICES", _CUDA_VARIABLE)  # only AMD's GPUs use the first, and prefer it
 _STEP_SIZE_SETTINGS = ("model", "data", "image_size", "peers", "batch_size", "dtype")
 
 
@@ -32,7 +33,40 @@ class Slot:
     environment: Mapping[str, str] = field(default_factory=dict)
 
 
-def requested_device(job: SweepJob) -> str:
+def requested_devices(jobs: Sequence[SweepJob]) -> dict[str, str]:
+    """Return the device that each job asks for, by the job's folder."""
+    return _with_gpu_indices({job.folder: _requested_device(job) for job in jobs})
+
+
+def local_devices(jobs: Sequence[SweepJob]) -> dict[str, str]:
+    """Return the device that each job will use on this machine, by the job's folder."""
+    devices = {}
+    chosen_by_size: dict[tuple[object, ...], str] = {}
+    for job in jobs:
+        requested = _requested_device(job)
+        try:
+            device = find_device(requested)
+        except P2pflError:  # the run reports the error
+            device = "cpu"
+        if requested == "auto" and has_slow_calls(torch.device(device)) and not (job.objects or job.functions):
+            size = tuple(job.settings.get(name) for name in _STEP_SIZE_SETTINGS)
+            if size not in chosen_by_size:
+                chosen_by_size[size] = _device_for_model(job)
+            device = chosen_by_size[size]
+        devices[job.folder] = device
+    return _with_gpu_indices(devices)
+
+
+def _with_gpu_indices(devices: dict[str, str]) -> dict[str, str]:
+    """If any job names a GPU's index, put the jobs without an index on the first GPU, so that they avoid the others."""
+    indexed = [device for device in devices.values() if ":" in device]
+    if not indexed:
+        return devices
+    first_gpu = f"{indexed[0].partition(':')[0]}:0"
+    return {folder: device if device == "cpu" or ":" in device else first_gpu for folder, device in devices.items()}
+
+
+def _requested_device(job: SweepJob) -> str:
     """Return a job's `device` setting, or "cpu" if its other settings select an engine that uses no GPU."""
     device = str(job.settings.get("device", "cpu"))
     if device.partition(":")[0] == "cpu":
@@ -51,7 +85,9 @@ def plan_slots(jobs: Sequence[SweepJob], count: int, is_requested: bool) -> list
     """
     if count <= 1:
         return [Slot(frozenset(job.folder for job in jobs))]
-    folders = _group_by_device(jobs)
+    folders = defaultdict(list)
+    for folder, device in local_devices(jobs).items():
+        folders[device].append(folder)
     if is_requested:
         all_folders = frozenset(job.folder for job in jobs)
         gpus = folders.keys() - {"cpu"}
@@ -62,25 +98,6 @@ def plan_slots(jobs: Sequence[SweepJob], count: int, is_requested: bool) -> list
     for device, on_gpu in folders.items():
         slots += [Slot(frozenset(on_gpu), each) for each in _gpu_environments(device)[: min(count, len(on_gpu))]]
     return slots + [Slot(frozenset(on_cpu))] * min(len(on_cpu), max(1, count - len(slots)))
-
-
-def _group_by_device(jobs: Sequence[SweepJob]) -> dict[str, list[str]]:
-    """Return the jobs' folders by the device that they will use on this machine."""
-    folders = defaultdict(list)
-    chosen_by_size: dict[tuple[object, ...], str] = {}
-    for job in jobs:
-        requested = requested_device(job)
-        try:
-            device = find_device(requested)
-        except P2pflError:  # the run reports the error
-            device = "cpu"
-        if requested == "auto" and has_slow_calls(torch.device(device)) and not (job.objects or job.functions):
-            size = tuple(job.settings.get(name) for name in _STEP_SIZE_SETTINGS)
-            if size not in chosen_by_size:
-                chosen_by_size[size] = _device_for_model(job)
-            device = chosen_by_size[size]
-        folders[device].append(job.folder)
-    return folders
 
 
 def _device_for_model(job: SweepJob) -> str:
@@ -97,7 +114,7 @@ def _gpu_environments(device: str) -> list[dict[str, str]]:
     count = count_gpus(device)  # 0 for a name with an index
     if count <= 1:
         return [{}]
-    for variable in VISIBLE_GPU_VARIABLES:
+    for variable in VISIBLE_GPU_VARIABLES if torch.version.hip else [_CUDA_VARIABLE]:
         if visible := os.environ.get(variable):  # a scheduler may have granted only some GPUs
             return [{variable: name.strip()} for name in visible.split(",")[:count]]
-    return [{"CUDA_VISIBLE_DEVICES": str(index)} for index in range(count)]
+    return [{_CUDA_VARIABLE: str(index)} for index in range(count)]

@@ -28,7 +28,7 @@ from p2pfl.simulation.identity.run import DATA_ARGUMENTS
 from p2pfl.simulation.ray.cluster import connect_to_cluster, starts_local_cluster, user_module_paths
 from p2pfl.simulation.ray.ship_code import PortableModule, ValueWithCode
 from p2pfl.simulation.ray.ship_files import FileSender, read_folder, write_folder
-from p2pfl.simulation.sweeps.gpu_slots import VISIBLE_GPU_VARIABLES, requested_device
+from p2pfl.simulation.sweeps.gpu_slots import VISIBLE_GPU_VARIABLES, local_devices, requested_devices
 from p2pfl.simulation.sweeps.jobs import Row, SweepJob, failed_row
 from p2pfl.simulation.sweeps.on_node import NodeResult, NodeTask, SweepOrigin, folder_remover, run_on_node
 from p2pfl.specs import is_function_reference, plugins
@@ -129,7 +129,9 @@ class _Scheduler:
         self._missed_folders: set[Path] = set()
         self._matches = cache(FileState.matches)
         self._stop_flag: Any = None
-        self._devices = {job.folder: requested_device(job) for job in jobs}
+        # Ray also counts a GPU that `auto` avoids, or that PyTorch cannot use. Only a local cluster's are known here.
+        self._devices = requested_devices(jobs) if origin.sends_files else local_devices(jobs)
+        self._names_gpus = any(map(_selects_later_gpu, self._devices.values()))  # Ray cannot reserve a particular GPU
         self._task = cache(self._define_task)
 
     def run(self, workers: int, stopped: Callable[[], bool]) -> Iterator[Row]:
@@ -138,8 +140,8 @@ class _Scheduler:
             if stopped():
                 self._stop()
             limit = workers or self._count_useful_tasks()
-            while self._waiting and len(self._running) < limit:
-                self._submit(self._waiting.popleft(), workers)
+            while len(self._running) < limit and (job := self._take_job(workers)) is not None:
+                self._submit(job, workers)
             finished, _ = self._ray.wait(list(self._running), num_returns=1, timeout=_POLL_INTERVAL_S)
             for reference in finished:
                 if row := self._collect(reference):
@@ -164,15 +166,23 @@ class _Scheduler:
 
     def _count_useful_tasks(self) -> int:
         """Return a few more than the cluster's cores, because an autoscaler adds nodes only for tasks that wait."""
-        if indexed := set(filter(_selects_later_gpu, self._devices.values())):  # Ray cannot reserve a particular GPU
-            return len(indexed)
         cores = int(sum(node["Resources"]["CPU"] for node in self._compute_nodes()))
         return cores + cores // 4 + 1
 
+    def _take_job(self, workers: int) -> SweepJob | None:
+        """Remove and return the first waiting job that does not have to wait for a named GPU, if there is one."""
+        busy_gpus = set()
+        if self._names_gpus and not workers:
+            busy_gpus = {self._devices[attempt.job.folder] for attempt in self._running.values()} - {"cpu"}
+        for position, job in enumerate(self._waiting):
+            if self._devices[job.folder] not in busy_gpus:
+                del self._waiting[position]
+                return job
+        return None
+
     def _gpu_share(self, job: SweepJob, workers: int) -> float:
         """Return the part of a GPU to reserve for a job: all of it, unless the user runs more jobs at once."""
-        device = self._devices[job.folder]
-        if device == "cpu" or _selects_later_gpu(device):
+        if self._names_gpus or self._devices[job.folder] == "cpu":
             return 0
         gpus = sum(node["Resources"].get("GPU", 0) for node in self._compute_nodes())
         if not gpus:  # the job would wait forever
