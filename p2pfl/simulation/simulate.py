@@ -68,6 +68,8 @@ from p2pfl.types import Setting
 if TYPE_CHECKING:
     import pandas as pd
 
+type _RecipeSource = Recipe | Mapping[str, Any] | str | Path | None
+
 _STOPPING_MESSAGE = "stopping after this round and saving progress (press Ctrl-C again to quit immediately)"
 _BASELINE_LABELS = {"alone": "each peer alone", "pooled": "all data in one place", "fedavg": "exact average (FedAvg)"}
 
@@ -165,65 +167,104 @@ def simulate(
     folder = Path(out) if out is not None else None
     watch([model, train, test, clients, loss, topology, metrics, schedule, given])
     watch(recipe if isinstance(recipe, Mapping) else None)
-    settings, samples = with_named_data(given, train, test)
-    settings, clients = with_clients(recipe, settings, clients)
-    if callable(topology):
-        settings, topology = {**settings, "topology": topology}, None
-    topology = None if topology is None else as_topology(topology)
-    arguments = {"model": model, "topology": topology, "engine": engine, "metrics": metrics, "loss": loss}
-    settings |= {key: value for key, value in arguments.items() if isinstance(value, str)}
-    check_single_optimizer(settings.get("optimizer"))
-    if isinstance(topology, Topology | Schedule) and not resume and not _sets_peers(recipe):
-        settings.setdefault("peers", topology.nodes)
-    full_recipe = merge_recipe(_read_saved_recipe(folder) if resume and recipe is None else recipe, settings)
-    if model is None and samples is None and not resume and not isinstance(recipe, Recipe):  # a Recipe names its model
-        file = Path(recipe) if isinstance(recipe, str | Path) else None
-        check_default_model({**(recipe if isinstance(recipe, Mapping) else {}), **settings}, file)
-    if resume and is_auto(full_recipe.model):
-        full_recipe = _with_saved_choices(full_recipe, _read_saved_recipe(folder))
-    _check_unused(full_recipe, settings, samples, address)
+    inputs = {"train": train, "test": test, "clients": clients, "schedule": schedule, "model": model}
+    inputs |= {"topology": topology, "engine": engine, "metrics": metrics, "loss": loss}
+    settings, objects = _split_inputs(recipe, given, inputs)
+    if isinstance(objects.get("topology"), Topology | Schedule) and not resume and not _sets_peers(recipe):
+        settings.setdefault("peers", objects["topology"].nodes)
+    full_recipe = _resumed_recipe(recipe, settings, folder) if resume else _new_recipe(recipe, settings, objects)
+    _check_unused(full_recipe, settings, objects.get("train"), address)
     check_references(full_recipe, references)
     if save_models and folder is None:
         warn_unused("save_models", "there is no output folder. Pass one as out")
-    inputs = {"train": samples, "test": test, "clients": clients, "schedule": schedule, **arguments}
-    objects = {key: value for key, value in inputs.items() if value is not None and not isinstance(value, str)}
     with seeded_run(full_recipe.seed, full_recipe.seed_for("data")):
         with limit_threads():
             problem = resolve_with_objects(full_recipe, objects, folder if resume else None)
-        if full_recipe.duration_s:
-            select_engine(problem)  # raises if the event engine cannot run the problem
-            problem = with_rounds_for_duration(problem)
-        if settings.get("buffers") == "refuse":  # a recipe cannot tell this request from its default
-            full_recipe.model_layout(problem.build())
-        metric_functions = (
-            *load_custom_metrics(full_recipe.metrics),
-            *load_custom_metrics(None if isinstance(metrics, str) else metrics),
-        )
-        problem = replace(
-            problem, metrics=metric_functions, scheduler=schedule, identity=identify(full_recipe, objects)
-        )
-        _check_scheduler(problem)
-        warnings = WarningOutput(say)
-        if say is not None:
-            _report_setup(full_recipe, problem, say)
-        else:
-            for note in problem.data.notes:
-                warnings.show(note)
+        problem = _complete_problem(problem, full_recipe, settings, objects)
         options = SimulationOptions(
-            folder, resume, None, say, save_models, stopped, None if isinstance(engine, str) else engine, address
+            folder, resume, None, say, save_models, stopped, objects.get("engine"), address, warnings=WarningOutput(say)
         )
-        typed = {*settings, *(recipe if isinstance(recipe, Mapping) else ())}
+        _show_setup(full_recipe, problem, options)
         facts = simulation_facts(problem, has_module=isinstance(model, nn.Module), baselines=references)
         facts = replace(facts, has_other_rounds=problem.recipe.rounds != full_recipe.rounds)
+        typed = _typed_settings(recipe, settings)
         options = replace(options, given=given_settings(msgspec.structs.asdict(full_recipe), typed), facts=facts)
-        return _run_with_baselines(problem, replace(options, warnings=warnings), references, progress, track)
+        return _run_with_baselines(problem, options, references, progress, track)
+
+
+def _split_inputs(
+    recipe: object, settings: Mapping[str, Any], inputs: Mapping[str, Any]
+) -> tuple[dict[str, Any], dict[str, Any]]:
+    """Return the settings with the inputs that a recipe can name, and the other inputs, which are Python objects."""
+    settings, train = with_named_data(settings, inputs["train"], inputs["test"])
+    settings, clients = with_clients(recipe, settings, inputs["clients"])
+    topology = inputs["topology"]
+    if callable(topology):
+        settings["topology"] = topology
+        topology = None
+    elif topology is not None:
+        topology = as_topology(topology)
+    objects = {}
+    for name, value in {**inputs, "train": train, "clients": clients, "topology": topology}.items():
+        if isinstance(value, str):
+            settings[name] = value
+        elif value is not None:
+            objects[name] = value
+    check_single_optimizer(settings.get("optimizer"))
+    return settings, objects
+
+
+def _typed_settings(recipe: object, settings: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the settings that the caller has written in Python, and not in a file or a `Recipe`."""
+    return {**recipe, **settings} if isinstance(recipe, Mapping) else dict(settings)
+
+
+def _new_recipe(recipe: _RecipeSource, settings: Mapping[str, Any], objects: Mapping[str, Any]) -> Recipe:
+    """Return the recipe of a new run. If no argument gives a model, check that the default suits the data."""
+    merged = merge_recipe(recipe, settings)
+    has_model = "model" in settings or "model" in objects or isinstance(recipe, Recipe)
+    if not has_model and "train" not in objects:
+        file = Path(recipe) if isinstance(recipe, str | Path) else None
+        check_default_model(_typed_settings(recipe, settings), file)
+    return merged
+
+
+def _resumed_recipe(recipe: _RecipeSource, settings: Mapping[str, Any], folder: Path | None) -> Recipe:
+    """Return the recipe of a resumed run, which is the saved one unless the caller gives another."""
+    merged = merge_recipe(_read_saved_recipe(folder) if recipe is None else recipe, settings)
+    return _with_saved_choices(merged, _read_saved_recipe(folder)) if is_auto(merged.model) else merged
+
+
+def _complete_problem(
+    problem: Problem, requested: Recipe, settings: Mapping[str, Any], objects: Mapping[str, Any]
+) -> Problem:
+    """Add the rounds for a duration, the metrics, the scheduler and the identity, and check that they are usable."""
+    if requested.duration_s:
+        select_engine(problem)  # raises if the event engine cannot run the problem
+        problem = with_rounds_for_duration(problem)
+    if settings.get("buffers") == "refuse":  # a recipe cannot tell this request from its default
+        requested.model_layout(problem.build())
+    metrics = (*load_custom_metrics(requested.metrics), *load_custom_metrics(objects.get("metrics")))
+    identity = identify(requested, objects)
+    problem = replace(problem, metrics=metrics, scheduler=objects.get("schedule"), identity=identity)
+    _check_scheduler(problem)
+    return problem
+
+
+def _show_setup(requested: Recipe, problem: Problem, options: SimulationOptions) -> None:
+    """Report the whole setup if the caller takes status messages, or else only the notes on the data."""
+    if options.log is not None:
+        _report_setup(requested, problem, options.log)
+    else:
+        for note in problem.data.notes:
+            options.warnings.show(note)
 
 
 def _combine_arguments(
     recipe: Recipe | Sweep | Mapping[str, Any] | str | Path | None,
     keywords: Mapping[str, Any],
     settings: Mapping[str, Any],
-) -> tuple[Recipe | Mapping[str, Any] | str | Path | None, dict[str, Any]]:
+) -> tuple[_RecipeSource, dict[str, Any]]:
     """Move the objects in `recipe` to the keyword arguments, which take precedence. Return both, without any None.
 
     Args:
@@ -255,7 +296,7 @@ def _select_run(sweep: Sweep, given: Collection[str]) -> dict[str, Any]:
     return {**sweep.base, **{key: values[0] for key, values in axes.items()}}
 
 
-def _sets_peers(recipe: Recipe | Mapping[str, Any] | str | Path | None) -> bool:
+def _sets_peers(recipe: _RecipeSource) -> bool:
     """Return whether a recipe states the number of peers, which a topology of a fixed size determines otherwise."""
     if isinstance(recipe, str | Path):
         return "peers" in read_explicit_settings(Path(recipe))
