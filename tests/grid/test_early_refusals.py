@@ -140,7 +140,8 @@ def test_study_has_the_weakest_guarantee_of_its_owners():
 
     done = ProposalStatus(state="done", round=3, epsilon=2.0, delta=1e-5)
     assert mentions(describe(done, replace(done, epsilon=3.0), replace(done, delta=1e-3)), 3, 0.001, "any owner")
-    for unknown in (replace(done, delta=0.0), ProposalStatus(state="running")):
+    assert mentions(describe(done, replace(done, state="running", round=0, epsilon=3.0)), 3, "any owner")
+    for unknown in (replace(done, delta=0.0), ProposalStatus(state="running"), ProposalStatus(state="approved")):
         assert "any owner" not in describe(done, unknown)
 
 

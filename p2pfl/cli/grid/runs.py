@@ -268,9 +268,9 @@ def print_run(console: Console, run: "RunRecord", json: bool, model: Path | None
 def _describe_privacy(run: "RunRecord", privacy: "ModelPrivacy") -> str:
     """Describe the guarantee of the whole study if it is known. A model file states only that of one owner."""
     statuses = [answer.standing for answer in run.answers]
-    is_settled = not any(status.state in ("approved", "running") for status in statuses)  # these may yet have trained
-    trained = [status for status in statuses if status.round]
-    is_known = is_settled and all(status.epsilon and status.delta for status in trained)
+    # An owner whose last report has not arrived may also have trained.
+    trained = [status for status in statuses if status.round or status.state in ("approved", "running")]
+    is_known = all(status.epsilon and status.delta for status in trained)
     if not (privacy.covers_origin and is_known):  # with other weights, each owner's earlier runs may count
         return str(privacy)
     epsilon = max([privacy.epsilon, *(status.epsilon for status in trained)])
