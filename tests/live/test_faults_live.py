@@ -134,7 +134,8 @@ def test_churn_leaks_no_memory_descriptors_or_tasks(live: Live) -> None:
     """One peer joins or leaves every second, in a network of sixteen."""
     permanent = start_peers(live, 12)
     guests: list[LiveProcess] = []
-    joined = left = 0
+    departed: list[LiveProcess] = []
+    joined = 0
 
     def add_guest() -> None:
         nonlocal joined
@@ -152,17 +153,17 @@ def test_churn_leaks_no_memory_descriptors_or_tasks(live: Live) -> None:
         if second % 2:
             add_guest()
         else:
-            leaving = guests.pop(0)
-            leaving.signal(signal.SIGTERM)
-            left += 1
+            departed.append(guests.pop(0))
+            departed[-1].signal(signal.SIGTERM)
         Event().wait(max(0.0, start_time + second + 1 - monotonic()))
-    assert joined - 4 == left == CHURN_S // 2  # confirms the fault
+    assert joined - 4 == len(departed) == CHURN_S // 2  # confirms the fault
     live.wait_until(
         "all peers have the same view",
         lambda: views_match([*permanent, *guests], [*permanent, *guests]),
         2 * REJOIN_WITHIN_S,
     )
-    assert declared_dead([*permanent, *guests]) == set()
+    deaths = [gone for peer in (*permanent, *guests) for gone in peer.find_events("PeerGone", reason="dead")]
+    assert deaths == [], "\n".join([*map(str, deaths), *(guest.output_tail() for guest in departed)])
     for peer in permanent:
         memory_before, descriptors_before, tasks_before = before[peer.name]
         for _ in range(10):  # retry, because transfers in progress end but leaks persist
