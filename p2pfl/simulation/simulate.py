@@ -277,12 +277,17 @@ def _combine_arguments(
         recipe = read_sweep(Path(recipe))
     if isinstance(recipe, Sweep):
         return _select_run(recipe, given), {"references": recipe.references, **given}
-    if isinstance(recipe, Recipe) and unset:
+    if isinstance(recipe, Recipe) and (unset or _has_objects(recipe)):
         recipe = recipe_to_settings(recipe)
     if not isinstance(recipe, Mapping):
         return recipe, given
     recipe, arguments = split_arguments(with_frames_as_files({**recipe, **unset}))
     return recipe, arguments | given
+
+
+def _has_objects(recipe: Recipe) -> bool:
+    """Return whether a recipe holds its data itself, such as a DataFrame, instead of naming it."""
+    return not (isinstance(recipe.data, str) and isinstance(recipe.clients, str))
 
 
 def _select_run(sweep: Sweep, given: Collection[str]) -> dict[str, Any]:

@@ -64,8 +64,10 @@ def test_levels_of_column_names_are_refused():
         lambda tables: {"train": tables[0], "peers": 2},
         lambda tables: {"recipe": {"data": tables[0], "peers": 2}},
         lambda tables: {"data": tables[0], "peers": 2},
+        lambda tables: {"recipe": p2pfl.Recipe(data=tables[0], peers=2)},
+        lambda tables: {"recipe": p2pfl.Recipe(clients=list(tables))},
     ],
-    ids=["clients", "test tables", "train", "recipe", "data"],
+    ids=["clients", "test tables", "train", "recipe", "data", "data of a Recipe", "clients of a Recipe"],
 )
 def test_simulation_has_the_loss_of_the_files(forms, arguments):
     from_frames, from_files = (p2pfl.simulate(**arguments(tables), **SETTINGS, rounds=2).summary for tables in forms)
