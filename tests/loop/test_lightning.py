@@ -71,7 +71,7 @@ def fit(model, tmp_path):
 
 
 def saved_weights(folder):
-    # In PyTorch 2.9, the state of the SWA scheduler contains a function.
+    # In older PyTorch releases, the state of the SWA scheduler contains a function.
     checkpoints = {path.stem: torch.load(path, weights_only=False) for path in folder.rglob("*.ckpt")}
     return {name: checkpoint["state_dict"]["weight"].item() for name, checkpoint in checkpoints.items()}
 
