@@ -176,7 +176,9 @@ def _start_server(path: str, arguments: Sequence[str], descriptors: Sequence[int
 
 
 def _fork_server(program: str, arguments: Sequence[str], descriptors: Sequence[int]) -> int:
-    process = os.fork()
+    with warnings.catch_warnings():  # the other thread only waits for this one
+        warnings.filterwarnings("ignore", "This process .* is multi-threaded")
+        process = os.fork()
     if process == 0:
         try:
             gc.freeze()  # keep the GC from closing descriptors that are closed by number below
