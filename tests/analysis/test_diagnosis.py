@@ -43,6 +43,7 @@ def paste(monkeypatch, capsys, tmp_path):
     ("settings", "cause", "changed"),
     [
         ({"topology": "ring", "peers": 8, "alpha": 0.1, "lr": 1.0, "steps": 10}, "disagreement", "topology"),
+        ({"peers": 8, "alpha": 0.1, "rounds": 15, "compressor": "top-k:fraction=.1"}, "disagreement", "compressor"),
         ({"lr": 1e-4}, "learning rate", "lr"),
         ({"lr": 1e-7}, "learning rate", "lr"),
         ({"model": "mlp:hidden=32-16", "lr": 30.0}, "learning rate", "lr"),

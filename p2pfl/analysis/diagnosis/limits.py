@@ -26,7 +26,7 @@ from p2pfl.protocol.rounds.tally import describe_shortfall
 from p2pfl.recipe.from_settings import build_recorded_recipe
 from p2pfl.recipe.recipe import Recipe
 from p2pfl.recipe.settings import SETTINGS
-from p2pfl.specs import is_function_reference, plugins
+from p2pfl.specs import is_function_reference, parse_name, plugins
 from p2pfl.types import Setting
 
 Cause: TypeAlias = Literal[
@@ -51,6 +51,7 @@ _MIN_TRANSFER_FRACTION = 0.5  # of a run's time
 _MIN_TRANSFER_S = 5.0  # in a whole live run
 _MAX_LIVE_LATENCY_S = 0.1
 _MAX_COMPLETE_PEERS = 256  # a larger complete graph is too expensive for a test
+_SPARSE_COMPRESSORS = ("top-k", "random-k")  # on any graph, gossip with these does not average the omitted weights
 _SLOW_LOSS_FRACTION = 0.75  # of the first loss, which a slow run has not yet reached
 _STEADY_FRACTION = 0.9  # of the rounds, in which small steps lower the loss
 _PATIENCE = 10
@@ -285,6 +286,8 @@ def _disagreement(evidence: _Evidence) -> Iterator[Limit]:
         f"The peers disagree. Their models reach {unit}{format_value(curve, own)}, but the average of those models "
         f"reaches {format_value(curve, averaged)}."
     )
+    if recipe.algorithm == "gossip" and parse_name(recipe.compressor) in _SPARSE_COMPRESSORS:
+        yield Limit("disagreement", text, evidence.expect("If they send all their weights"), {"compressor": "none"})
     yield from _connect_all(evidence, text)
     yield Limit("disagreement", text, evidence.expect("If they end with that average"), {"common_model": True})
 
