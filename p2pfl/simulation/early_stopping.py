@@ -198,7 +198,13 @@ class _Supervisor:
         recipe, models = self._problem.recipe, models.clone()
         shared = select_shared_tensors(self._layout, recipe.share, recipe.buffers)
         values = shared.extract(models[present])
-        if recipe.secure or bool((values == values[0]).all()):
+        are_equal = bool((values == values[0]).all())
+        if recipe.duration_s and not (recipe.secure or are_equal):
+            self.warn(
+                "the closing rounds of the common model take no simulated time and no traffic, which favors this run. "
+                "To compare methods in equal time, turn off common_model (--no-common-model)."
+            )
+        if recipe.secure or are_equal:
             common = values[0]
         elif recipe.weighting == "examples":
             counts = self._problem.counts[present]

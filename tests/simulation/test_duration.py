@@ -67,6 +67,13 @@ def test_given_rounds_get_a_warning():
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize("algorithm", ["gossip", "fedavg"])
+def test_final_average_that_takes_no_time_gets_a_warning(algorithm):
+    summary = p2pfl.simulate(common_model=True, algorithm=algorithm, **BASE).summary
+    assert any("closing rounds" in text for text in summary.get("warnings", ())) == (algorithm == "gossip")
+
+
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("change", "cause"),
     [({"duration_s": 0.05}, "no round"), ({"step_s": 0}, "step_s"), ({"references": ["alone"]}, "references")],

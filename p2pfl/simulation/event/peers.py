@@ -386,8 +386,9 @@ class SimulatedPeerGroup:
         if steps < full_steps and not self._has_warned_about_steps:
             self._has_warned_about_steps = True
             self.warn(
-                f"slow peers take fewer steps, so that their neighbors need not wait (peer {self.name(peer.index)} "
-                f"takes {steps} of {full_steps}). To let every peer take all steps, set wait_for_all (--wait-for-all)."
+                "delayed or slow peers take fewer steps, so that their neighbors need not wait (peer "
+                f"{self.name(peer.index)} takes {steps} of {full_steps}). To let every peer take all steps, set "
+                "wait_for_all (--wait-for-all)."
             )
         if effect.plan.overlaps:
             self._train_with_overlap(peer, effect, steps, full_steps)
