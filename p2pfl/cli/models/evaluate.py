@@ -15,7 +15,7 @@ from p2pfl.cli.options.recipe_flags import Settings, with_settings
 from p2pfl.cli.options.run_folders import select_model_file
 from p2pfl.cli.output import printing
 from p2pfl.errors import ModelError, UsageError
-from p2pfl.printable import pluralize, printable
+from p2pfl.printable import format_names, pluralize, printable
 from p2pfl.recipe.read_options import ReadOptions, read_options
 from p2pfl.specs import parse_name
 from p2pfl.types import Missing
@@ -267,6 +267,8 @@ def _load_evaluation_data(
     kind, target = metadata.preparation.get("kind"), reading.get("target")
     if kind == "text":
         return load_text_dataset(file, metadata, name, target, whole)
+    if kind == "array" and (leaf_data := _load_leaf_files(name, reading)) is not None:
+        return leaf_data
     is_images = kind == "image" and image_source(name, reading) is not None
     is_tabular = is_table(name, target or kind == "table") and not is_images
     if is_tabular and kind not in (None, "table"):
@@ -320,6 +322,18 @@ def _load_evaluation_data(
         notes += drift_warnings(inputs, table, pd.concat(frames) if frames else None)
     for note in notes:
         _print_note(name, note)
+    return data
+
+
+def _load_leaf_files(name: str, reading: ReadOptions) -> "Data | None":
+    """Return the samples in the files of the LEAF benchmark, or None if `name` is another kind of data."""
+    from p2pfl.data.clients.leaf import load_leaf_test_set
+    from p2pfl.data.sources.load import NAMES
+    from p2pfl.runtime.input_paths import input_path
+
+    data = None if name in NAMES else load_leaf_test_set(input_path(name))
+    if data is not None and reading:
+        raise UsageError(f"{name} is in LEAF's format, which takes no options. Omit {format_names([*reading])}.")
     return data
 
 
