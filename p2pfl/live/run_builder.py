@@ -14,6 +14,7 @@ from p2pfl.live.driver.scale_sum import masked_column_sums
 from p2pfl.live.extension import RunState
 from p2pfl.live.state.releases import adopt_earlier_model, open_release_gate
 from p2pfl.live.state.run_record import RunRecorder
+from p2pfl.optimization.named import long_warmup_warning
 from p2pfl.printable import without_period
 from p2pfl.privacy.aggregation.masks import KeyExchange
 from p2pfl.privacy.differential import PrivacyPlan
@@ -163,6 +164,8 @@ class RunBuilder:
             run.recipe, run.required_settings, run.driver.learner
         ):
             run.warn(warning)
+        if warning := long_warmup_warning(run.recipe.lr_schedule, run.recipe.rounds):
+            run.warn(warning)  # not known earlier, because another peer may set the rounds
         if isinstance(plan := getattr(run.driver.learner, "plan", None), PrivacyPlan):
             self._config.log_warning(plan.warning)  # not an event, because it reveals the number of samples
         if self._is_auto:

@@ -18,6 +18,7 @@ from p2pfl.lazy_torch import torch
 from p2pfl.optimization import schedules
 from p2pfl.optimization.optimizer import Optimizer, adam, adamw, sgd
 from p2pfl.optimization.schedules import LrSchedule
+from p2pfl.printable import pluralize
 from p2pfl.specs import create_from_spec, parse, parse_name, plugins
 from p2pfl.specs.calling import seeded
 from p2pfl.specs.signatures import read_signature
@@ -120,6 +121,33 @@ def needs_fixed_rounds(spec: str) -> bool:
     if parse_name(spec) == "milestones":
         return min(schedules.parse_milestones(parse(spec).options.get("at", schedules.DEFAULT_MILESTONES))) < 1
     return parse_name(spec) == "cosine"
+
+
+def long_warmup_warning(spec: str, rounds: int) -> str:
+    """Return a warning if a valid spec's warmup lasts until its first milestone or the end of the run, or else "".
+
+    Args:
+        rounds: The number of rounds of the run, or 0 if it is unlimited.
+    """
+    if parse_name(spec) not in ("cosine", "milestones"):
+        return ""
+    options = parse(spec).options
+    warmup = int(float(options.get("warmup", 0)))  # a valid spec may write 100 as 1e2
+    limits = [(rounds, "the run ends")] if rounds else []
+    if parse_name(spec) == "milestones":
+        for point in schedules.parse_milestones(options.get("at", schedules.DEFAULT_MILESTONES)):
+            position = round(point * rounds, 9) if point < 1 else point  # 0.07 * 100 is slightly more than 7
+            limits.append((math.ceil(position), "its first milestone comes"))
+    limit, event = min(limits, key=lambda entry: entry[0], default=(0, ""))
+    if not 0 < limit <= warmup:
+        return ""
+    advice = f"Set its option warmup to at most {limit - 1}."
+    if limit == 1:
+        advice = "Remove its options warmup and first." if "first" in options else "Remove its option warmup."
+    return (
+        f"lr_schedule warms up for {pluralize(warmup, 'round')}, but {event} after {pluralize(limit, 'round')}, so "
+        f"training never uses the full learning rate. {advice}"
+    )
 
 
 def optimizer_incompatibility(

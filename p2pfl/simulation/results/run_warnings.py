@@ -3,6 +3,7 @@
 from p2pfl.averaging.attacks.selection import excess_attackers_warning, select_byzantine_peers
 from p2pfl.graphs.connectivity import disconnection_warning
 from p2pfl.graphs.named import NAMES
+from p2pfl.optimization.named import long_warmup_warning
 from p2pfl.recipe.checks import ALL_REDUCE
 from p2pfl.recipe.user_code.fresh_state import watched_iterators
 from p2pfl.simulation.results.drift_correction import drift_correction_warnings
@@ -24,6 +25,8 @@ def warn_before_training(problem: Problem, record: SimulationRecorder) -> None:
             record.warn(attack_warning)
     if recipe.proximal_warning:
         record.warn(recipe.proximal_warning)
+    if warmup_warning := long_warmup_warning(recipe.lr_schedule, recipe.rounds):
+        record.warn(warmup_warning)
     if recipe.algorithm == ALL_REDUCE and recipe.optimizer_config.optimizer.gradient_gain is None:
         record.warn(
             f"{ALL_REDUCE} averages models, which equals averaging gradients only with SGD. With optimizer "
