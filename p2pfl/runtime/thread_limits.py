@@ -15,6 +15,7 @@ from p2pfl.lazy_torch import torch
 from p2pfl.runtime.resources import available_cores, machine_cores
 
 THREADS_VARIABLE = "OMP_NUM_THREADS"  # each library reads this when it is loaded
+MIN_MULTITHREADED_COST = 1e7  # number of multiplications below which one thread is faster than several
 _DUPLICATES_VARIABLE = "KMP_DUPLICATE_LIB_OK"  # importing threadpoolctl sets this in the user's process
 
 _is_variable_ours = False

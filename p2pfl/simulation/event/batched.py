@@ -20,6 +20,8 @@ from p2pfl.learning.learner import (
     supports_accuracy,
 )
 from p2pfl.learning.step_correction import stack_step_corrections
+from p2pfl.runtime.thread_limits import MIN_MULTITHREADED_COST
+from p2pfl.runtime.worker_pool import single_threaded
 from p2pfl.simulation.event.tasks import TrainingTask
 from p2pfl.simulation.mixing.local_losses import LocalLossEvaluator
 from p2pfl.simulation.setup.engine_interface import StateTensors
@@ -47,7 +49,8 @@ def batching_failure(problem: Problem) -> str | None:
         return reason
     dtype = torch.float64 if problem.recipe.dtype == "float64" else torch.float32
     make_trainer = partial(VectorizedTrainer, dtype=dtype, device=_CPU, block_size=2, unoptimized=True)
-    return trial_failure(problem, make_trainer, dtype, _CPU) or None
+    with single_threaded():
+        return trial_failure(problem, make_trainer, dtype, _CPU) or None
 
 
 class BatchedTrainer:
@@ -75,6 +78,15 @@ class BatchedTrainer:
         self._buffers = dict(self._module.named_buffers())
         self._batched_forward = quiet_vmap(self._forward, in_dims=(0, None))
         self._test_losses = quiet_vmap(problem.loss or default_loss, in_dims=(0, None))
+
+    @property
+    def benefits_from_threads(self) -> bool:
+        """Whether a training step of a block is large enough for several threads."""
+        if has_convolutions(self._module):  # they use each parameter many times
+            return True
+        problem = self._problem
+        batch_size = min(problem.recipe.batch_size, max(map(len, problem.parts)))
+        return min(problem.peers, self._block_size) * batch_size * self.layout.size >= MIN_MULTITHREADED_COST
 
     def train(self, round: int, tasks: Sequence[TrainingTask]) -> list[float]:
         losses: list[float] = []

@@ -144,8 +144,10 @@ class EventEngine:
 def _tuned_runtime(trainer: PeerTrainer) -> Iterator[None]:
     """Tune PyTorch's thread count and the garbage collector inside the `with` block, and restore both on exit."""
     threads, thresholds = torch.get_num_threads(), gc.get_threshold()
-    if not isinstance(trainer, BatchedTrainer):
-        torch.set_num_threads(1)  # one thread gives results bitwise identical to live peers
+    # Without batching, one thread gives results bitwise identical to live peers. In small blocks, threads mostly wait
+    # for each other, which takes long on a busy machine.
+    if not (isinstance(trainer, BatchedTrainer) and trainer.benefits_from_threads):
+        torch.set_num_threads(1)
     gc.set_threshold(_GC_THRESHOLD, *thresholds[1:])
     try:
         yield

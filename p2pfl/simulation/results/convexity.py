@@ -10,6 +10,7 @@ from torch import Tensor
 
 from p2pfl.data.lazy_examples import LazyExamples
 from p2pfl.learning.modules import preserve_rng_state
+from p2pfl.runtime.thread_limits import MIN_MULTITHREADED_COST
 from p2pfl.simulation.results.convex_solver import RegressionMinimum, RegressionObjective, estimate_solver_cost
 from p2pfl.simulation.results.linear_model import LinearModel, ObservedBatch, as_linear_model
 from p2pfl.simulation.results.weight_decay import objective_decay
@@ -26,7 +27,6 @@ _NEGLIGIBLE_COST = 2e9  # number of multiplications that takes less than a secon
 _QUICK_COST = 1e11  # number of multiplications that takes a few seconds
 _MIN_TIMED_OUTPUTS = 4  # with fewer outputs, reading the features takes as long
 _UNREGULARIZED_FACTOR = 10  # cross-entropy without weight decay needs this many times the iterations
-_MIN_MULTITHREADED_COST = 1e7  # number of multiplications below which one thread is faster than several
 _UNKNOWN_LOSS = "the loss is not convex, or is not the unweighted cross-entropy or mean squared error of a linear model"
 
 
@@ -171,7 +171,7 @@ def _required_rounds(problem: Problem, model: LinearModel, loss: _ConvexLoss, sa
 def _single_thread_if_small(size: int) -> Iterator[None]:
     """Limit PyTorch to one thread inside the `with` block if the computation is too small to benefit from more."""
     previous_threads = torch.get_num_threads()
-    if size < _MIN_MULTITHREADED_COST:
+    if size < MIN_MULTITHREADED_COST:
         torch.set_num_threads(1)
     try:
         yield
