@@ -294,14 +294,23 @@ def _resolve_grid_shape(kind: str, nodes: int, rows: int | None, cols: int | Non
         return f"{kind}:rows={rows},cols={nodes // rows}", rows, nodes // rows
     sizes = [size for size in (rows, cols) if size is not None]
     if min(sizes) < 1 or nodes % sizes[0] or (len(sizes) == 2 and math.prod(sizes) != nodes):
-        small_divisors = [size for size in range(1, math.isqrt(max(nodes, 0)) + 1) if nodes % size == 0]
-        divisors = ", ".join(map(str, sorted({*small_divisors, *(nodes // size for size in small_divisors)})))
         raise TopologyError(
             f"{nodes} peers cannot be arranged evenly in a {kind} of the requested size "
-            f"({' x '.join(map(str, sizes))}). Set rows or cols to one of {divisors}, or omit both."
+            f"({' x '.join(map(str, sizes))}). {_grid_shape_advice(nodes, rows, cols)}"
         )
     rows, cols = rows or nodes // sizes[0], cols or nodes // sizes[0]
     return f"{kind}:rows={rows},cols={cols}", rows, cols
+
+
+def _grid_shape_advice(nodes: int, rows: int | None, cols: int | None) -> str:
+    """Return a sentence that names the smallest change after which a grid or torus fits the number of nodes."""
+    small_divisors = [size for size in range(1, math.isqrt(max(nodes, 0)) + 1) if nodes % size == 0]
+    divisors = sorted({*small_divisors, *(nodes // size for size in small_divisors)})
+    if rows in divisors:
+        return "Omit cols, which then follows from the number of peers."
+    if cols in divisors:
+        return "Omit rows, which then follows from the number of peers."
+    return f"Set only one of rows and cols, to one of {', '.join(map(str, divisors))}."
 
 
 def _invalid_degree_message(nodes: int, k: int) -> str:
