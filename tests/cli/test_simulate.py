@@ -67,6 +67,12 @@ def test_quadratic_run_description_omits_model() -> None:
     assert describe_run(Recipe(data="quadratic:dim=3")).startswith("16 peers, ring: quadratic:dim=3, 15 rounds")
 
 
+def test_run_description_names_partial_participation() -> None:
+    assert "participation 0.017" in describe_run(Recipe(clients="femnist", algorithm="fedavg", participation=0.017))
+    assert "participation 0.5" in describe_run(Recipe(model="auto", participation=0.5))
+    assert "participation" not in describe_run(Recipe())
+
+
 def test_run_description_pluralizes_counts() -> None:
     assert "1 round of 1 step," in describe_run(Recipe(rounds=1, steps=1))
     assert "2 rounds of 2 epochs," in describe_run(Recipe(rounds=2, epochs=2))

@@ -244,6 +244,8 @@ def describe_run(recipe: "Recipe") -> str:
 
         attacker_count = int(select_byzantine_peers(recipe.peers, recipe.attackers, recipe.seed).sum())
         attack_text = f", attack {recipe.attack} by {pluralize(attacker_count, 'peer')}"
+    if recipe.participation < 1:
+        peers += f", participation {recipe.participation:g}"
     if is_auto(recipe.model):
         return f"{peers}: {data}{alpha_text}, seed {recipe.seed}{attack_text}"
     from p2pfl.learning.models.named import default_model_for
