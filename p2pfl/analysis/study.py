@@ -27,14 +27,8 @@ from p2pfl.analysis.ranking import explain_no_ranking, group_score, ranking_of
 from p2pfl.analysis.repetitions import observations
 from p2pfl.analysis.settings.methods import METHOD, find_bundle, method_label
 from p2pfl.analysis.settings.numeric_settings import parse_numeric_setting
-from p2pfl.analysis.settings.swept_baselines import blocks_of, shared_panels
-from p2pfl.analysis.settings.varying import (
-    assign_roles,
-    display_names,
-    label_settings,
-    requested_settings,
-    varying_settings,
-)
+from p2pfl.analysis.settings.swept_baselines import blocks_of, name_baseline_as_algorithm, shared_panels
+from p2pfl.analysis.settings.varying import arrange_runs, display_names, requested_settings
 from p2pfl.analysis.statistics import Paired, RankCorrelation, holm, paired, spearman
 from p2pfl.errors import DataError
 from p2pfl.old_names import renamed_getattr
@@ -168,6 +162,13 @@ class Study:
         """Whether a baseline, such as FedAvg, is one of the groups."""
         return any(not group.first.recipe.averages_models for group in self.groups)
 
+    @cached_property
+    def implied_algorithm(self) -> str:
+        """The algorithm that runs on all topologies, if baselines are compared with them, and otherwise ""."""
+        if self.compared != "topology" or "algorithm" in self.labels or not self.has_swept_baselines:
+            return ""
+        return next((run.recipe.algorithm for run in self.runs if run.recipe.averages_models), "")
+
     def describe_absent(self, with_error: bool = False) -> list[str]:
         """Return at most three lines on the runs without a final result and on missing records. Rankings show them."""
         lines = self.roster.describe(with_error=True) if with_error else [*self._roster_lines]
@@ -185,9 +186,11 @@ class Study:
 
     def row_name(self, group: RunGroup) -> str:
         """Return the name of a group in a sentence, such as "topology=ring alpha=0.1"."""
-        label = f"'{group.label}'" if self.methods else f"{self.compared}={self.display(group.label)}"
-        block = (f"{name}={self.display(value)}" for name, value in zip(self.within, group.within, strict=True))
-        return " ".join((label, *block))
+        settings = dict(zip((self.compared, *self.within), (group.label, *group.within), strict=True))
+        return " ".join(
+            f"'{value}'" if name == METHOD else f"{name}={self.display(value)}"
+            for name, value in name_baseline_as_algorithm(settings).items()
+        )
 
     @cached_property
     def has_paired_partitions(self) -> bool:
@@ -247,9 +250,12 @@ class Study:
 
     def describe(self, within: tuple[Any, ...], for_display: bool = False) -> str:
         """Return a description of a block, such as "alpha = 0.1", or "" if the study has only one block."""
+        settings = dict(zip(self.within, within, strict=True))
+        if for_display:
+            settings = name_baseline_as_algorithm(settings)
         return ", ".join(
             f"{name} = {self.display(value) if for_display or isinstance(value, float) else value}"
-            for name, value in zip(self.within, within, strict=True)
+            for name, value in settings.items()
         )
 
     def group_baselines(self, group: RunGroup) -> dict[str, float]:
@@ -457,8 +463,7 @@ def study(
         reference_runs = ()  # all runs are baselines, so compare them with each other
     members = [*runs, *failed, *found.missing]
     best, color, panel = (name.replace("-", "_") for name in (best, color, panel))
-    settings = label_settings(members, requests, {best, panel, *([color] if color == "algorithm" else [])})
-    compared, within = assign_roles(varying_settings(settings), best, "auto" if color == METHOD else color, panel)
+    settings, compared, within = arrange_runs(members, requests, best, "auto" if color == METHOD else color, panel)
     names = display_names(members, settings)
     others = [entry for run, entry in zip(members, settings, strict=True) if run.recipe.averages_models]
     shared = shared_panels(others, compared, within, panel) if len(others) < len(members) else {}
@@ -466,9 +471,12 @@ def study(
     if bundle := find_bundle(settings, compared, [name for name in within if name != panel and name not in shared]):
         compared = METHOD
         within = tuple(name for name in within if name not in bundle)
+        implied, algorithms = {}, {entry["algorithm"] for entry in others}
+        if "topology" in bundle and len(algorithms) == 1 and len(others) < len(members):
+            implied["algorithm"] = algorithms.pop()  # beside a baseline, a topology alone names no method
         for entry in settings:
             method = {name: entry[name] for name in bundle}
-            entry[METHOD] = method_label(method, names)
+            entry[METHOD] = method_label(name_baseline_as_algorithm(implied | method), names)
             methods[entry[METHOD]] = method
     runs_by_key: dict[GroupKey, dict[Any, dict[Hashable, Measured]]] = {}
     failures: dict[GroupKey, Counter[Any]] = {}  # by the value of `best`

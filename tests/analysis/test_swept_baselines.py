@@ -6,6 +6,7 @@ import pytest
 
 import p2pfl
 from p2pfl import plots
+from p2pfl.analysis.plots.groups import legend_label
 from p2pfl.cli.experiments import analyze
 from p2pfl.page.runs.sweep_view import SweepView
 from tests.support.messages import mentions
@@ -40,6 +41,45 @@ def test_swept_fedavg_is_ranked_in_every_panel(tmp_path, grids, options, panels)
     for panel in overview.plot().figure.axes[:panels]:
         ends = [line.get_ydata()[-1] for line in panel.lines if len(line.get_ydata())]
         assert pytest.approx(100 * expected.mean(), rel=1e-5) in ends
+
+
+@pytest.fixture(scope="module")
+def three_way_sweep(tmp_path_factory):
+    out = tmp_path_factory.mktemp("sweep")
+    grid = {"algorithm": ["gossip", "fedavg"], "compressor": ["none", "top-k:fraction=.5"], **TOPOLOGIES}
+    p2pfl.sweep(BASE | {"rounds": 1}, grid, out=out, workers=1)
+    return out
+
+
+@pytest.mark.fast
+def test_default_compares_algorithms_beside_a_third_setting(three_way_sweep):
+    study = plots.compare(three_way_sweep).study
+    panels = [[group.label for group in panel] for panel in study.cells.values()]
+    assert study.within == ("compressor",)
+    assert panels == [["fedavg", "gossip, ring", "gossip, star"]] * 2
+    assert not any(study.block_baselines(within) for within in study.cells)
+
+
+@pytest.mark.fast
+def test_sentences_never_call_a_baseline_a_topology(three_way_sweep):
+    overview = plots.compare(three_way_sweep, color="compressor")
+    text = " ".join([*overview.answer, *map(overview.study.row_name, overview.study.groups)]).replace(" = ", "=")
+    assert "algorithm=fedavg" in text
+    assert "topology=fedavg" not in text
+
+
+@pytest.mark.fast
+def test_topologies_beside_a_baseline_are_labeled_with_their_algorithm(three_way_sweep):
+    study = plots.compare(three_way_sweep, color="topology").study
+    assert {legend_label(study, group) for group in study.groups} == {"fedavg", "gossip on ring", "gossip on star"}
+
+
+@pytest.mark.fast
+def test_methods_beside_a_baseline_begin_with_their_algorithm(tmp_path):
+    grids = [{"topology": "ring"}, {"topology": "star", "lr": 0.5}, {"algorithm": "fedavg", "lr": 0.25}]
+    p2pfl.sweep(BASE | {"rounds": 1, "lr": 0.1}, grids, out=tmp_path, workers=1)
+    labels = {group.label for group in plots.compare(tmp_path).study.groups}
+    assert labels == {"gossip, ring, lr=0.1", "gossip, star, lr=0.5", "fedavg, lr=0.25"}
 
 
 def test_values_that_give_equal_recipes_have_their_own_rows(tmp_path):

@@ -12,6 +12,7 @@ from p2pfl.analysis.plots import curves, custom_metrics, final_results, style, s
 from p2pfl.analysis.plots.style import CaptionedFigure
 from p2pfl.analysis.study import RunGroup, Study
 from p2pfl.errors import DataError
+from p2pfl.recipe.recipe import BASELINE_ALGORITHMS
 
 if TYPE_CHECKING:
     import pandas as pd
@@ -26,6 +27,8 @@ def group_line_styles(study: Study) -> dict[str, dict[str, Any]]:
 
 def value_label(study: Study, setting: str, value: object) -> str:
     """Return the label for a setting's value, prefixing a number or boolean with the setting's name ("lr = 0.1")."""
+    if setting == "topology" and study.implied_algorithm and value not in BASELINE_ALGORITHMS:
+        return f"{study.display(study.implied_algorithm)} on {study.display(value)}"
     is_number = _label_sort_key(str(value))[0] == 0
     text = study.display(float(str(value)) if is_number else value)
     return f"{setting.replace('_', ' ')} = {text}" if is_number or text in ("True", "False", "none") else text

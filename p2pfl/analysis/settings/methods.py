@@ -50,4 +50,4 @@ def method_label(method: Mapping[str, Any], names: Mapping[str, str]) -> str:
             continue
         name = names.get(value, value)
         parts.append(name if setting in _NAMED_BY_VALUE else f"{setting}={name}")
-    return ", ".join(dict.fromkeys(parts)) or "default"  # a baseline names both its algorithm and its topology
+    return ", ".join(dict.fromkeys(parts)) or "default"

@@ -5,6 +5,7 @@ from itertools import product
 from typing import Any
 
 from p2pfl.analysis.settings.methods import find_bundle
+from p2pfl.recipe.recipe import BASELINE_ALGORITHMS
 
 _NAMED_BY_BASELINE = ("algorithm", "topology")  # a baseline replaces both, so it competes with the values of either
 
@@ -27,6 +28,14 @@ def label_baselines(
         entry["topology"] = entry["algorithm"]
         if len(algorithms) == 1 and "algorithm" not in roles and "topology" not in roles:
             entry["algorithm"] = next(iter(algorithms))  # only topologies are compared
+
+
+def name_baseline_as_algorithm(settings: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the settings as a sentence names them, in which a baseline is an algorithm and has no topology."""
+    if settings.get("topology") not in BASELINE_ALGORITHMS:
+        return dict(settings)
+    others = {name: value for name, value in settings.items() if name not in _NAMED_BY_BASELINE}
+    return {"algorithm": settings["topology"], **others}
 
 
 def shared_panels(

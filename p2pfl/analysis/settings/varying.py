@@ -80,6 +80,23 @@ def label_settings(
     return settings
 
 
+def arrange_runs(
+    runs: Sequence[Measured], requests: Mapping[int, Mapping[str, Any]], best: str, color: str, panel: str
+) -> tuple[list[dict[str, Any]], str, tuple[str, ...]]:
+    """Return the result of `label_settings`, followed by those of `assign_roles`.
+
+    Baselines can stand in for topologies only while the topologies are the lines of a figure. If the default would give
+    each topology a panel, the algorithms are compared instead, so that no baseline has a panel of its own.
+    """
+    roles = {best, panel, "algorithm"} if color == "algorithm" else {best, panel}
+    settings = label_settings(runs, requests, roles)
+    compared, within = assign_roles(varying_settings(settings), best, color, panel)
+    if color == "auto" and "topology" in within and not all(run.recipe.averages_models for run in runs):
+        settings = label_settings(runs, requests, roles | {"algorithm"})
+        compared, within = assign_roles(varying_settings(settings), best, color, panel)
+    return settings, compared, within
+
+
 def _separate_requests(
     settings: Sequence[dict[str, Any]], seeds: Sequence[Hashable], requests: Sequence[Mapping[str, Any]]
 ) -> None:
