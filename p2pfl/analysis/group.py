@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Any, TypeAlias
 import numpy as np
 
 from p2pfl.analysis import measures
+from p2pfl.analysis.loading.fallbacks import find_fallbacks
 from p2pfl.analysis.loading.interface import Measured, repetition_of, schedule_of, seeds_of
 from p2pfl.analysis.repetitions import aggregate_over_runs, mean_by_seed, observations
 from p2pfl.graphs.prediction import Prediction
@@ -162,7 +163,7 @@ class RunGroup:
         predictions: dict[Hashable, Prediction] = {}
         for run in self.runs.values():
             schedule = schedule_of(run)
-            if schedule is not None:
+            if schedule is not None and not find_fallbacks(run):
                 edges = schedule.at(0).edges if schedule.static else None
                 predictions.setdefault((schedule.period, edges), Prediction(schedule))
         return list(predictions.values())

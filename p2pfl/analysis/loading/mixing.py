@@ -4,6 +4,7 @@ from typing import TYPE_CHECKING
 
 import numpy as np
 
+from p2pfl.analysis.loading.fallbacks import find_fallbacks
 from p2pfl.analysis.loading.interface import Measured, is_simulated, member_lists, members, sample_counts, schedule_of
 from p2pfl.errors import UsageError
 from p2pfl.graphs.mixing import mixing_csr
@@ -42,10 +43,13 @@ def mixing_schedule(run: Measured) -> Schedule | None:
     """Return the topology of a run with the mixing weights that its peers applied, or None if these are unknown.
 
     They are unknown if they depend on a sample count that was not recorded, or if a live run ended without some of its
-    members, because the others then built a new graph. Adaptive weights change from round to round.
+    members, because the others then built a new graph. Adaptive weights change from round to round, and a fallback
+    topology has its own.
     """
     schedule, recipe = schedule_of(run), run.recipe
     if schedule is None or run.summary.get("site_weights", {}).get("rule") == "adaptive":
+        return None
+    if find_fallbacks(run):
         return None
     if not has_constant_members(run) and len(member_lists(run)[-1]) != schedule.nodes:
         return None

@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING
 import msgspec
 
 from p2pfl.analysis.diagnosis import diagnose
+from p2pfl.analysis.loading.fallbacks import find_fallbacks
 from p2pfl.analysis.loading.interface import Measured
 from p2pfl.analysis.loading.run import load_run
 from p2pfl.errors import P2pflError
@@ -35,6 +36,8 @@ def run_warnings(run: Measured, curve: "pd.DataFrame | None" = None) -> list[str
         warnings.append("Too few rounds")
     elif cause is not None and cause not in _REPORTED_OTHERWISE:
         warnings.append(f"Limited by {cause}")
+    if graphs := sorted({graph.partition(":")[0] for graph in find_fallbacks(run).values()}):
+        warnings.append(f"Topology replaced by {format_names(graphs, conjunction='and')} during the run")
     for member in run.outcome.participants:
         if member.shortfall:
             warnings.append(f"Peer {describe_shortfall(member.name, msgspec.structs.asdict(member))}")

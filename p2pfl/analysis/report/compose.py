@@ -6,6 +6,7 @@ from typing import TYPE_CHECKING, Any
 from p2pfl.analysis import measures, overview, tables
 from p2pfl.analysis.diagnosis.headline import shareable_lines
 from p2pfl.analysis.group import describe_sample_sizes
+from p2pfl.analysis.loading.fallbacks import describe_fallbacks
 from p2pfl.analysis.loading.interface import is_on_lan, is_simulated, peers_of, shared_machines_note
 from p2pfl.analysis.missing_records import describe_missing_records
 from p2pfl.analysis.plots.style import CaptionedFigure
@@ -94,7 +95,8 @@ def of_run(
     ]
     lead = f"{pluralize(facts['rounds'], 'round')} of {run.recipe.algorithm}, {_describe_task(run)}."
     sections = [part for part in parts if _has_content(part)]
-    return render_page(overview.title(run), lead, sections, _FOOTER, interactive, [*shareable_lines(run), *missing])
+    answer = [*shareable_lines(run), *filter(None, [describe_fallbacks(run)]), *missing]
+    return render_page(overview.title(run), lead, sections, _FOOTER, interactive, answer)
 
 
 def of_run_without_rounds(run: "Measured") -> str:

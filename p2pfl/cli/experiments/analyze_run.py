@@ -23,6 +23,7 @@ def analyze_run(output: AnalysisOutput, run: "Run", csv: bool, latex: bool) -> d
     """Print the diagnosis and the main metrics of a run, write its files, and return the JSON output."""
     from p2pfl.analysis import measures, missing_records, overview, tables
     from p2pfl.analysis.diagnosis import diagnose
+    from p2pfl.analysis.loading.fallbacks import describe_fallbacks
     from p2pfl.analysis.report.compose import GLOSSARY, of_run_without_rounds
 
     has_diverged_at_once = run.outcome.end == "diverged" and not run.outcome.rounds
@@ -46,7 +47,7 @@ def analyze_run(output: AnalysisOutput, run: "Run", csv: bool, latex: bool) -> d
             table[missing_records.CSV_COLUMN] = missing_records.list_missing_records([run])
         output.written.append(tables.write(output.folder / "curves.csv", dataframe_to_csv(table)))
     if latex:
-        caption = f"{overview.title(run)}. {note}".rstrip()
+        caption = " ".join(filter(None, (f"{overview.title(run)}.", describe_fallbacks(run), note)))
         text = tables.to_latex(for_display(overview.format_summary(summary)), caption, "tab:run")
         output.written.append(tables.write(output.folder / "summary.tex", text))
     return {**answer, **summary, **output.files(), "definitions": dict(GLOSSARY)}
@@ -83,10 +84,13 @@ def print_diagnosis(console: Console, diagnosis: "Diagnosis") -> None:
 def print_run_summary(console: Console, run: "Run", summary: dict[str, Any]) -> None:
     from p2pfl.analysis import overview
     from p2pfl.analysis.key_rows import select_key_rows
+    from p2pfl.analysis.loading.fallbacks import describe_fallbacks
 
     console.print()
     printing.print_line(console, printable(overview.title(run)), style="bold")
     if rows := select_key_rows(run.outcome, summary):
         printing.print_line(console, format_columns(("", printable(name), printable(text)) for name, text in rows))
+    if fallbacks := describe_fallbacks(run):
+        printing.print_prose(console, fallbacks)
     if summary["shared_machines"] and (summary["to_target"] or {}).get("wall_s"):
         printing.print_prose(console, summary["shared_machines"])
