@@ -15,6 +15,11 @@ _MIN_SKEW = 0.1  # of labels or sizes
 _MIN_TRAFFIC_RATIO = 1.5  # of the busiest peer to the mean
 _MAX_SCORES = 6
 _MAX_SITES = 12
+_SCORE_LABELS = {
+    "loss": "test loss",
+    "own_loss": QUANTITIES["own_test_loss"].name,
+    **{key: QUANTITIES[key].name for key in ("own_accuracy", "own_validation_accuracy", "own_validation_loss")},
+}
 _COST_UNITS = {"rounds": "rounds", "steps": "steps per peer", "wall_s": "s", "simulated_s": "simulated s"}
 
 
@@ -37,7 +42,7 @@ def _further_scores(outcome: Outcome) -> _Rows:
     for name in [name for name in outcome.scores if name not in shown][:_MAX_SCORES]:
         alone = outcome.baselines.get("alone", {}).get(name)
         comparison = "" if alone is None else f" (alone {format_score(name, alone.mean)})"
-        yield "test loss" if name == "loss" else name, format_score(name, outcome.mean(name)) + comparison
+        yield _SCORE_LABELS.get(name, name), format_score(name, outcome.mean(name)) + comparison
 
 
 def _cost_of_target(facts: dict[str, Any]) -> _Rows:

@@ -96,7 +96,8 @@ def title(run: Measured) -> str:
     attack = f", attack {recipe.attack}" if recipe.attack else ""
     measured = _count_measured_peers(run)
     coverage = f" (metrics from {measured} of the peers)" if measured < peers_of(run) else ""
-    network = f"{pluralize(peers_of(run), 'peer')} on {topology_label(run)}"
+    network = pluralize(peers_of(run), "peer")
+    network += f" on {topology_label(run)}" if recipe.averages_models else f", algorithm {recipe.algorithm}"
     return f"{network}{averaging}{attack}{alpha}, seed {recipe.seed}{coverage}"
 
 

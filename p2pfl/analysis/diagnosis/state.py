@@ -79,8 +79,11 @@ def learning_curves(run: Measured, table: "pd.DataFrame") -> LearningCurves:
             values = regulars.mean(axis=1).reindex(table.index)
             if len(regulars.columns) < run.metrics["peer"].nunique() <= _MAX_NAMED_PEERS:
                 peers = list(regulars.columns)
-        if peers:
-            name += f" of {format_names(peers, 2, conjunction='and')}"
+        if len(peers) > 2:
+            name += f" of {len(peers)} of the peers"
+        elif peers:
+            labels = [f"peer {peer}" if str(peer).isdigit() else peer for peer in peers]
+            name += f" of {format_names(labels, conjunction='and')}"
         found = finite_curve(name, table["rounds"], values, is_accuracy=column.endswith("accuracy"))
         return None if found is None else replace(found, name=name + _stage_suffix(run.outcome, column, found))
 
