@@ -26,9 +26,9 @@ def full_float32_precision() -> Iterator[None]:
     # The settings apply to the whole process, so no other peer may train in the meantime.
     with DEFAULT_RNG_LOCK, suppress_warnings(".*TF32"), ExitStack() as on_exit:
         # These are restored last, because the older flags overwrite them.
-        if hasattr(backends, "_get_fp32_precision_state"):  # only this keeps cuDNN's default, which a parent overrides
+        try:  # only this keeps cuDNN's default, which a parent overrides
             on_exit.callback(backends._set_fp32_precision_state, backends._get_fp32_precision_state())
-        else:
+        except AttributeError:
             for operation in operations:
                 on_exit.callback(_restore, operation, operation.fp32_precision)
         with suppress(RuntimeError):

@@ -33,6 +33,7 @@ EFFECTS = {
     "_iterator _shutdown_workers": "after an error, loader workers live as long as its traceback",
     "_orig_mod": "the tensor names of a compiled model keep their prefix",
     "_Options _devices _timeout": "ranks on several machines need a routable host name or GLOO_SOCKET_IFNAME",
+    "_get_fp32_precision_state _set_fp32_precision_state": "cuDNN's default precision becomes an explicit setting",
     "_dynamo _disable_dynamo": "a slower start",
     # NumPy
     "_bit_generator": "private training refuses a model or dataset that has its own RandomState",
