@@ -27,6 +27,7 @@ from tests.support.platforms import needs_loader_workers
 ROWS, CLIP, LR = 11, 0.01, 1000.0  # every gradient is clipped, and the update is far above the rounding error
 WORDS = 20
 GLOBAL_GENERATOR = np.random.default_rng(0)
+IMAGE_MODELS = ("cnn", "resnet20", "scattering", "test_resnet")
 FAST = ("mlp", "custom")
 MODELS = [
     pytest.param(name, marks=() if name in FAST else pytest.mark.exhaustive)
@@ -46,7 +47,7 @@ class Custom(nn.Module):
 def make(name):
     """Return a model with all of its random options, and rows for it."""
     source, kind = torch.Generator().manual_seed(0), name.removeprefix("graph of ")
-    shape = (1, 16, 16) if kind in ("cnn", "scattering", "test_resnet") else (6,)
+    shape = (1, 16, 16) if kind in IMAGE_MODELS else (6,)
     inputs, targets = torch.randn(ROWS, *shape, generator=source), torch.arange(ROWS) % 2
     if kind == "custom":
         return Custom(), inputs, targets
@@ -54,7 +55,8 @@ def make(name):
         inputs = torch.randint(2, WORDS, (ROWS, 6), generator=source).float()
     if kind == "test_resnet":
         pytest.importorskip("timm")
-    values = {"dropout": 0.5, "hidden": 16, "words": 2 if kind == "tabm" else WORDS, "size": 32}
+    values = {"augment": "crop-flip", "dropout": 0.5, "hidden": 16, "words": 2 if kind == "tabm" else WORDS, "size": 32}
+    values |= {"norm": "group"} if kind == "resnet20" else {}
     options = ",".join(f"{key}={values[key]}" for key in _BUILDERS.get(kind, (0, ["size"]))[1] if key in values)
     model = build_model(f"{kind}:{options}".rstrip(":"), shape, WORDS if kind == "log-bilinear" else 2, downloads=False)
     for parameter in model.parameters():  # a last layer of zeros would hide the others
@@ -110,11 +112,11 @@ def test_no_draw_follows_from_public_values(name):
     model, inputs, targets = make(name)
     learner, steps = learner_for(model, (inputs, targets)), []
     clipped_sum(learner)
-    for _ in range(12 if name == "test_resnet" else 4):  # a crop is one of only four
+    for _ in range(24 if name in IMAGE_MODELS else 4):  # a flip has only two outcomes
         with Draws() as draws:
             clipped_sum(learner)
         steps.append(draws.values)
-    assert bool(steps[0]) == (name not in _BUILDERS or "dropout" in _BUILDERS[name][1])
+    assert bool(steps[0]) == (name not in _BUILDERS or not {"augment", "dropout"}.isdisjoint(_BUILDERS[name][1]))
     for first, *others in zip(*steps, strict=True):
         assert not all(torch.equal(first, other) for other in others)
 
