@@ -147,9 +147,10 @@ def test_directed_topology_and_negative_weights_are_rejected() -> None:
 def test_live_peers_match_event_engine_exactly_and_matrix_engine_closely(settings: dict[str, Any]) -> None:
     expected = run_live(unbalanced_problem(rounds=6, **settings))
     for network_model in ({}, {"latency": "exponential:mean=0.05", "step_s": "uniform:low=0.001,high=0.05"}):
-        result, _ = run(unbalanced_problem(rounds=6, **settings, **network_model))
+        result, _ = run(case := unbalanced_problem(rounds=6, **settings, **network_model))
         assert not result.failures
-        assert torch.equal(result.vectors, expected)
+        # A server sums in one order, and each live peer in its own.
+        torch.testing.assert_close(result.vectors, expected, rtol=0, atol=5e-7 if case.recipe.has_server else 0)
     exact = unbalanced_problem(lambda: module().double(), rounds=6, dtype="float64", workers=1, **settings)
     matrix_vectors = MatrixEngine().run(exact, MatrixRecorder(), InitialState(0)).vectors
     assert torch.allclose(matrix_vectors, run(exact)[0].vectors, rtol=0, atol=1e-10)
