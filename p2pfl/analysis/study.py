@@ -27,7 +27,12 @@ from p2pfl.analysis.ranking import explain_no_ranking, group_score, ranking_of
 from p2pfl.analysis.repetitions import observations
 from p2pfl.analysis.settings.methods import METHOD, find_bundle, method_label
 from p2pfl.analysis.settings.numeric_settings import parse_numeric_setting
-from p2pfl.analysis.settings.swept_baselines import blocks_of, name_baseline_as_algorithm, shared_panels
+from p2pfl.analysis.settings.swept_baselines import (
+    blocks_of,
+    implied_settings,
+    name_baseline_as_algorithm,
+    shared_panels,
+)
 from p2pfl.analysis.settings.varying import arrange_runs, display_names, requested_settings
 from p2pfl.analysis.statistics import Paired, RankCorrelation, holm, paired, spearman
 from p2pfl.errors import DataError
@@ -471,9 +476,7 @@ def study(
     if bundle := find_bundle(settings, compared, [name for name in within if name != panel and name not in shared]):
         compared = METHOD
         within = tuple(name for name in within if name not in bundle)
-        implied, algorithms = {}, {entry["algorithm"] for entry in others}
-        if "topology" in bundle and len(algorithms) == 1 and len(others) < len(members):
-            implied["algorithm"] = algorithms.pop()  # beside a baseline, a topology alone names no method
+        implied = implied_settings(bundle, others, has_baselines=len(others) < len(members))
         for entry in settings:
             method = {name: entry[name] for name in bundle}
             entry[METHOD] = method_label(name_baseline_as_algorithm(implied | method), names)

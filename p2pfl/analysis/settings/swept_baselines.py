@@ -38,6 +38,20 @@ def name_baseline_as_algorithm(settings: Mapping[str, Any]) -> dict[str, Any]:
     return {"algorithm": settings["topology"], **others}
 
 
+def implied_settings(
+    bundle: Sequence[str], others: Sequence[Mapping[str, Any]], *, has_baselines: bool
+) -> dict[str, Any]:
+    """Return the algorithm that all topologies share, because beside a baseline a topology alone names no method.
+
+    Args:
+        bundle: The settings that name a method.
+        others: The settings of each run that is not a baseline.
+    """
+    algorithms = {entry["algorithm"] for entry in others}
+    is_implied = has_baselines and "topology" in bundle and len(algorithms) == 1
+    return {"algorithm": algorithms.pop()} if is_implied else {}
+
+
 def shared_panels(
     others: Sequence[Mapping[str, Any]], compared: str, within: Sequence[str], panel: str
 ) -> dict[str, list[Any]]:
