@@ -8,9 +8,20 @@ from typing import Any
 import numpy as np
 
 from p2pfl.analysis.group import RunGroup, eligible_groups
+from p2pfl.analysis.loading.interface import Measured
 from p2pfl.analysis.ranking import explain_no_ranking
 from p2pfl.analysis.settings.numeric_settings import parse_numeric_setting
-from p2pfl.telemetry.run_folder.quantities import Quantity, quantity_of
+from p2pfl.telemetry.run_folder.quantities import Quantity, is_quadratic, quantity_of
+
+_TEST_SCORES = (
+    "accuracy",
+    "accuracy_worst",
+    "mean_model_accuracy",
+    "test_loss",
+    "mae",
+    "own_accuracy",
+    "own_test_loss",
+)
 
 
 @dataclass(frozen=True)
@@ -44,6 +55,11 @@ class BestValueSelection:
         if not self.at_edge:
             return (summary,)
         return summary, f"The best {self.setting} may lie outside the range of values tried: {'; '.join(self.at_edge)}"
+
+
+def selects_on_test_data(metric: str, runs: Collection[Measured]) -> bool:
+    """Return whether a selection by this metric makes the test results optimistic. A quadratic has no test data."""
+    return metric in _TEST_SCORES and not all(is_quadratic(run.recipe.data) for run in runs)
 
 
 def selection_metric(rivals: Collection[Sequence[RunGroup]], ranking: str) -> str:

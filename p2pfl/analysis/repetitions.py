@@ -6,7 +6,8 @@ from typing import TYPE_CHECKING
 
 import numpy as np
 
-from p2pfl.analysis.loading.interface import Measured, repetition_of
+from p2pfl.analysis.loading.interface import Measured, is_simulated, repetition_of
+from p2pfl.errors import DataError
 
 if TYPE_CHECKING:
     import pandas as pd
@@ -15,6 +16,29 @@ REPETITIONS_NOTE = (
     "Repetitions of a seed are averaged first, so they count as one seed in means and tests. In a row with only one "
     "seed, ± is the standard deviation over its repetitions"
 )
+
+
+def add_repetition(runs_by_seeds: dict[Hashable, Measured], run: Measured) -> None:
+    """Add a run to a group, or raise `DataError` if it is a duplicate. Live runs with one seed are repetitions."""
+    seeds = repetition_of(run)
+    if seeds not in runs_by_seeds:
+        runs_by_seeds[seeds] = run
+        return
+    run_id = run.summary.get("run_id")
+    for other in runs_by_seeds.values():
+        if repetition_of(other) != seeds:
+            continue
+        names = f"{run_name(other)} and {run_name(run)}"
+        if is_simulated(run) or is_simulated(other):
+            raise DataError(f"{names} are two runs with the same settings and the same seed. Analyze only one of them.")
+        if run_id and run_id == other.summary.get("run_id"):
+            raise DataError(f"{names} are copies of the same run. Analyze only one of them.")
+    runs_by_seeds[seeds, len(runs_by_seeds)] = run
+
+
+def run_name(run: Measured) -> str:
+    """Return the name of a run in a message."""
+    return str(getattr(run, "folder", "an in-memory run"))
 
 
 def mean_by_seed(runs: Iterable[Measured], values: Iterable[float]) -> dict[Hashable, float]:

@@ -15,16 +15,17 @@ from p2pfl.analysis.best_values import (
     describe_boundary_value,
     select_best_group,
     selection_metric,
+    selects_on_test_data,
 )
 from p2pfl.analysis.group import GroupKey, eligible_groups, nan_mean
 from p2pfl.analysis.group import RunGroup as RunGroup
 from p2pfl.analysis.loading.find import RunSearchResult
 from p2pfl.analysis.loading.find import find_runs as find_runs
-from p2pfl.analysis.loading.interface import Measured, is_simulated, repetition_of
+from p2pfl.analysis.loading.interface import Measured, repetition_of
 from p2pfl.analysis.missing_records import CSV_COLUMN, describe_missing_records, list_missing_records
 from p2pfl.analysis.partitions import have_same_partitions
 from p2pfl.analysis.ranking import explain_no_ranking, group_score, ranking_of
-from p2pfl.analysis.repetitions import observations
+from p2pfl.analysis.repetitions import add_repetition, observations, run_name
 from p2pfl.analysis.settings.methods import METHOD, find_bundle, method_label
 from p2pfl.analysis.settings.numeric_settings import parse_numeric_setting
 from p2pfl.analysis.settings.swept_baselines import (
@@ -38,18 +39,9 @@ from p2pfl.analysis.statistics import Paired, RankCorrelation, holm, paired, spe
 from p2pfl.errors import DataError
 from p2pfl.old_names import renamed_getattr
 from p2pfl.printable import format_names, pluralize, printable
-from p2pfl.telemetry.run_folder.quantities import LOCAL_LOSS, QUANTITIES, Quantity, is_quadratic
+from p2pfl.telemetry.run_folder.quantities import LOCAL_LOSS, QUANTITIES, Quantity
 from p2pfl.telemetry.run_folder.roster import Roster
 
-_TEST_SCORES = (
-    "accuracy",
-    "accuracy_worst",
-    "mean_model_accuracy",
-    "test_loss",
-    "mae",
-    "own_accuracy",
-    "own_test_loss",
-)
 _TIE_NOTE = "a difference at the level of rounding is a tie, and is not tested"
 _MIN_RANKED_TOPOLOGIES = 3  # topologies needed for a meaningful rank correlation
 
@@ -183,7 +175,7 @@ class Study:
             size = pluralize(sum(group.failed for group in failed), "run")
             lines = [printable(f"Failed ({size}): {format_names(names)}.")]
         if self._cut_short:
-            folders = format_names([_run_name(run) for run in self._cut_short])
+            folders = format_names([run_name(run) for run in self._cut_short])
             size = pluralize(len(self._cut_short), "run")
             text = printable(f"Failed or ended early, and counted with the last measured value ({size}): {folders}.")
             lines = [*lines[:1], " ".join([*lines[1:], text])]
@@ -494,7 +486,7 @@ def study(
         for block in blocks_of(entry, within, {} if run.recipe.averages_models else shared):
             key = block, str(entry[compared])
             if position < len(runs):
-                _add_run(runs_by_key.setdefault(key, {}).setdefault(value, {}), run)
+                add_repetition(runs_by_key.setdefault(key, {}).setdefault(value, {}), run)
             else:
                 counts = failures if position < len(runs) + len(failed) else missing
                 counts.setdefault(key, Counter())[value] += 1
@@ -522,8 +514,7 @@ def study(
             describe_boundary_value(best, entry, [*runs_by_key[entry.key], *failures.get(entry.key, ())])
             for entry in groups
         ]
-        is_optimistic = by in _TEST_SCORES and not all(is_quadratic(run.recipe.data) for run in runs)
-        selection = BestValueSelection(best, by, tuple(filter(None, boundary_notes)), is_optimistic)
+        selection = BestValueSelection(best, by, tuple(filter(None, boundary_notes)), selects_on_test_data(by, runs))
     ranking, quantity = ranking_of(groups, metric, on_own_data)
     ranks = {id(group): 0.0 if ranking == LOCAL_LOSS else -group_score(group, ranking, quantity) for group in groups}
     numbers = parse_numeric_setting(compared, [group.label for group in groups])
@@ -549,30 +540,8 @@ def study(
     )
 
 
-def _add_run(runs_by_seeds: dict[Hashable, Measured], run: Measured) -> None:
-    """Add a run to a group, or raise `DataError` if it is a duplicate. Live runs with one seed are repetitions."""
-    seeds = repetition_of(run)
-    if seeds not in runs_by_seeds:
-        runs_by_seeds[seeds] = run
-        return
-    run_id = run.summary.get("run_id")
-    for other in runs_by_seeds.values():
-        if repetition_of(other) != seeds:
-            continue
-        names = f"{_run_name(other)} and {_run_name(run)}"
-        if is_simulated(run) or is_simulated(other):
-            raise DataError(f"{names} are two runs with the same settings and the same seed. Analyze only one of them.")
-        if run_id and run_id == other.summary.get("run_id"):
-            raise DataError(f"{names} are copies of the same run. Analyze only one of them.")
-    runs_by_seeds[seeds, len(runs_by_seeds)] = run
-
-
 def _block_sort_key(values: tuple[Any, ...]) -> tuple[tuple[int, float, str], ...]:
     return tuple((0, float(v), "") if isinstance(v, int | float) else (1, 0.0, str(v)) for v in values)
-
-
-def _run_name(run: Measured) -> str:
-    return str(getattr(run, "folder", "an in-memory run"))
 
 
 if not TYPE_CHECKING:
