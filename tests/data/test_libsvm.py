@@ -12,8 +12,13 @@ import pytest
 import p2pfl
 from p2pfl.data.clients.files import find_clients
 from p2pfl.data.libsvm.files import find_libsvm_file
-from p2pfl.data.libsvm.loading import with_common_features
+from p2pfl.data.schema.compare import compare_datasets
+from p2pfl.data.schema.convert import convert_to_schema
+from p2pfl.data.schema.feature_ranges import with_common_features
+from p2pfl.data.schema.merge import merge_schemas
+from p2pfl.data.schema.own_schema import build_peer_schema
 from p2pfl.data.schema.public_schema import with_public_schema
+from p2pfl.data.schema.schema import decode_agreed_schema, encode_schema
 from p2pfl.data.sources.load import load_data
 from p2pfl.errors import DataError, ModelError, RecipeError
 from p2pfl.learning.models.named import default_model_for
@@ -200,6 +205,41 @@ def test_clients_get_the_features_of_all_their_files():
     np.testing.assert_allclose(run.model(0)[1].weight.detach()[0], start - 8 * gradient, atol=1e-5)
 
 
+@pytest.mark.system
+@pytest.mark.parametrize(
+    ("other", "signs"),
+    [
+        pytest.param("+1 1:1\n-1 2:1\n", {1: 1, 2: -1, 3: 1}, id="fewer features"),
+        pytest.param("-1 0:1\n+1 1:1\n-1 2:1\n", {0: -1, 1: 1, 2: -1, 3: 1}, id="as many, but from 0"),
+    ],
+)
+def test_live_peers_learn_the_features_of_all_their_files(other, signs):
+    write("a", "+1 1:1\n-1 2:1\n+1 3:1\n" * 10)
+    write("b", other * 10)
+    network = p2pfl.LocalNetwork(rounds=3, lr=4.0)
+    for name in "ab":
+        network.add(name, "logistic:binary=true,bias=false", f"{name}:test={name}")
+    for result in network.run().values():
+        assert result.model[1].weight[0].sign().tolist() == list(signs.values())
+
+
+def test_peer_that_joins_later_gets_the_features_of_the_network():
+    write("late", "+1 0:5 1:1\n-1 2:1\n")
+    reports = (("a", encode_schema(build_peer_schema(load_data("a9a:test=a9a")))),)
+    converted = convert_to_schema(load_data("late:test=late"), decode_agreed_schema(merge_schemas(reports).common))
+    assert converted.data.train.inputs.tolist() == [[1, 0, 0, 0], [0, 1, 0, 0]]
+    assert any(mentions(note, "1 to 4", "ignored") for note in converted.notes)
+
+
+def test_peer_with_arrays_keeps_the_schema_that_earlier_releases_compute():
+    np.savez("arrays.npz", x=np.eye(4)[[0, 1] * 10], y=[0, 1] * 10)
+    write("own", "0 1:1\n1 4:1\n" * 10)
+    reports = tuple((name, encode_schema(build_peer_schema(load_data(name)))) for name in ("own", "arrays.npz"))
+    agreement = merge_schemas(reports)
+    assert json.loads(agreement.common).keys() == {"kind", "task", "labels", "shape"}
+    assert not agreement.is_merged
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize("test", ["+1 1:1\n-1 2:1\n", "+1 0:5 1:1\n-1 2:1 9:5\n"])
 def test_saved_model_is_evaluated_on_its_own_features(test, monkeypatch, capsys):
@@ -235,6 +275,9 @@ def test_files_that_count_from_0_and_from_1_are_reported(other, is_shifted):
     datasets = with_common_features([load_data(name, whole=True) for name in ("a9a", "other")])
     for data in (load_data("a9a:test=other"), load_data("other:test=a9a"), datasets[1]):
         assert any(mentions(note, "0 to 3", "1 to 4") for note in data.notes) == is_shifted
+    write("other", other + "-1 1:1\n")
+    _, warnings = compare_datasets({name: load_data(f"{name}:test={name}") for name in ("a9a", "other")})
+    assert any(mentions(warning, "0 to 3", "1 to 4") for warning in warnings) == is_shifted
 
 
 def test_describe_names_the_format(monkeypatch, capsys):

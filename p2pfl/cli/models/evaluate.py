@@ -257,8 +257,8 @@ def _load_evaluation_data(
     import torch
 
     from p2pfl.data.lazy_examples import LazyExamples
-    from p2pfl.data.libsvm.loading import with_model_features
     from p2pfl.data.schema.drift_check import drift_warnings
+    from p2pfl.data.schema.feature_ranges import feature_indices, with_features
     from p2pfl.data.sources.load import image_source, load_data
     from p2pfl.data.tables.encoding.preprocessing import decode_table_preprocessing
     from p2pfl.data.tables.parsing.decoding import is_table
@@ -296,7 +296,8 @@ def _load_evaluation_data(
         other_classes=True,
         whole=whole,
     )
-    data = with_model_features(data, metadata.preparation, metadata.input_shape)
+    data, notes = with_features(data, feature_indices(metadata.preparation, metadata.input_shape))
+    data = replace(data, notes=(*data.notes, *notes))
     if (
         not is_tabular
         and kind == "table"

@@ -14,7 +14,6 @@ from p2pfl.data.clients.forms import Client, ClientData
 from p2pfl.data.examples import Data, Examples
 from p2pfl.data.from_python import is_array_pair, to_data, to_examples
 from p2pfl.data.lazy_examples import LazyExamples
-from p2pfl.data.libsvm.loading import with_common_features
 from p2pfl.data.partition import Indices
 from p2pfl.data.scales import Scale
 from p2pfl.data.schema.agreement import merge_classes
@@ -97,7 +96,6 @@ def pool_files(names: Sequence[str], files: Sequence[Data], name: str, *, is_aut
     Raises:
         DataError: The files are incompatible. The message names the client and the difference.
     """
-    files = with_common_features(files)
     agreement = merge_schemas(_schema_reports(names, files, is_auto), classes=_all_classes(files))
     if agreement.refused:
         raise DataError("the clients' data does not match:\n" + "\n".join(agreement.differences))

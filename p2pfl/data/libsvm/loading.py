@@ -1,8 +1,5 @@
 """Loads LIBSVM (SVMlight) files, whose lines have the form `LABEL INDEX:VALUE INDEX:VALUE …`.
 
-A file omits zeros, so it shows neither how many features there are, nor whether their indices start at 0 or at 1. Files
-that are used together therefore get a common range of indices.
-
 Source: Chang and Lin, "LIBSVM: a library for support vector machines", 2011.
 """
 
@@ -15,18 +12,16 @@ from typing import Any, TextIO
 
 import numpy as np
 import numpy.typing as npt
-from torch.nn import functional
 
-from p2pfl.data.examples import JSON, Array, Data, Measured, Task, assemble, hold_back
+from p2pfl.data.examples import Array, Data, Measured, Task, assemble, hold_back
 from p2pfl.data.libsvm.files import READ_ERRORS, open_uncompressed
+from p2pfl.data.schema.feature_ranges import FIRST_INDEX, require_dense_memory, shift_notes
 from p2pfl.errors import DataError, MissingExtra, UsageError
 from p2pfl.printable import format_names, pluralize, without_period
-from p2pfl.recipe.size_limits import require_memory
 from p2pfl.runtime.input_paths import input_path
 from p2pfl.specs import parse
 
 _OPTIONS = ("test", "features")
-_FIRST_INDEX = "first_index"  # key in `Data.preparation`: the index that the first input has in a LIBSVM file
 _FEATURES = re.compile(r"(0-)?([1-9][0-9]{0,9})")
 _MULTIPLE_LABELS = re.compile(r"\s*[^\s,]+,")
 _MAX_USUAL_CLASSES = 20  # more integer labels may be quantities, such as the years in YearPredictionMSD
@@ -89,13 +84,7 @@ def load_libsvm(path: Path, options: str, task: Task | None, whole: bool) -> Dat
     if "test" in values:
         files.append(_read_samples(input_path(values["test"])))
     indices = _declared_indices(values["features"], files) if "features" in values else _used_indices(files)
-    rows = sum(len(file.labels) for file in files)
-    require_memory(
-        f"{path.name}, with {rows:,} samples of {len(indices):,} features,",
-        4 * rows * len(indices),
-        "p2pfl also stores the zeros, so use fewer samples or features.",
-        DataError,
-    )
+    require_dense_memory(path.name, sum(len(file.labels) for file in files), indices)
     train, test = files if "test" in values else map(files[0].subset, hold_back(files[0].contents(), whole=whole))
     (train_targets, test_targets), classes = _to_targets(train, test, task)
     data = assemble(
@@ -106,53 +95,10 @@ def load_libsvm(path: Path, options: str, task: Task | None, whole: bool) -> Dat
         measured.add("features")
     return replace(
         data,
-        preparation={**data.preparation, _FIRST_INDEX: indices.start},
+        preparation={**data.preparation, FIRST_INDEX: indices.start},
         measured=frozenset(measured),
         notes=() if whole else tuple(_notes(files, guessed_classes=0 if task else len(classes))),
     )
-
-
-def with_common_features(datasets: Sequence[Data]) -> list[Data]:
-    """Give each dataset the features of all, if they all come from LIBSVM files. Other data is returned unchanged."""
-    ranges = [_stored_indices(data.preparation, data.input_shape) for data in datasets]
-    if not all(ranges):
-        return list(datasets)
-    common = range(min(each.start for each in ranges), max(each.stop for each in ranges))
-    return [
-        replace(_with_indices(data, common), notes=(*data.notes, *_shift_notes(own, ranges)))
-        for data, own in zip(datasets, ranges, strict=True)
-    ]
-
-
-def with_model_features(data: Data, preparation: Mapping[str, JSON], input_shape: Sequence[int]) -> Data:
-    """Give a dataset the features of a saved model, if both come from LIBSVM files, or return it unchanged."""
-    own, wanted = _stored_indices(data.preparation, data.input_shape), _stored_indices(preparation, input_shape)
-    if not (own and wanted):
-        return data
-    if own.start < wanted.start or own.stop > wanted.stop:
-        note = f"the model has only the features {wanted[0]} to {wanted[-1]}, so the others are ignored"
-        data = replace(data, notes=(*data.notes, note))
-    return _with_indices(data, wanted)
-
-
-def _stored_indices(preparation: Mapping[str, JSON], input_shape: Sequence[int]) -> range:
-    """Return the indices that the inputs have in their LIBSVM file, or an empty range for any other data."""
-    first = preparation.get(_FIRST_INDEX)
-    if not isinstance(first, int) or first not in (0, 1) or len(input_shape) != 1:
-        return range(0)
-    return range(first, first + input_shape[0])
-
-
-def _with_indices(data: Data, indices: range) -> Data:
-    own = _stored_indices(data.preparation, data.input_shape)
-    if own == indices:
-        return data
-    padding = (own.start - indices.start, indices.stop - own.stop)  # a negative value removes features
-    train, test = (
-        part.with_tensors(functional.pad(part.inputs, padding), part.targets) for part in (data.train, data.test)
-    )
-    preparation: dict[str, JSON] = {**data.preparation, "shape": [len(indices)], _FIRST_INDEX: indices.start}
-    return replace(data, train=train, test=test, input_shape=(len(indices),), preparation=preparation)
 
 
 def _parse_options(path: Path, options: str) -> Mapping[str, str]:
@@ -227,20 +173,9 @@ def _to_targets(train: _Samples, test: _Samples, task: Task | None) -> tuple[lis
     return [np.searchsorted(labels, part.labels) for part in (train, test)], names
 
 
-def _shift_notes(own: range, others: Sequence[range]) -> Iterator[str]:
-    """Yield a note if a file seems to count the features from 0, and another file to count the same ones from 1."""
-    if own.start == 0 and range(1, own.stop + 1) in others:
-        yield (
-            f"one file has the features 0 to {own[-1]}, and another has 1 to {own.stop}. Equal indices are read as the "
-            "same feature, so check that all files count from the same number."
-        )
-
-
 def _notes(files: Sequence[_Samples], guessed_classes: int) -> Iterator[str]:
     train, path = files[0], files[0].path
-    ranges = [_used_indices([file]) for file in files]
-    for own in ranges:
-        yield from _shift_notes(own, ranges)
+    yield from shift_notes([_used_indices([file]) for file in files])
     if len(files) == 1 and (test_path := path.with_name(f"{path.name}.t")).is_file():
         yield f"a fifth of the samples is held out. To test on {test_path.name}, use --data {path}:test={test_path}."
     if guessed_classes > _MAX_USUAL_CLASSES:

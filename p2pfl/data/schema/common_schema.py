@@ -10,6 +10,7 @@ from msgspec.structs import replace
 
 from p2pfl.data.scales import Scale
 from p2pfl.data.schema.agreement import merge_classes, merge_column
+from p2pfl.data.schema.feature_ranges import common_indices
 from p2pfl.data.schema.schema import (
     AUTO_TRAITS,
     SCARCE,
@@ -19,6 +20,8 @@ from p2pfl.data.schema.schema import (
     PeerSchema,
     TensorSchema,
     TextSchema,
+    decode_features,
+    encode_features,
     encode_schema,
 )
 from p2pfl.data.tables.declarations.column import Column
@@ -60,8 +63,13 @@ def build_agreement(members: MemberSchemas, sums: bool, classes: tuple[str, ...]
         common = TextSchema(labels, replace(form, buckets=WORD_BUCKETS) if is_hashed else form)
         is_merged = any((schema.classes, schema.form) != (labels, form) for schema in members.values())
     else:
-        common = TensorSchema(first.task, labels, (decided or first).shape)
-        is_merged = any(TensorSchema(each.task, each.classes, each.shape) != common for each in members.values())
+        indices = common_indices([decode_features(each) for each in members.values()])
+        indices = decode_features(decided) if indices and decided else indices
+        common = TensorSchema(first.task, labels, (decided or first).shape, encode_features(indices))
+        is_merged = any(
+            TensorSchema(each.task, each.classes, each.shape, each.features if indices else msgspec.UNSET) != common
+            for each in members.values()
+        )
     names = [CLASS_COUNT + label for label in labels]
     senders = tuple(index for index, schema in members.items() if schema.sums_classes and labels)
     totals = next((each.kept for each in members.values() if each.kept.keys() >= {*names}), None)

@@ -14,6 +14,7 @@ from p2pfl.data.schema.differences import (
     join_reasons,
     recode_advice,
 )
+from p2pfl.data.schema.feature_ranges import with_features
 from p2pfl.data.schema.numeral_codes import numeral_codes, with_codes_as_numbers
 from p2pfl.data.schema.own_schema import declared_units
 from p2pfl.data.schema.scale_check import check_scales
@@ -23,6 +24,7 @@ from p2pfl.data.schema.schema import (
     PeerSchema,
     TensorSchema,
     TextSchema,
+    decode_features,
     disclosable_classes,
     with_column_digest,
     with_names,
@@ -68,7 +70,9 @@ def convert_to_schema(data: Data, common: AgreedSchema) -> ConvertedData:
         raise DataError("this peer has tabular data, but the network trains on images or arrays")
     if common.shape and common.shape != data.input_shape:
         data = _resize_dataset(data, common)
-    return ConvertedData(*_align_classes(data, common.labels))
+    data, feature_notes = with_features(data, decode_features(common))
+    data, class_notes = _align_classes(data, common.labels)
+    return ConvertedData(data, feature_notes + class_notes)
 
 
 def _convert_texts(data: Data, common: TensorSchema | TextSchema) -> ConvertedData:

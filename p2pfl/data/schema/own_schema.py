@@ -12,6 +12,7 @@ from msgspec.structs import replace
 from p2pfl.data.examples import Data
 from p2pfl.data.scales import Scale, round_scale
 from p2pfl.data.schema.code_check import summarize_codes
+from p2pfl.data.schema.feature_ranges import feature_indices
 from p2pfl.data.schema.numeral_codes import numeral_codes, with_codes_as_numbers
 from p2pfl.data.schema.schema import (
     MAX_SCHEMA_BYTES,
@@ -22,6 +23,7 @@ from p2pfl.data.schema.schema import (
     PeerSchema,
     column_scales,
     disclosable_classes,
+    encode_features,
     encode_schema,
     with_column_digest,
     with_names,
@@ -76,7 +78,9 @@ def build_peer_schema(
     if kind == "text":
         form = decode_text_preprocessing(data.preparation)
         return replace(base, kind="text", form=replace(form, words="", buckets=form.buckets * decided))
-    return replace(base, kind="image", shape=data.input_shape) if kind == "image" else base
+    if kind == "image":
+        return replace(base, kind="image", shape=data.input_shape)
+    return replace(base, features=encode_features(feature_indices(data.preparation, data.input_shape)))
 
 
 def _table_schema(

@@ -3,6 +3,7 @@
 import msgspec
 
 from p2pfl.data.examples import Data
+from p2pfl.data.schema.feature_ranges import feature_indices
 from p2pfl.data.schema.numeral_codes import with_codes_as_numbers
 from p2pfl.data.schema.schema import (
     InputColumnSchema,
@@ -10,6 +11,7 @@ from p2pfl.data.schema.schema import (
     TextSchema,
     column_scales,
     disclosable_classes,
+    encode_features,
     encode_schema,
 )
 from p2pfl.data.tables.declarations.specification import (
@@ -35,8 +37,9 @@ def saved_schema(model: ModelMetadata) -> bytes:
         form = msgspec.structs.replace(decode_text_preprocessing(model.preparation), words="")
         return encode_schema(TextSchema(model.labels, form))
     shape = model.input_shape if kind == "image" else ()
+    features = encode_features(feature_indices(model.preparation, model.input_shape))
     return encode_schema(
-        TensorSchema("regression" if model.task == "regression" else "classification", model.labels, shape)
+        TensorSchema("regression" if model.task == "regression" else "classification", model.labels, shape, features)
     )
 
 

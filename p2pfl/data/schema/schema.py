@@ -11,6 +11,7 @@ from typing import Annotated, Literal, TypeAlias
 
 import msgspec
 import torch
+from msgspec import UNSET, UnsetType
 
 from p2pfl.data.examples import Data, Task
 from p2pfl.data.scales import Scale
@@ -34,6 +35,9 @@ SECOND_TRAITS = ("has_time", "from_text", "has_words", "is_long")
 AUTO_TRAITS = ("is_date", "marks_gaps", "is_code", *SECOND_TRAITS)
 SCARCE = "scarce"  # the trait of a numeric column with too few values to take part in a sum
 REVISION = 1  # of the rules by which schemas are merged
+
+# The lowest index of a LIBSVM file's features, and their number.
+FeatureRange: TypeAlias = tuple[Literal[0, 1], Annotated[int, msgspec.Meta(gt=0, le=10**10)]]
 
 
 class InputColumnSchema(msgspec.Struct, frozen=True, array_like=True):
@@ -113,6 +117,7 @@ class PeerSchema(msgspec.Struct, frozen=True, omit_defaults=True):
         texts: The input columns of which only the words are used.
         spare_texts: The names of the ignored columns that the peer can use if another member does.
         target_shape: "nonnegative" if the target is never negative, or "skewed" if it also has a long tail.
+        features: The indices of the inputs in a LIBSVM file.
     """
 
     kind: Literal["table", "image", "array", "text"]
@@ -143,6 +148,7 @@ class PeerSchema(msgspec.Struct, frozen=True, omit_defaults=True):
     texts: tuple[InputColumnSchema, ...] = ()
     spare_texts: tuple[str, ...] = ()
     target_shape: str = ""
+    features: FeatureRange | UnsetType = UNSET
 
     def without_traits(self, unwanted: Sequence[str]) -> "PeerSchema":
         """Return the schema without some traits of its columns."""
@@ -173,6 +179,7 @@ class TensorSchema(msgspec.Struct, frozen=True, tag_field="kind", tag="tensors")
     task: Task
     labels: tuple[str, ...] = ()
     shape: tuple[int, ...] = ()  # (channels, height, width) of images
+    features: FeatureRange | UnsetType = UNSET  # only if all members have LIBSVM files
 
 
 class TextSchema(msgspec.Struct, frozen=True, tag_field="kind", tag="texts"):
@@ -197,6 +204,17 @@ def _gap_placeholder(column: InputColumn) -> list[InputColumn]:
     """Return a column that stands for the input that marks gaps, so that an earlier release builds the same model."""
     marks_gaps = isinstance(column, NumericColumn) and column.marks_gaps
     return [CategoricalColumn(f"{column.name} (is empty)", ("yes",))] if marks_gaps else []
+
+
+def encode_features(indices: range) -> FeatureRange | UnsetType:
+    """Return the field `features` of a schema. An empty range stands for data that is not from a LIBSVM file."""
+    return (1 if indices.start else 0, len(indices)) if indices else UNSET
+
+
+def decode_features(schema: PeerSchema | TensorSchema) -> range:
+    """Return the indices in the field `features` of a schema, or an empty range."""
+    first, count = schema.features or (0, 0)
+    return range(first, first + count)
 
 
 def without_scales(common: AgreedSchema) -> AgreedSchema:

@@ -1,0 +1,79 @@
+"""Gives datasets from LIBSVM files the same features. Equal indices always mean the same feature.
+
+A file omits zeros, so it shows neither how many features there are, nor whether their indices start at 0 or at 1.
+"""
+
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import replace
+
+from torch.nn import functional
+
+from p2pfl.data.examples import JSON, Data
+from p2pfl.errors import DataError
+from p2pfl.recipe.size_limits import require_memory
+
+FIRST_INDEX = "first_index"  # key in `Data.preparation`: the index that the first input has in a LIBSVM file
+
+
+def feature_indices(preparation: Mapping[str, JSON], input_shape: Sequence[int]) -> range:
+    """Return the indices that the inputs have in their LIBSVM file, or an empty range for any other data."""
+    first = preparation.get(FIRST_INDEX)
+    if not isinstance(first, int) or first not in (0, 1) or len(input_shape) != 1:
+        return range(0)
+    return range(first, first + input_shape[0])
+
+
+def common_indices(ranges: Sequence[range]) -> range:
+    """Return the smallest range that contains all others, or an empty range if any of them is empty."""
+    if not all(ranges):
+        return range(0)
+    return range(min(each.start for each in ranges), max(each.stop for each in ranges))
+
+
+def with_common_features(datasets: Sequence[Data]) -> list[Data]:
+    """Give each dataset the features of all, if they all come from LIBSVM files. Other data is returned unchanged."""
+    ranges = [feature_indices(data.preparation, data.input_shape) for data in datasets]
+    common, notes = common_indices(ranges), tuple(shift_notes(ranges))
+    return [replace(with_features(data, common)[0], notes=(*data.notes, *notes)) for data in datasets]
+
+
+def with_features(data: Data, indices: range) -> tuple[Data, tuple[str, ...]]:
+    """Return a dataset from a LIBSVM file with the features of a model, and a note if that removes some of its own.
+
+    Other data is returned unchanged, and so is all data if `indices` is empty.
+
+    Raises:
+        DataError: The dataset with these features does not fit in memory.
+    """
+    own = feature_indices(data.preparation, data.input_shape)
+    if not (own and indices) or own == indices:
+        return data, ()
+    require_dense_memory(data.name, len(data.train) + len(data.test), indices)
+    padding = (own.start - indices.start, indices.stop - own.stop)  # a negative value removes features
+    train, test = (
+        part.with_tensors(functional.pad(part.inputs, padding), part.targets) for part in (data.train, data.test)
+    )
+    preparation: dict[str, JSON] = {**data.preparation, "shape": [len(indices)], FIRST_INDEX: indices.start}
+    converted = replace(data, train=train, test=test, input_shape=(len(indices),), preparation=preparation)
+    note = f"the model has only the features {indices[0]} to {indices[-1]}, so the others are ignored"
+    return converted, (*shift_notes([own, indices]), *([note] if min(padding) < 0 else []))
+
+
+def require_dense_memory(name: str, samples: int, indices: range) -> None:
+    """Raise `DataError` if the samples of a file do not fit in memory together with their zeros."""
+    require_memory(
+        f"{name}, with {samples:,} samples of {len(indices):,} features,",
+        4 * samples * len(indices),
+        "p2pfl also stores the zeros, so use fewer samples or features.",
+        DataError,
+    )
+
+
+def shift_notes(ranges: Sequence[range]) -> Iterator[str]:
+    """Yield a note if a file seems to count the features from 0, and another file to count the same ones from 1."""
+    for own in dict.fromkeys(ranges):
+        if own and own.start == 0 and range(1, own.stop + 1) in ranges:
+            yield (
+                f"one file has the features 0 to {own[-1]}, and another has 1 to {own.stop}. Equal indices are read as "
+                "the same feature, so check that all files count from the same number."
+            )
