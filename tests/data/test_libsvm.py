@@ -10,18 +10,19 @@ import numpy as np
 import pytest
 
 import p2pfl
-from p2pfl.data.clients.files import find_clients
+from p2pfl.data.clients.files import find_clients, with_test_file
 from p2pfl.data.libsvm.files import find_libsvm_file
 from p2pfl.data.schema.compare import compare_datasets
 from p2pfl.data.schema.convert import convert_to_schema
-from p2pfl.data.schema.feature_ranges import with_common_features
 from p2pfl.data.schema.merge import merge_schemas
 from p2pfl.data.schema.own_schema import build_peer_schema
 from p2pfl.data.schema.public_schema import with_public_schema
-from p2pfl.data.schema.schema import decode_agreed_schema, encode_schema
+from p2pfl.data.schema.saved_schema import schema_differences
+from p2pfl.data.schema.schema import decode_agreed_schema, encode_schema, have_same_meaning
 from p2pfl.data.sources.load import load_data
 from p2pfl.errors import DataError, ModelError, RecipeError
 from p2pfl.learning.models.named import default_model_for
+from p2pfl.learning.training.peer_data import PeerData
 from p2pfl.recipe.relative_paths import resolve_relative_paths
 from p2pfl.recipe.toml import read_sweep
 from tests.support.commands import run_command
@@ -238,6 +239,39 @@ def test_peer_with_arrays_keeps_the_schema_that_earlier_releases_compute():
     agreement = merge_schemas(reports)
     assert json.loads(agreement.common).keys() == {"kind", "task", "labels", "shape"}
     assert not agreement.is_merged
+    write("zero", "0 0:1\n1 3:1\n" * 10)
+    _, warnings = compare_datasets({name: load_data(name) for name in ("own", "arrays.npz", "zero")})
+    assert [mentions(warning, "position", "features=0-4") for warning in warnings] == [True]
+
+
+@pytest.mark.parametrize(
+    ("first", "resuming"),
+    [(("long", "arrays.npz"), ("long",)), (("long", "short"), ("long", "short", "arrays.npz"))],
+    ids=["arrays have left", "arrays joined late"],
+)
+def test_resumed_peers_keep_their_schema_whoever_else_resumes(first, resuming):
+    np.savez("arrays.npz", x=np.eye(4)[[0, 1] * 10], y=[0, 1] * 10)
+    write("long", "0 1:1\n1 4:1\n" * 10)
+    write("short", "0 1:1\n1 3:1\n" * 10)
+
+    def agree(names, saved):
+        peers = [PeerData(name) for name in names]
+        for peer in peers:
+            peer.apply_schema(saved, decided=bool(saved))
+        return merge_schemas(tuple((peer.name, peer.local_schema.encode((), ())) for peer in peers)).common
+
+    saved = agree(first, b"")
+    assert agree(resuming, saved) == saved
+    with_new_members = agree(resuming, b"")
+    assert with_new_members != saved
+    assert have_same_meaning(*map(decode_agreed_schema, (saved, with_new_members)))
+
+
+def test_initial_model_with_shifted_features_does_not_fit():
+    write("zero", "-1 0:1\n+1 3:1\n")
+    trained, own = (load_data(f"{name}:test={name}") for name in ("zero", "a9a"))
+    assert schema_differences(own, own, exact=True) == []
+    assert [mentions(text, "lowest index") for text in schema_differences(trained, own, exact=True)] == [True]
 
 
 @pytest.mark.slow
@@ -272,9 +306,9 @@ def test_folder_of_clients_may_use_the_usual_file_names(files, clients):
 )
 def test_files_that_count_from_0_and_from_1_are_reported(other, is_shifted):
     write("other", other)
-    datasets = with_common_features([load_data(name, whole=True) for name in ("a9a", "other")])
-    for data in (load_data("a9a:test=other"), load_data("other:test=a9a"), datasets[1]):
-        assert any(mentions(note, "0 to 3", "1 to 4") for note in data.notes) == is_shifted
+    joined = with_test_file(*(load_data(name, whole=True) for name in ("a9a", "other")))
+    for data in (load_data("a9a:test=other"), load_data("other:test=a9a"), joined):
+        assert sum(mentions(note, "0 to 3", "1 to 4") for note in data.notes) == is_shifted
     write("other", other + "-1 1:1\n")
     _, warnings = compare_datasets({name: load_data(f"{name}:test={name}") for name in ("a9a", "other")})
     assert any(mentions(warning, "0 to 3", "1 to 4") for warning in warnings) == is_shifted

@@ -105,7 +105,7 @@ def describe_unclear_folder(path: Path) -> str:
 
 def with_test_file(train: Data, test: Data) -> Data:
     """Join a training file and a test file. Both must be loaded `whole`, the second with the encoding of the first."""
-    train, test = with_common_features([train, test])
+    train, test = with_common_features(train, test)
     if train.task != test.task or train.input_shape != test.input_shape:
         raise DataError(
             f"the training file is for {train.task} with inputs of shape {list(train.input_shape)}, but the test "

@@ -15,7 +15,7 @@ import numpy.typing as npt
 
 from p2pfl.data.examples import Array, Data, Measured, Task, assemble, hold_back
 from p2pfl.data.libsvm.files import READ_ERRORS, open_uncompressed
-from p2pfl.data.schema.feature_ranges import FIRST_INDEX, require_dense_memory, shift_notes
+from p2pfl.data.schema.feature_ranges import FIRST_INDEX, alignment_notes, require_dense_memory
 from p2pfl.errors import DataError, MissingExtra, UsageError
 from p2pfl.printable import format_names, pluralize, without_period
 from p2pfl.runtime.input_paths import input_path
@@ -175,7 +175,7 @@ def _to_targets(train: _Samples, test: _Samples, task: Task | None) -> tuple[lis
 
 def _notes(files: Sequence[_Samples], guessed_classes: int) -> Iterator[str]:
     train, path = files[0], files[0].path
-    yield from shift_notes([_used_indices([file]) for file in files])
+    yield from alignment_notes([_used_indices([file]) for file in files])
     if len(files) == 1 and (test_path := path.with_name(f"{path.name}.t")).is_file():
         yield f"a fifth of the samples is held out. To test on {test_path.name}, use --data {path}:test={test_path}."
     if guessed_classes > _MAX_USUAL_CLASSES:

@@ -30,11 +30,11 @@ def common_indices(ranges: Sequence[range]) -> range:
     return range(min(each.start for each in ranges), max(each.stop for each in ranges))
 
 
-def with_common_features(datasets: Sequence[Data]) -> list[Data]:
-    """Give each dataset the features of all, if they all come from LIBSVM files. Other data is returned unchanged."""
-    ranges = [feature_indices(data.preparation, data.input_shape) for data in datasets]
-    common, notes = common_indices(ranges), tuple(shift_notes(ranges))
-    return [replace(with_features(data, common)[0], notes=(*data.notes, *notes)) for data in datasets]
+def with_common_features(train: Data, test: Data) -> tuple[Data, Data]:
+    """Give both datasets the features of both, if they come from LIBSVM files. The first gets any notes."""
+    ranges = [feature_indices(data.preparation, data.input_shape) for data in (train, test)]
+    train, test = (with_features(data, common_indices(ranges))[0] for data in (train, test))
+    return replace(train, notes=(*train.notes, *alignment_notes(ranges))), test
 
 
 def with_features(data: Data, indices: range) -> tuple[Data, tuple[str, ...]]:
@@ -55,8 +55,11 @@ def with_features(data: Data, indices: range) -> tuple[Data, tuple[str, ...]]:
     )
     preparation: dict[str, JSON] = {**data.preparation, "shape": [len(indices)], FIRST_INDEX: indices.start}
     converted = replace(data, train=train, test=test, input_shape=(len(indices),), preparation=preparation)
-    note = f"the model has only the features {indices[0]} to {indices[-1]}, so the others are ignored"
-    return converted, (*shift_notes([own, indices]), *([note] if min(padding) < 0 else []))
+    note = (
+        f"the file has the features {own[0]} to {own[-1]}, but the model has only {indices[0]} to {indices[-1]}, so "
+        "the others are ignored"
+    )
+    return converted, (note,) if min(padding) < 0 else ()
 
 
 def require_dense_memory(name: str, samples: int, indices: range) -> None:
@@ -69,10 +72,18 @@ def require_dense_memory(name: str, samples: int, indices: range) -> None:
     )
 
 
-def shift_notes(ranges: Sequence[range]) -> Iterator[str]:
-    """Yield a note if a file seems to count the features from 0, and another file to count the same ones from 1."""
-    for own in dict.fromkeys(ranges):
-        if own and own.start == 0 and range(1, own.stop + 1) in ranges:
+def alignment_notes(ranges: Sequence[range]) -> Iterator[str]:
+    """Yield a note if datasets with these ranges may give one input of the model different meanings."""
+    distinct = [each for each in dict.fromkeys(ranges) if each]
+    if len(distinct) > 1 and not all(ranges):
+        common = common_indices(distinct)
+        yield (
+            "the LIBSVM files have different features, but other data is used too, so all inputs are matched by "
+            f"position. Append :features={'' if common.start else '0-'}{common[-1]} to each LIBSVM file."
+        )
+        return
+    for own in distinct:
+        if own.start == 0 and range(1, own.stop + 1) in distinct:
             yield (
                 f"one file has the features 0 to {own[-1]}, and another has 1 to {own.stop}. Equal indices are read as "
                 "the same feature, so check that all files count from the same number."

@@ -21,7 +21,7 @@ from p2pfl.data.schema.differences import (
     find_differences,
     join_reasons,
 )
-from p2pfl.data.schema.feature_ranges import shift_notes
+from p2pfl.data.schema.feature_ranges import alignment_notes
 from p2pfl.data.schema.schema import (
     AUTO_TRAITS,
     REVISION,
@@ -90,7 +90,7 @@ def merge_schemas(
         members = unify({index: reported[index] for index in members if index not in rejected})
     agreement = build_agreement(members, sums, classes, has_units=is_current) if members else SchemaAgreement()
     explained = _explain(unify(reported), names, [set(members), *reversed(rejections)], classes)
-    remarks = (*explained.remarks, *shift_notes([decode_features(schema) for schema in members.values()]))
+    remarks = (*explained.remarks, *alignment_notes([decode_features(schema) for schema in members.values()]))
     if earlier:
         remarks += (
             f"an earlier release of p2pfl runs on {format_names(earlier)}, so names of columns, classes and categories "

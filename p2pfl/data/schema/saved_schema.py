@@ -58,6 +58,8 @@ def schema_differences(model: ModelMetadata, data: Data, *, exact: bool) -> list
     if kinds != ["table", "table"]:
         if exact:
             differences += _differ("the input shape", model.input_shape, data.input_shape)
+            if all(ranges := [feature_indices(side.preparation, side.input_shape) for side in (model, data)]):
+                differences += _differ("the lowest index of a feature", *(each.start for each in ranges))
         return differences
     data = with_codes_as_numbers(data, decode_table_preprocessing(model.preparation).numeric_columns)
     saved, local = (decode_table_preprocessing(source.preparation) for source in (model, data))

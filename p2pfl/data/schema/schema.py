@@ -224,6 +224,17 @@ def without_scales(common: AgreedSchema) -> AgreedSchema:
     return TablePreprocessing(_columns_without_scales(common), common.target, common.task, common.labels)
 
 
+def have_same_meaning(first: AgreedSchema, second: AgreedSchema) -> bool:
+    """Return whether two schemas are equal except in scales, and in features that only one of them states."""
+    if (
+        isinstance(first, TensorSchema)
+        and isinstance(second, TensorSchema)
+        and not (first.features and second.features)
+    ):
+        first, second = (msgspec.structs.replace(each, features=UNSET) for each in (first, second))
+    return without_scales(first) == without_scales(second)
+
+
 def _columns_without_scales(table: TablePreprocessing) -> tuple[NumericColumn | CategoricalColumn, ...]:
     return tuple(
         msgspec.structs.replace(column, mean=0.0, std=1.0) if isinstance(column, NumericColumn) else column

@@ -13,6 +13,7 @@ from p2pfl.data.schema.scale_check import fitting_scales
 from p2pfl.data.schema.schema import (
     MAX_SCHEMA_BYTES,
     PeerSchema,
+    TensorSchema,
     decode_agreed_schema,
     decode_network_facts,
     encode_schema,
@@ -60,11 +61,17 @@ def build_local_schema(
     has_counts = rows >= MIN_ROWS and not conditions.is_partitioned
     counts = decode_network_facts(agreed_schema).class_counts if conditions.is_decided else ()
     known = {CLASS_COUNT + label: (float(count), 1.0) for label, count in zip(data.labels, counts, strict=False)}
-    wishes = {
+    wishes: dict[str, object] = {
         "is_auto": conditions.asks_for_auto,
         "sums_classes": has_counts and uses_decision_weights(request),
         "knows_split_classes": is_table,
     }
+    if (
+        conditions.is_decided
+        and agreed_schema
+        and isinstance(saved := decode_agreed_schema(agreed_schema), TensorSchema)
+    ):
+        wishes["features"] = saved.features  # whether the schema has them must not depend on who resumes the run
 
     def describe(columns: tuple[str, ...]) -> PeerSchema:
         kept = {} if is_fixed else fitting_scales(data, conditions.kept_scales())

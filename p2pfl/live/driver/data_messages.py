@@ -175,6 +175,7 @@ def _local_schema_contents(encoded: bytes, has_fingerprint: bool, resumed: bool)
         "declared units": local_schema.units,
         "class names": local_schema.classes,
         "the image size": local_schema.shape,
+        "the range of features": local_schema.features,
         "the text format": local_schema.form,
         "scales that members agreed on": local_schema.kept,
         _FINGERPRINT: has_fingerprint,

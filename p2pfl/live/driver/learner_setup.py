@@ -26,7 +26,7 @@ from p2pfl.data.examples import Examples
 from p2pfl.data.from_python import to_learner_datasets
 from p2pfl.data.lazy_examples import LazyExamples
 from p2pfl.data.scales import Scale
-from p2pfl.data.schema.schema import decode_agreed_schema, without_scales
+from p2pfl.data.schema.schema import decode_agreed_schema, have_same_meaning
 from p2pfl.data.validation import split_train_validation
 from p2pfl.errors import ModelError, RecipeError, UnsharedStatistics, UsageError
 from p2pfl.learning.devices import DeviceChoice, explain_device_errors
@@ -478,9 +478,7 @@ class LearnerSetup:
             model.apply_schema(agreed_schema or saved, recipe.class_names, decided=bool(saved), privacy=recipe.privacy)
         elif self.resumed[0].meaning:
             saved = self.resumed[0].meaning.encode()
-            if agreed_schema and without_scales(decode_agreed_schema(agreed_schema)) != without_scales(
-                decode_agreed_schema(saved)
-            ):
+            if agreed_schema and not have_same_meaning(*map(decode_agreed_schema, (agreed_schema, saved))):
                 raise RecipeError(
                     "cannot resume, because the network uses different columns or classes than the checkpoint. Start "
                     "a new run without --resume, in a new --out folder."
