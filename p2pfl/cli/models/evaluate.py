@@ -256,9 +256,9 @@ def _load_evaluation_data(
 ) -> "Data":
     import torch
 
+    from p2pfl.data.feature_ranges import feature_indices, with_features
     from p2pfl.data.lazy_examples import LazyExamples
     from p2pfl.data.schema.drift_check import drift_warnings
-    from p2pfl.data.schema.feature_ranges import feature_indices, with_features
     from p2pfl.data.sources.load import image_source, load_data
     from p2pfl.data.tables.encoding.preprocessing import decode_table_preprocessing
     from p2pfl.data.tables.parsing.decoding import is_table

@@ -9,9 +9,9 @@ from pathlib import Path
 from p2pfl.data.clients.forms import Client, file_names, name_without_suffix
 from p2pfl.data.clients.leaf import read_leaf_clients
 from p2pfl.data.examples import Data
+from p2pfl.data.feature_ranges import with_common_features
 from p2pfl.data.libsvm.files import find_libsvm_file
 from p2pfl.data.schema.convert import renumber_classes
-from p2pfl.data.schema.feature_ranges import with_common_features
 from p2pfl.errors import DataError
 from p2pfl.printable import format_names
 from p2pfl.runtime.input_paths import input_path

@@ -14,8 +14,8 @@ import numpy as np
 import numpy.typing as npt
 
 from p2pfl.data.examples import Array, Data, Measured, Task, assemble, hold_back
+from p2pfl.data.feature_ranges import FIRST_INDEX, alignment_notes, require_dense_memory
 from p2pfl.data.libsvm.files import READ_ERRORS, open_uncompressed
-from p2pfl.data.schema.feature_ranges import FIRST_INDEX, alignment_notes, require_dense_memory
 from p2pfl.errors import DataError, MissingExtra, UsageError
 from p2pfl.printable import format_names, pluralize, without_period
 from p2pfl.runtime.input_paths import input_path

@@ -8,9 +8,9 @@ from typing import TypeAlias
 import msgspec
 from msgspec.structs import replace
 
+from p2pfl.data.feature_ranges import common_indices
 from p2pfl.data.scales import Scale
 from p2pfl.data.schema.agreement import merge_classes, merge_column
-from p2pfl.data.schema.feature_ranges import common_indices
 from p2pfl.data.schema.schema import (
     AUTO_TRAITS,
     SCARCE,

@@ -7,6 +7,7 @@ import torch
 from torch.nn import functional
 
 from p2pfl.data.examples import NO_CLASS, Data, Examples
+from p2pfl.data.feature_ranges import with_features
 from p2pfl.data.schema.agreement import classes_are_compatible, pair_values
 from p2pfl.data.schema.differences import (
     class_differences,
@@ -14,7 +15,6 @@ from p2pfl.data.schema.differences import (
     join_reasons,
     recode_advice,
 )
-from p2pfl.data.schema.feature_ranges import with_features
 from p2pfl.data.schema.numeral_codes import numeral_codes, with_codes_as_numbers
 from p2pfl.data.schema.own_schema import declared_units
 from p2pfl.data.schema.scale_check import check_scales

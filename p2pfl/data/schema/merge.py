@@ -12,6 +12,7 @@ from functools import lru_cache, partial
 
 from msgspec.structs import replace
 
+from p2pfl.data.feature_ranges import alignment_notes
 from p2pfl.data.schema.agreement import classes_are_compatible, group_by_classes, unify_columns
 from p2pfl.data.schema.common_schema import MemberSchemas, build_agreement, columns_by_name, common_column_names
 from p2pfl.data.schema.differences import (
@@ -21,7 +22,6 @@ from p2pfl.data.schema.differences import (
     find_differences,
     join_reasons,
 )
-from p2pfl.data.schema.feature_ranges import alignment_notes
 from p2pfl.data.schema.schema import (
     AUTO_TRAITS,
     REVISION,

@@ -10,9 +10,9 @@ import numpy.typing as npt
 from msgspec.structs import replace
 
 from p2pfl.data.examples import Data
+from p2pfl.data.feature_ranges import feature_indices
 from p2pfl.data.scales import Scale, round_scale
 from p2pfl.data.schema.code_check import summarize_codes
-from p2pfl.data.schema.feature_ranges import feature_indices
 from p2pfl.data.schema.numeral_codes import numeral_codes, with_codes_as_numbers
 from p2pfl.data.schema.schema import (
     MAX_SCHEMA_BYTES,

@@ -3,7 +3,7 @@
 import msgspec
 
 from p2pfl.data.examples import Data
-from p2pfl.data.schema.feature_ranges import feature_indices
+from p2pfl.data.feature_ranges import feature_indices
 from p2pfl.data.schema.numeral_codes import with_codes_as_numbers
 from p2pfl.data.schema.schema import (
     InputColumnSchema,
