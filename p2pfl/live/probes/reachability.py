@@ -6,7 +6,7 @@ import socket
 import ssl
 from collections.abc import Collection, Sequence
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from datetime import UTC, datetime, timedelta
 from typing import Literal
 
@@ -120,26 +120,43 @@ async def probe_peer(
         for candidate_credentials in credentials
         if tag in {key.tag for key in candidate_credentials.ring.keys}
     ]
+    result = PeerProbeResult(address, peer, tag, tcp)
     for attempt in (*(matching or credentials), None):
         try:
-            document = await fetch_status(address, _STATUS_TIMEOUT_S, attempt, interface)
+            return await _probe_member(result, attempt, interface)
         except UnreachableThroughProxy as error:
             return _proxy_failure(address, peer, tag, error.proxy_error)
         except Unreachable as error:
+            if attempt is not None and error.symptom == "no answer":  # the handshake itself may be too large
+                with suppress(Unreachable):
+                    member = await _probe_member(result, attempt.with_small_handshake(), interface)
+                    if member.failed_transfers:
+                        return member
             if attempt is not None or (not credentials and error.symptom == "no answer"):
                 explanation = error.describe_at(address)
                 symptom = error.symptom
             elif error.symptom in ("other program", "bad response"):
                 explanation = "another program is listening on this port"
                 symptom = "other program"
-            continue
-        status = MemberStatus()
-        with suppress(msgspec.MsgspecError, UnicodeDecodeError, RecursionError):
-            status = msgspec.json.decode(document, type=MemberStatus)
-        failed = await find_failing_directions(address, attempt, interface)
-        offset_s = await _measure_clock_offset_s(address, attempt, interface)
-        return PeerProbeResult(address, peer, tag, tcp, True, attempt is None, "", offset_s, status, failed)
-    return PeerProbeResult(address, peer, tag, tcp, why=explanation, symptom=symptom)
+    return replace(result, why=explanation, symptom=symptom)
+
+
+async def _probe_member(
+    result: PeerProbeResult, credentials: TlsCredentials | None, interface: str | None
+) -> PeerProbeResult:
+    """Add a peer's status, its clock and its failing transfers to a result, or raise `Unreachable`."""
+    document = await fetch_status(result.address, _STATUS_TIMEOUT_S, credentials, interface)
+    status = MemberStatus()
+    with suppress(msgspec.MsgspecError, UnicodeDecodeError, RecursionError):
+        status = msgspec.json.decode(document, type=MemberStatus)
+    return replace(
+        result,
+        member=True,
+        insecure=credentials is None,
+        status=status,
+        failed_transfers=await find_failing_directions(result.address, credentials, interface),
+        clock_off_s=await _measure_clock_offset_s(result.address, credentials, interface),
+    )
 
 
 def _proxy_failure(address: str, peer: str, tag: str, error: ProxyError) -> PeerProbeResult:

@@ -125,6 +125,16 @@ class TlsCredentials:
         """Return credentials for the same identity and other keys."""
         return TlsCredentials(self._identity, ring)
 
+    def with_small_handshake(self) -> "TlsCredentials":
+        """Return credentials for diagnosis whose ClientHello fits in a small packet.
+
+        OpenSSL 3.5 and later offer a post-quantum key exchange, which makes that message about 1,500 bytes long.
+        """
+        credentials = TlsCredentials(self._identity, self._ring, self._allowed_peers)
+        for _, context in credentials.client_contexts():
+            context.set_ecdh_curve("X25519")
+        return credentials
+
     def is_forwarding_key(self, context: ssl.SSLContext | None) -> bool:
         """Return whether a connection, given its local TLS context, uses an accepted key of `forwarding`."""
         return self._forwarding is not None and self._forwarding.is_key_accepted(context)
