@@ -15,6 +15,7 @@ import signal
 import subprocess
 import sys
 import tempfile
+import traceback
 import warnings
 import weakref
 from collections.abc import Mapping, Sequence
@@ -194,7 +195,11 @@ def _fork_server(program: str, arguments: Sequence[str], descriptors: Sequence[i
             for number in (signal.SIGINT, signal.SIGTERM):
                 signal.signal(number, signal.SIG_DFL)
             sys.argv = ["-c", *arguments[arguments.index(program) + 1 :]]
+            # The preloaded libraries start threads. A new interpreter would not have inherited pytest's filters.
+            warnings.filterwarnings("ignore", "This process .* is multi-threaded", module="multiprocessing.forkserver")
             exec(program, {})
+        except Exception:  # as an interpreter does; the client only sees the end of a pipe
+            traceback.print_exc()
         finally:
             os._exit(0)
     return process
