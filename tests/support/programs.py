@@ -15,13 +15,16 @@ import signal
 import subprocess
 import sys
 import tempfile
+import threading
 import traceback
 import warnings
 import weakref
 from collections.abc import Mapping, Sequence
+from itertools import takewhile
 from multiprocessing.context import BaseContext
 from pathlib import Path
 from subprocess import CompletedProcess, TimeoutExpired
+from types import FrameType
 
 from tests.support.slack import SLACK
 from tests.support.strict_warnings import WARNING_ACTION
@@ -169,15 +172,10 @@ _spawn = multiprocessing.util.spawnv_passfds
 def _start_server(path: str, arguments: Sequence[str], descriptors: Sequence[int]) -> int:
     """Start a program's own fork server by forking the program, so that the server needs no imports either."""
     program = arguments[arguments.index("-c") + 1]  # newer Pythons append the parent's `sys.argv`
-    if "multiprocessing.forkserver" not in program:
+    # After a fork from another thread, CPython 3.14 and 3.15 only notice signals that interrupt a system call.
+    if "multiprocessing.forkserver" not in program or threading.current_thread() is not threading.main_thread():
         return _spawn(path, arguments, descriptors)
-    # A forked process keeps the stack of the forking thread, and p2pfl words its errors by who has called it.
-    with concurrent.futures.ThreadPoolExecutor(1) as new_thread:
-        return new_thread.submit(_fork_server, program, arguments, descriptors).result()
-
-
-def _fork_server(program: str, arguments: Sequence[str], descriptors: Sequence[int]) -> int:
-    with warnings.catch_warnings():  # the other thread only waits for this one
+    with warnings.catch_warnings():  # the server uses neither the other threads nor their locks
         warnings.filterwarnings("ignore", "This process .* is multi-threaded")
         process = os.fork()
     if process == 0:
@@ -187,11 +185,12 @@ def _fork_server(program: str, arguments: Sequence[str], descriptors: Sequence[i
             atexit._clear()  # the parent's exit handlers must not run here or in children
             weakref.finalize._registry.clear()
             weakref.finalize._registered_with_atexit = False
-            concurrent.futures.thread._threads_queues.clear()  # the current thread is one of a pool's
+            concurrent.futures.thread._threads_queues.clear()  # these threads exist only in the parent
             keep_open = sorted({0, 1, 2, *descriptors})
             for low, high in zip(keep_open, [*keep_open[1:], os.sysconf("SC_OPEN_MAX")], strict=True):
                 os.closerange(low + 1, high)
             _open_streams()
+            _hide_callers(sys._getframe())
             for number in (signal.SIGINT, signal.SIGTERM):
                 signal.signal(number, signal.SIG_DFL)
             sys.argv = ["-c", *arguments[arguments.index(program) + 1 :]]
@@ -203,3 +202,11 @@ def _fork_server(program: str, arguments: Sequence[str], descriptors: Sequence[i
         finally:
             os._exit(0)
     return process
+
+
+def _hide_callers(bottom: FrameType) -> None:
+    """End the visible stack at a frame. A fork keeps the stack, and p2pfl words its errors by who has called it."""
+    walk_stack = traceback.walk_stack
+    traceback.walk_stack = lambda frame: takewhile(
+        lambda entry: entry[0] is not bottom, walk_stack(frame or sys._getframe(1))
+    )
