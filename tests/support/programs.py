@@ -62,6 +62,13 @@ def fork_context() -> BaseContext:
     return context
 
 
+def start_fork_server() -> None:
+    """Start the fork server and wait for its imports. Only the main thread can start it without new imports."""
+    process = fork_context().Process(target=int)
+    process.start()
+    process.join()
+
+
 def python(
     *arguments: str, within_s: float, cwd: Path | None = None, env: Mapping[str, str] | None = None
 ) -> CompletedProcess[str]:

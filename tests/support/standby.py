@@ -41,6 +41,7 @@ class StandbyLab(ExitStack):
         self.owner_events = []
         self.machines: dict[str, Session] = {}
         self.children: list[ChildProcess] = []
+        programs.start_fork_server()  # otherwise a machine's event loop would start it, while a request waits
         p2pfl.create_network(NETWORK)
         monkeypatch.setattr("p2pfl.sweeps.on_lan.GridNode", _loopback_node)
         monkeypatch.setattr("p2pfl.sweeps.lan_machines._SEARCH_INTERVAL_S", 0.02)
