@@ -194,8 +194,9 @@ class Peer:
                 the folder contains no run yet.
             init: A file with the weights that the run starts from: a p2pfl model, or a `state_dict` saved with
                 safetensors or `torch.save`. Only one peer needs the file, and it sends the weights to the others.
-            share_init: Whether `init` may be sent to other peers, without masking or noise, in a run with secure
-                aggregation or differential privacy. Otherwise such a run only uses `init` if all peers have it.
+            share_init: Whether the weights of `init`, or else of the module, may be sent to other peers without masking
+                or noise in a run with secure aggregation or differential privacy. Otherwise such a run only uses them
+                if all peers have them.
             sinks: Callbacks that receive the events of the run. Without any, the warnings that `p2pfl start` prints go
                 to the logger "p2pfl", which prints them by default.
             transport: A custom transport to use instead of HTTP.

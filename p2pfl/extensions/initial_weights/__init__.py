@@ -1,4 +1,4 @@
-"""Starts a run from the weights in one member's file."""
+"""Starts a run from the weights in one member's file, and keeps those of a module out of a private run."""
 
 from pathlib import Path
 
@@ -18,7 +18,7 @@ OPTIONS = (
         "share_init",
         bool,
         False,
-        "Allow the --init weights to be sent to other peers, without masking or noise, in a run with --secure, "
-        "--epsilon or --noise.",
+        "Allow the weights of --init, or those that your model's code loads, to be sent to other peers without masking "
+        "or noise in a run with --secure, --epsilon or --noise.",
     ),
 )

@@ -1,10 +1,12 @@
-"""Reads a peer's `--init` file, and loads its weights into the learner once the run has selected them."""
+"""Reads the weights of a peer's `--init` file or module, and loads them once the run has selected them."""
 
+import secrets
 from collections.abc import Callable
 from dataclasses import replace
 from pathlib import Path
 
 import torch
+from torch import nn
 
 from p2pfl.averaging.shares.frozen_weights import (
     frozen_buffers,
@@ -12,19 +14,22 @@ from p2pfl.averaging.shares.frozen_weights import (
     frozen_parameters_digest,
     replace_frozen,
 )
+from p2pfl.budget.module_origin import read_origin, trained_module
 from p2pfl.events import RunEvent, Started
 from p2pfl.extensions.initial_weights.protocol import WeightSelection
-from p2pfl.learning.learner import Learner
+from p2pfl.extensions.initial_weights.redrawing import is_constant, redraw_weights
+from p2pfl.learning.learner import DEFAULT_RNG_LOCK, Learner
 from p2pfl.learning.training.learner_builder import LearnerBuilder
 from p2pfl.learning.training.torch_learner import TorchLearner
 from p2pfl.live.driver.computation import device_lock
 from p2pfl.live.driver.learner_setup import LearnerSetup
 from p2pfl.live.extension import LiveExtension
 from p2pfl.printable import format_names
-from p2pfl.protocol.initial_weights import InitialWeights
+from p2pfl.protocol.initial_weights import InitialWeights, Substitute
 from p2pfl.protocol.peer.core import PeerCore
 from p2pfl.protocol.prepared import Prepared
 from p2pfl.recipe.recipe import NetworkRecipe
+from p2pfl.specs import is_function_reference
 from p2pfl.storage.models.model_files import constant_buffers
 from p2pfl.vectors.layout import Vector, vector_digest
 
@@ -37,17 +42,83 @@ class InitialWeightsFile(LiveExtension):
 
     def on_learner_built(self, prepared: Prepared, learner: Learner, recipe: NetworkRecipe) -> Prepared:
         setup = self.run.config.training
-        if setup.init is None or setup.resumed is not None or not check_initial_model(setup, recipe)[0]:
+        if setup.resumed is not None:
             return prepared
-        may_send = self.options["share_init"] or not (recipe.secure or recipe.privacy)
-        with device_lock(learner):
-            initial = read_initial_weights(setup.init, learner, prepared, self.run.warn, may_send=may_send)
-        return replace(prepared, initial=initial)
+        is_private = bool(recipe.secure or recipe.privacy)
+        may_send = self.options["share_init"] or not is_private
+        if setup.init is not None and check_initial_model(setup, recipe)[0]:
+            with device_lock(learner):
+                initial = read_initial_weights(setup.init, learner, prepared, self.run.warn, may_send=may_send)
+            prepared = replace(prepared, initial=initial)
+        module = trained_module(learner)
+        if not is_private or module is None or not self._may_be_trained(learner, prepared, recipe):
+            return prepared
+        if prepared.initial is None:
+            prepared = replace(prepared, initial=_module_weights(prepared, may_send=may_send))
+        return prepared if may_send else _with_substitute(prepared, learner, module, recipe)
+
+    def _may_be_trained(self, learner: Learner, prepared: Prepared, recipe: NetworkRecipe) -> bool:
+        """Return whether the model's weights come from this peer's user, and not from a seed, a hub or a proposal."""
+        if self.run.config.release.gate is not None:
+            return False  # every owner has received the weights with the proposal
+        if not isinstance(learner, TorchLearner) or learner.build_module is None:
+            return True
+        if not is_function_reference(recipe.model):
+            return False
+        if prepared.frozen.digest:
+            return True
+        assert prepared.vector is not None
+        with DEFAULT_RNG_LOCK:
+            second = learner.build_module(secrets.randbits(31)).state_dict()
+        for name, values in learner.layout.views(prepared.vector).items():
+            other = second.get(name)
+            if not is_constant(values) and (other is None or torch.equal(values, other.to(values))):
+                return True  # the function has not drawn this tensor from the seed
+        return False
 
     def on_event(self, event: RunEvent) -> None:
         recipe = self.run.recipe if isinstance(event, Started) else None
         if recipe is not None and (warning := check_initial_model(self.run.config.training, recipe)[1]):
             self.run.warn(warning)
+
+
+def _module_weights(prepared: Prepared, *, may_send: bool) -> InitialWeights:
+    """Describe the weights that the learner already has."""
+    vector, frozen = prepared.vector, prepared.frozen
+    assert vector is not None
+    return InitialWeights(prepared.init, frozen.digest, may_send, lambda _: vector, frozen.buffers, is_module=True)
+
+
+def _with_substitute(prepared: Prepared, learner: Learner, module: nn.Module, recipe: NetworkRecipe) -> Prepared:
+    """Return the model with newly drawn weights. The module changes only if the run starts without its own."""
+    initial, averaging = prepared.initial, prepared.averaging
+    assert initial is not None
+    assert averaging is not None
+    assert prepared.vector is not None
+    shared = averaging.shared
+    # Secure sums of two runs must not be comparable, unless the user has chosen a seed.
+    seed = recipe.seed_for("init") or (secrets.randbits(31) if recipe.secure else 0)
+    names = {name for name, _ in shared.layout.tensors}
+    new = redraw_weights(module, learner.layout, prepared.vector, names, seed)
+    digest = vector_digest(shared.extract(new.vector))
+    views = learner.layout.views(new.vector)
+    kept_names = (*new.kept, *learner.layout.frozen)
+    if initial.is_module and digest == prepared.init and not kept_names:
+        return replace(prepared, initial=None)  # the weights reveal nothing
+    load_initial = initial.load
+    assert load_initial is not None
+
+    def load(is_used: bool) -> Vector:
+        vector = load_initial(is_used)
+        if not is_used:
+            shared.copy_private(vector, new.vector)
+            vector = new.vector
+            learner.load(vector)
+        return vector
+
+    kept = prepared.frozen.digest + frozen_parameters_digest({name: views[name] for name in new.kept})
+    substitute = Substitute(kept_names, kept, loses_training=new.loses_training or any(read_origin(module)))
+    return replace(prepared, vector=new.vector, init=digest, initial=replace(initial, load=load, substitute=substitute))
 
 
 def check_initial_model(setup: LearnerSetup, recipe: NetworkRecipe) -> tuple[bool, str]:

@@ -2,6 +2,9 @@
 
 A peer only announces its weights in the lobby. It loads them after the run has selected them, so weights that may not
 be sent never reach a share or a snapshot. The other members download the selected weights as a snapshot of round 0.
+
+With noise or secure aggregation, the same holds for the weights of the user's module, which may have been trained. The
+peer then waits in the lobby with newly drawn weights.
 """
 
 from collections.abc import Mapping, Sequence
@@ -11,9 +14,9 @@ from msgspec import structs
 
 from p2pfl.errors import UsageError
 from p2pfl.events import Told, Warned
-from p2pfl.printable import printable
+from p2pfl.printable import format_names, printable
 from p2pfl.protocol.extension.hooks import ProtocolExtension
-from p2pfl.protocol.initial_weights import InitialWeights
+from p2pfl.protocol.initial_weights import InitialWeights, Substitute
 from p2pfl.protocol.messages import Join, ModelReady, RunDescriptor
 from p2pfl.protocol.participant import Effect, Emit, LoadInitialWeights
 from p2pfl.protocol.peer.components import PeerComponents
@@ -23,8 +26,12 @@ from p2pfl.types import PeerId
 
 PERMISSION = "--share-init"
 NEEDS_SAME_FILE_ERROR = (
-    "the run started from initial weights that its members have not allowed to be sent. Pass the same file with "
-    f"--init, or restart the run with {PERMISSION} on a peer that has the file."
+    "the run started from initial weights that its members have not allowed to be sent. Start this peer from the same "
+    f"weights, in its model or with --init, or restart the run with {PERMISSION} on a peer that has them."
+)
+_MODULE_ADVICE = (
+    f"To start from the model's own weights, give every peer the same ones, or add {PERMISSION} to send them without "
+    "masking or noise."
 )
 ALREADY_LOADED_ERROR = (
     "this peer's model already contains the weights of its --init file, which the run may not send without your "
@@ -44,13 +51,20 @@ class WeightSelection(ProtocolExtension):
         if (initial := prepared.initial) is None:
             return ready
         offer = {"init": initial.digest, "frozen": initial.frozen, "buffers": initial.buffers}
+        if initial.substitute is not None:
+            ready = structs.replace(ready, kept_proof=initial.substitute.proof(self._me))
         return structs.replace(ready, init_proof=initial.proof(self._me), **(offer if initial.may_send else {}))
 
     def describe_run(self, running: RunDescriptor, members: Mapping[PeerId, ModelReady]) -> RunDescriptor:
         initial = self._lobby.prepared.initial if self._lobby.prepared is not None else None
         running = select_initial_weights(running, initial, members)
         is_permitted = running.start or running.init_from or running.init_private
-        if initial and not is_permitted and initial.digest == running.init:
+        if initial is None or is_permitted:
+            return running
+        if initial.substitute is not None:
+            _check_substitute(initial.substitute, members)
+            return structs.replace(running, init_drawn=True, init_kept=initial.substitute.kept)
+        if initial.digest == running.init:
             raise UsageError(ALREADY_LOADED_ERROR)
         return running
 
@@ -68,7 +82,7 @@ class WeightSelection(ProtocolExtension):
         if load := self._load(prepared, running, members or ()):
             self._lobby.discard_model()  # the driver returns it with the loaded weights
             return [load], False
-        if running.init_private and not (prepared.has_start_of(running) or prepared.round):
+        if _lacks_private_weights(prepared, running):
             return self._components.lifecycle.fail(NEEDS_SAME_FILE_ERROR, "run differs"), False
         owner = self._components.disseminator.display_name(running.init_from) if running.init_from else ""
         messages = [*self._lobby.ready_messages.values(), self._lobby.ready_message(prepared)]
@@ -88,6 +102,26 @@ class WeightSelection(ProtocolExtension):
         recipients = initial.lacking({peer: self._lobby.ready_messages.get(peer) for peer in members})
         is_sent = running.start == 0 and initial.may_send  # otherwise all members have them, or another one sends them
         return LoadInitialWeights(prepared, initial.load, True, recipients if is_sent else ())
+
+
+def _check_substitute(substitute: Substitute, members: Mapping[PeerId, ModelReady]) -> None:
+    """Raise `UsageError` if a run that starts from the substitute would still send weights of the module."""
+    if substitute.kept and any(ready.kept_proof != substitute.proof(peer) for peer, ready in members.items()):
+        raise UsageError(
+            "a run with noise or secure aggregation does not send the weights of this peer's model. The peers differ "
+            f"in tensors that are frozen or have no reset_parameters: {format_names(substitute.kept_names, 3)}. "
+            f"{_MODULE_ADVICE}"
+        )
+
+
+def _lacks_private_weights(prepared: Prepared, running: RunDescriptor) -> bool:
+    """Return whether a peer would receive initial weights that the members have not allowed to be sent."""
+    if prepared.round:
+        return False
+    if running.init_private:
+        return not prepared.has_start_of(running)
+    substitute = prepared.initial.substitute if prepared.initial is not None else None
+    return bool(running.init_kept) and (substitute is None or substitute.kept != running.init_kept)
 
 
 def select_initial_weights(
@@ -130,7 +164,14 @@ def report_initial_weights(
     if owner and not is_late:
         event = Warned if is_contested else Told
         events.append(event(peer=me, text=f"the run starts from the initial weights of {owner}"))
-    if local and (text := _unused_weights_warning(local, running, owner, is_late=is_late)):
+    if local is None:
+        return events
+    if local.is_module:
+        if local.substitute is not None and not (is_late or owner or running.start or running.init_private):
+            event = Warned if local.substitute.loses_training else Told
+            text = "the run starts from newly drawn weights, because those of a model can reveal its training data."
+            events.append(event(peer=me, text=f"{text} {_MODULE_ADVICE}"))
+    elif text := _unused_weights_warning(local, running, owner, is_late=is_late):
         events.append(Warned(peer=me, text=text))
     return events
 

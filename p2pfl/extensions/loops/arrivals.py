@@ -33,6 +33,8 @@ class Arrivals:
         if self._table.me.since != running.start:
             return [self._describe_late_start()]
         self._has_surplus = running.size > prepared.rules.min_peers
+        if running.init_drawn:
+            return []  # the extension for initial weights reports it
         messages: list[Told | Warned] = []
         owner = self._table.display_name(running.init_from or self._table.view(running.start).members[0].peer)
         if not running.init_from:  # otherwise, the extension for initial weights reports it

@@ -61,7 +61,8 @@ class LearnerBuilder(PeerData):
         data, validation_set = self._prepare(recipe)
         self.loaded, self.recipe = data, recipe
         model = adapt_model_spec(data, model)
-        module = build_model(model, data.input_shape, data.outputs, recipe.seed_for("init"))
+        build_module = partial(build_model, model, data.input_shape, data.outputs)
+        module = build_module(recipe.seed_for("init"))
         device = self.device if isinstance(self.device, DeviceChoice) else DeviceChoice(str(self.device))
         if may_prefer_cpu(device, model):
             device = prefer_cpu_if_small(device, module, data.train, recipe.batch_size)
@@ -79,6 +80,7 @@ class LearnerBuilder(PeerData):
             device=device,
             mixed_precision=self.mixed_precision,
         )
+        learner.build_module = build_module
         self.loaded = with_input_form(data, learner.training_examples)
         self.used_device = DeviceChoice(str(learner.device)).description
         self.plan = learner.plan

@@ -227,6 +227,7 @@ class TorchLearner:
         self._optimizer.allocate_state(self.layout, self._device)
         self._evaluator: Evaluator | None = None  # for the test set
         self.noise_seed = noise_seed
+        self.build_module: Callable[[int], nn.Module] | None = None  # from a seed, if the recipe names the model
         self._private_training = self._create_private_training(privacy, rounds) if privacy is not None else None
         self.plan: PrivacyPlan | None = None if self._private_training is None else self._private_training.plan
         self._outgoing_hook = leaving

@@ -145,7 +145,7 @@ class LoopPeer:
         defaults = default_settings(self._model, every)
         self._learner = LoopLearner(self._model, find_wrapper_names(model), defaults, self.optimizers)
         self._roster = self._learner.roster
-        self._roster.shares_init = bool(options.pop("share_init", False))
+        self._roster.shares_init = bool(options.get("share_init"))
         self._roster.chosen_weighting = weighting
         self._has_chosen_topology = "topology" in options
         self.pace = Pace(every, self._roster)

@@ -51,6 +51,9 @@ class RunDescriptor(msgspec.Struct, frozen=True):
         frozen: Digest of the frozen parameters if they are omitted from exchanged models, otherwise empty.
         code: Digests of the custom functions that the settings refer to, by setting name.
         init_from: ID of the member whose `--init` weights the run starts from, or empty.
+        init_drawn: Whether the run starts from newly drawn weights instead of those of a module.
+        init_kept: Digest of that module's tensors that were not drawn again, or empty. They may not be sent, so a peer
+            can join only if it has them.
         init_private: Whether the run starts from weights that all initial members have but none may send. A peer can
             then only join if it has them too.
         opener: ID of the member that held and started the run, and may end it, or empty.
@@ -77,6 +80,8 @@ class RunDescriptor(msgspec.Struct, frozen=True):
     code: CodeDigests = {}
     init_from: ShortText = ""
     init_private: bool = False
+    init_drawn: bool = False
+    init_kept: ShortText = ""
     opener: ShortText = ""
     buffers: ShortText = ""
     revision: Text = ""
@@ -202,6 +207,7 @@ class ModelReady(msgspec.Struct, frozen=True, tag=3):
         init: Digest of the sender's `--init` weights, or empty if it has none or may not send them.
         init_proof: Hash of the sender's `--init` weights and its ID, or empty. Only a peer with the same weights can
             verify it.
+        kept_proof: The same for the tensors of the sender's module that it can neither send nor draw again, or empty.
         frozen: Digest of the frozen parameters that belong to `init` or to the sender's checkpoint, or empty.
         sums_in_groups: Whether the sender's release divides a secure sum of many members into groups.
         buffers: Digest of the buffers of frozen layers that belong to `init` or to the sender's checkpoint, or empty.
@@ -232,6 +238,7 @@ class ModelReady(msgspec.Struct, frozen=True, tag=3):
     code: CodeDigests = {}
     init: ShortText = ""
     init_proof: Digest = b""
+    kept_proof: Digest = b""
     frozen: ShortText = ""
     sums_in_groups: bool = False
     buffers: ShortText = ""
