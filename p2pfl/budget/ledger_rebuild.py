@@ -22,8 +22,9 @@ from p2pfl.budget.row_overlaps import load_overlaps
 from p2pfl.privacy.accounting import Spend, compute_epsilon
 from p2pfl.privacy.release_chain import Release, release_spends
 from p2pfl.storage.files import atomic_files
-from p2pfl.storage.files.home import PRIVATE_FILE_MODE, explain_write_errors, home, lock_folder, make_private_folder
+from p2pfl.storage.files.home import explain_write_errors, home, lock_folder, make_private_folder
 from p2pfl.storage.files.json_file import JsonFile
+from p2pfl.storage.files.permissions import PRIVATE_FILE_MODE
 from p2pfl.storage.files.signed_log import OFFSET_FILE, HashedEntry, LogOffset, SignedLog, readable_entries
 
 _LOG_NAME = "releases"

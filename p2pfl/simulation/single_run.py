@@ -57,6 +57,7 @@ from p2pfl.simulation.state.function_memory import unpack_memories, unsaved_stat
 from p2pfl.simulation.state.resuming import churn_resume_error, emitted_event_count, read_replay_position
 from p2pfl.simulation.training.state_trial import find_hidden_state
 from p2pfl.specs import is_function_reference
+from p2pfl.storage.files.permissions import open_private
 from p2pfl.storage.models.model_files import constant_buffers, read_checkpoint_metadata
 from p2pfl.storage.models.training_records import TrainingRecord
 from p2pfl.storage.run_layout import EVENTS_FILE
@@ -130,7 +131,10 @@ def run_problem(problem: Problem, options: SimulationOptions, records: list[Simu
 def _keep_copy(folder: Path) -> None:
     """Archive the stored rounds of a resumed run, which a restart replaces."""
     files = [path for path in folder.rglob("*") if path.is_file() and path.suffix not in (".zip", ".lock")]
-    with ZipFile(folder / "before-restart.zip", "w", strict_timestamps=False) as archive:
+    with (
+        open(folder / "before-restart.zip", "wb", opener=open_private) as file,
+        ZipFile(file, "w", strict_timestamps=False) as archive,
+    ):
         for path in files:
             if not path.name.startswith("."):
                 archive.write(path, path.relative_to(folder))

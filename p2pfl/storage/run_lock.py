@@ -7,6 +7,7 @@ from pathlib import Path
 
 from p2pfl.errors import FolderInUse
 from p2pfl.storage.files.file_lock import FileLock, FolderLock, read_lock_note
+from p2pfl.storage.files.permissions import make_run_folder
 
 _POLL_INTERVAL_S = 0.1
 
@@ -41,7 +42,7 @@ def lock_run_folder(folder: Path | None) -> Iterator[None]:
             folder.parent.mkdir(parents=True, exist_ok=True)
             take(FileLock(_lock_path(folder)))
         with suppress(OSError):
-            folder.mkdir()
+            make_run_folder(folder, exist_ok=False)
             is_new = True
         with suppress(OSError):
             take(FolderLock(folder))

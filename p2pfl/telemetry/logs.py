@@ -20,6 +20,7 @@ from p2pfl.errors import UsageError
 from p2pfl.events import PeerGone, Refusal, RunEvent, ShareRejected, Sink, Warned
 from p2pfl.printable import escape_control_characters, printable, printable_lines
 from p2pfl.reasons import explain_reason
+from p2pfl.storage.files.permissions import open_private
 from p2pfl.storage.files.rotation import Rotation
 from p2pfl.telemetry.append_only_files import AppendOnlyFiles
 from p2pfl.telemetry.log_sampling import LogSampler, RefusalSampler, RepeatCounter
@@ -145,7 +146,7 @@ class _LogFile:
 
     def __init__(self, path: Path, warn: Callable[[str], None], rotation: Rotation) -> None:
         """Open the log file for appending. Raise `OSError` on failure."""
-        with path.open("a+b") as file:  # fails if the folder does not exist, instead of creating it
+        with open(path, "a+b", opener=open_private) as file:  # fails if the folder does not exist
             _terminate_last_line(file)
         self._lines = AppendOnlyFiles(path.parent, (path.name,), warn, {path.name: rotation})
         self._lines.open()

@@ -13,6 +13,7 @@ from p2pfl.cli.output.tables import number_column, print_table
 from p2pfl.command_lines import command_line
 from p2pfl.errors import DataError, UsageError
 from p2pfl.printable import pluralize, printable
+from p2pfl.storage.files.permissions import SHARED_FILE_MODE
 from p2pfl.storage.run_layout import EVENTS_FILE, ROUNDS_FILE
 
 if TYPE_CHECKING:
@@ -64,7 +65,7 @@ def command(
     caveat = "" if chosen is None else describe_shared_machines([machines[chosen]])
     header = f"{_HEADER}# {caveat}\n" if caveat else _HEADER
     try:
-        atomic_files.write(out, f"{header}\n{format_network_file(network)}".encode())
+        atomic_files.write(out, f"{header}\n{format_network_file(network)}".encode(), mode=SHARED_FILE_MODE)
     except OSError as error:
         raise UsageError(f"cannot write {out}: {error.strerror}. Choose another file.") from error
     if json:

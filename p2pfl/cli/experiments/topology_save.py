@@ -13,6 +13,7 @@ from p2pfl.cli.options.recipe_flags import Settings, setting_option, with_settin
 from p2pfl.cli.output import printing
 from p2pfl.errors import TopologyError, UsageError
 from p2pfl.printable import pluralize
+from p2pfl.storage.files.permissions import SHARED_FILE_MODE
 from p2pfl.types import Setting
 
 if TYPE_CHECKING:
@@ -53,7 +54,9 @@ def command(
         raise TopologyError(f"topology {name} changes every round, but a file has one graph. Use it by its name.")
     graph = schedule.at(0)
     try:
-        atomic_files.write(file, topology_to_toml(graph.with_labels(names, file.stem), names).encode())
+        atomic_files.write(
+            file, topology_to_toml(graph.with_labels(names, file.stem), names).encode(), mode=SHARED_FILE_MODE
+        )
     except OSError as error:
         raise UsageError(f"cannot write {file}: {error.strerror}. Choose another file.") from error
     degree, skew = int(graph.degrees.max()), skew if given.keys() & {"data", "clients"} else None

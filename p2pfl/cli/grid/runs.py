@@ -18,6 +18,7 @@ from p2pfl.cli.output.tables import number_column, print_table, text_column
 from p2pfl.command_lines import command_line
 from p2pfl.errors import ModelError, UsageError
 from p2pfl.printable import pluralize, printable, shell_quote, without_period
+from p2pfl.storage.files.permissions import open_private
 
 if TYPE_CHECKING:
     from p2pfl.grid.training.proposing import ProposedRun
@@ -353,6 +354,8 @@ def run_to_json(run: "RunRecord") -> dict[str, Any]:
 
 def _copy_model(path: Path, destination: Path) -> None:
     try:
-        destination.write_bytes(path.read_bytes())
+        model = path.read_bytes()
+        with open(destination, "wb", opener=open_private) as file:
+            file.write(model)
     except OSError as error:
         raise UsageError(f"cannot write {destination}: {error.strerror}. The model is available at {path}.") from error

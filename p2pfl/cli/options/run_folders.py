@@ -13,6 +13,7 @@ from p2pfl.cli.options.proposals import find_proposal_model
 from p2pfl.errors import UsageError
 from p2pfl.printable import format_names, printable
 from p2pfl.storage.files.home import home
+from p2pfl.storage.files.permissions import make_run_folder
 from p2pfl.storage.run_layout import EVENTS_FILE, MEAN_MODEL
 from p2pfl.storage.run_lock import lock_run_folder
 
@@ -29,7 +30,7 @@ def create_run_folder(kind: str) -> Path:
     folder, suffixes = base, itertools.count(2)
     while True:
         try:
-            folder.mkdir(parents=True)
+            make_run_folder(folder, exist_ok=False)
         except OSError as error:
             if isinstance(error, FileExistsError) and base.parent.is_dir():  # otherwise, `runs` itself is in the way
                 folder = base.with_name(f"{base.name}-{next(suffixes)}")
@@ -53,7 +54,7 @@ def prepare_run_folder(folder: Path, advice: str = "Choose another folder with -
     if (folder / EVENTS_FILE).exists():
         raise UsageError(f"{folder} already contains a run. {advice}")
     try:
-        folder.mkdir(parents=True, exist_ok=True)
+        make_run_folder(folder)
     except OSError as error:
         raise UsageError(
             f"cannot create the folder {folder}: {error.strerror}. Choose another folder with --out."

@@ -12,7 +12,8 @@ from typing import TYPE_CHECKING, Any, TypeGuard
 
 from p2pfl.errors import DataError
 from p2pfl.storage.files.atomic_files import write
-from p2pfl.storage.files.home import PRIVATE_FILE_MODE, explain_write_errors, home, make_private_folder
+from p2pfl.storage.files.home import explain_write_errors, home, make_private_folder
+from p2pfl.storage.files.permissions import PRIVATE_FILE_MODE
 
 if TYPE_CHECKING:
     import pandas as pd

@@ -37,8 +37,9 @@ from p2pfl.grid.policy.policy import DatasetPolicy, parse_policy, policy_text
 from p2pfl.printable import pluralize
 from p2pfl.recipe.read_options import ReadOptions
 from p2pfl.storage.files import atomic_files
-from p2pfl.storage.files.home import PRIVATE_FILE_MODE, explain_write_errors, make_private_folder
+from p2pfl.storage.files.home import explain_write_errors, make_private_folder
 from p2pfl.storage.files.json_file import JsonFile
+from p2pfl.storage.files.permissions import PRIVATE_FILE_MODE
 
 NAME_PATTERN = re.compile(rf"[a-z0-9][a-z0-9._-]{{0,{MAX_NAME_LENGTH - 1}}}")
 

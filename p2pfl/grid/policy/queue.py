@@ -24,8 +24,9 @@ from p2pfl.grid.policy.proposal import Proposal
 from p2pfl.grid.policy.release_counts import NO_RELEASES, ReleaseCounts, count_releases
 from p2pfl.printable import without_period
 from p2pfl.storage.files import atomic_files
-from p2pfl.storage.files.home import PRIVATE_FILE_MODE, create_and_lock_folder, explain_write_errors, home
+from p2pfl.storage.files.home import create_and_lock_folder, explain_write_errors, home
 from p2pfl.storage.files.json_file import JsonFile, read_json_files
+from p2pfl.storage.files.permissions import PRIVATE_FILE_MODE
 from p2pfl.types import PeerId
 
 RequestState: TypeAlias = Literal["waiting", "approved", "denied", "revoked", "expired", "done"]

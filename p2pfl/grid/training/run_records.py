@@ -26,8 +26,9 @@ from p2pfl.grid.training.scores import pool_scores
 from p2pfl.grid.training.training_records import ENDED_BEFORE_DECISION, ENDED_BEFORE_JOINING, display_reason
 from p2pfl.printable import format_names
 from p2pfl.storage.files import atomic_files
-from p2pfl.storage.files.home import PRIVATE_FILE_MODE, explain_write_errors, home
+from p2pfl.storage.files.home import explain_write_errors, home
 from p2pfl.storage.files.json_file import JsonFile, read_json_files
+from p2pfl.storage.files.permissions import PRIVATE_FILE_MODE
 from p2pfl.storage.files.temporaries import temporary_path
 from p2pfl.telemetry.run_folder.endings import End
 from p2pfl.telemetry.run_folder.outcome import Outcome, Participant, SavedModel, choose_metric

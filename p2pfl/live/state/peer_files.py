@@ -19,6 +19,7 @@ from p2pfl.recipe.from_settings import build_network_recipe
 from p2pfl.recipe.saved_rounds import BEST_ROUND_METRICS, BestRound
 from p2pfl.storage.files.file_lock import FileLock
 from p2pfl.storage.files.home import home, make_private_folder
+from p2pfl.storage.files.permissions import make_run_folder
 from p2pfl.storage.models.checkpoint import CheckpointContents, CheckpointFiles
 from p2pfl.storage.models.model_files import (
     CheckpointMetadata,
@@ -83,7 +84,7 @@ class PeerFiles:
         lock = FileLock(self.folder / f".{self.model_path.stem}.peer.lock")
         is_free = True
         with suppress(OSError):  # an unwritable folder is reported when a file is saved
-            self.folder.mkdir(parents=True, exist_ok=True)
+            make_run_folder(self.folder)
             is_free = lock.acquire()
         if not is_free or self._read_versions() != self._versions:
             lock.release(remove=True)

@@ -11,6 +11,7 @@ from functools import partial
 from pathlib import Path
 
 from p2pfl.errors import UsageError
+from p2pfl.storage.files.permissions import PRIVATE_FILE_MODE, SHARED_FILE_MODE
 from p2pfl.storage.files.sharing import is_deleted, replace_path
 from p2pfl.storage.files.temporaries import temporary_path
 
@@ -27,7 +28,7 @@ _CLAIM_ATTEMPTS = 500
 _CLAIM_DELAY_S = 0.02
 
 
-def write(path: Path, *parts: bytes | memoryview, mode: int = 0o644, previous: Path | None = None) -> None:
+def write(path: Path, *parts: bytes | memoryview, mode: int = PRIVATE_FILE_MODE, previous: Path | None = None) -> None:
     """Atomically replace a file with the concatenation of `parts`, and sync the new file to disk.
 
     The data is written to a temporary file in the same folder, which is synced and renamed before the folder is synced.
@@ -54,7 +55,7 @@ def write(path: Path, *parts: bytes | memoryview, mode: int = 0o644, previous: P
     _write_then_place(path, parts, mode, replace)
 
 
-def create(path: Path, data: bytes, mode: int = 0o644) -> bool:
+def create(path: Path, data: bytes, mode: int = PRIVATE_FILE_MODE) -> bool:
     """Atomically write a file unless it exists, and return whether this call has written it. Raises OSError.
 
     Of several concurrent writers, the first wins. That needs no lock, so it also holds between machines whose shared
@@ -82,7 +83,7 @@ def overwrite(path: Path, data: bytes) -> None:
     path.write_bytes(data)
 
 
-def write_output(path: Path, data: bytes, mode: int = 0o644) -> None:
+def write_output(path: Path, data: bytes, mode: int = SHARED_FILE_MODE) -> None:
     """Atomically write a file that the user has named. Raise `UsageError` on failure."""
     try:
         write(path, data, mode=mode)

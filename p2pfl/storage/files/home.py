@@ -23,11 +23,10 @@ from pathlib import Path
 
 from p2pfl.errors import UsageError
 from p2pfl.storage.files.file_lock import FileLock
+from p2pfl.storage.files.permissions import PRIVATE_FOLDER_MODE
 from p2pfl.trust.network_key import check_network_name
 
 DEFAULT_LOCK_NAME = ".lock"  # default name of a folder's lock file
-PRIVATE_FILE_MODE = 0o600
-_PRIVATE_FOLDER_MODE = 0o700
 
 
 class DamagedFile(UsageError):
@@ -67,7 +66,7 @@ def make_private_folder(folder: Path) -> None:
     root = home()
     with explain_write_errors(folder):
         for directory in (*reversed([p for p in folder.parents if p.is_relative_to(root)]), folder):
-            directory.mkdir(mode=_PRIVATE_FOLDER_MODE, parents=directory == root, exist_ok=True)
+            directory.mkdir(mode=PRIVATE_FOLDER_MODE, parents=directory == root, exist_ok=True)
 
 
 @contextmanager

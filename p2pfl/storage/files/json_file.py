@@ -11,13 +11,13 @@ import msgspec
 from p2pfl.storage.files import atomic_files
 from p2pfl.storage.files.home import (
     DEFAULT_LOCK_NAME,
-    PRIVATE_FILE_MODE,
     DamagedFile,
     create_and_lock_folder,
     explain_write_errors,
     make_private_folder,
     read_text,
 )
+from p2pfl.storage.files.permissions import PRIVATE_FILE_MODE
 
 
 @dataclass(frozen=True)

@@ -6,6 +6,7 @@ from contextlib import suppress
 from pathlib import Path
 
 from p2pfl.storage.files import atomic_files
+from p2pfl.storage.files.permissions import open_private
 from p2pfl.storage.files.rotation import Rotation
 
 _AUTO_FLUSH_BYTES = 1 << 20  # a larger buffer is flushed automatically
@@ -39,7 +40,7 @@ class LineAppender:
         """Open or create the file, and discard any partial last line left by a killed process. Raises OSError."""
         if self._descriptor is None:
             flags = os.O_RDWR | os.O_CREAT | os.O_APPEND | getattr(os, "O_BINARY", 0)
-            descriptor = os.open(self.path, flags, 0o666)
+            descriptor = open_private(self.path, flags)
             try:
                 self._size = _complete_lines_size(descriptor)
                 self._has_partial_line = self._size < os.fstat(descriptor).st_size

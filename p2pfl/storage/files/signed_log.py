@@ -25,7 +25,6 @@ from p2pfl.errors import BudgetError, UsageError
 from p2pfl.privacy.release_chain import INITIAL_HEAD, next_head
 from p2pfl.storage.files import atomic_files
 from p2pfl.storage.files.home import (
-    PRIVATE_FILE_MODE,
     explain_write_errors,
     home,
     lock_folder,
@@ -33,6 +32,7 @@ from p2pfl.storage.files.home import (
     read_text,
 )
 from p2pfl.storage.files.json_file import JsonFile
+from p2pfl.storage.files.permissions import PRIVATE_FILE_MODE
 from p2pfl.trust.identity import SECRET_BYTES, Identity, is_valid_signature
 
 OFFSET_FILE = "begun.json"

@@ -13,7 +13,6 @@ from p2pfl.errors import UsageError
 from p2pfl.printable import format_names, shell_quote, without_period
 from p2pfl.storage.files import atomic_files
 from p2pfl.storage.files.home import (
-    PRIVATE_FILE_MODE,
     DamagedFile,
     create_and_lock_folder,
     explain_write_errors,
@@ -24,6 +23,7 @@ from p2pfl.storage.files.home import (
     read_text,
 )
 from p2pfl.storage.files.json_file import JsonFile
+from p2pfl.storage.files.permissions import PRIVATE_FILE_MODE
 from p2pfl.storage.keys.identities import running_peers
 from p2pfl.trust.network_key import KEY_BYTES, MAX_RETIRED_TAGS, KeyRing, NetworkKey
 

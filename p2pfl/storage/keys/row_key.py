@@ -12,11 +12,11 @@ from cryptography.hazmat.primitives.ciphers.aead import ChaCha20Poly1305
 from p2pfl.errors import UsageError
 from p2pfl.storage.files import atomic_files
 from p2pfl.storage.files.home import (
-    PRIVATE_FILE_MODE,
     explain_write_errors,
     read_text,
 )
 from p2pfl.storage.files.json_file import JsonFile
+from p2pfl.storage.files.permissions import PRIVATE_FILE_MODE
 
 # Format version of the stored hashes. Version 0 had no row counts, and version 1 had no row samples or texts.
 _KEY_BYTES = 32

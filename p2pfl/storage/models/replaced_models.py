@@ -7,6 +7,7 @@ from contextlib import suppress
 from pathlib import Path
 
 from p2pfl.errors import ModelError
+from p2pfl.storage.files.permissions import open_private
 from p2pfl.storage.models.model_files import read_model_metadata
 
 _MAX_RECENT = 3  # copies besides the first, so that a service that restarts often does not fill the disk
@@ -23,7 +24,8 @@ def keep_replaced_model(path: Path, warn: Callable[[str], None]) -> None:
                 return
             folder = folder.with_name(f"{folder.name}-final")
         folder.mkdir(exist_ok=True)
-        shutil.copyfile(path, folder / path.name)
+        with path.open("rb") as model, open(folder / path.name, "wb", opener=open_private) as copy:
+            shutil.copyfileobj(model, copy)
         if metadata.common_model:
             return  # the result of a run is never deleted
         (folder / marker).touch()

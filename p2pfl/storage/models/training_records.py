@@ -19,7 +19,8 @@ import msgspec
 
 from p2pfl.errors import ModelError, UsageError
 from p2pfl.privacy.row_sketch import CellHasher
-from p2pfl.storage.files.home import PRIVATE_FILE_MODE, create_and_lock_folder, home, make_private_folder
+from p2pfl.storage.files.home import create_and_lock_folder, home, make_private_folder
+from p2pfl.storage.files.permissions import PRIVATE_FILE_MODE
 from p2pfl.storage.keys.row_key import derive_key, load_or_create_key, read_encrypted, write_encrypted
 from p2pfl.storage.models.model_files import ModelMetadata, read_checkpoint_metadata
 

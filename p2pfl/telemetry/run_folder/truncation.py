@@ -11,6 +11,7 @@ from typing import BinaryIO
 import msgspec
 
 from p2pfl.storage.files import atomic_files
+from p2pfl.storage.files.permissions import open_private
 from p2pfl.storage.files.sharing import replace_path
 from p2pfl.storage.files.temporaries import temporary_path
 from p2pfl.storage.run_layout import EVENTS_FILE, SIMULATION_TABLES
@@ -97,7 +98,7 @@ def truncate_simulation(folder: Path, round: int, events: int | None = None) -> 
     log = folder / EVENTS_FILE
     if log.exists():
         with temporary_path(log) as temp_path:
-            with log.open("rb") as file, temp_path.open("wb") as temp_file:
+            with log.open("rb") as file, open(temp_path, "wb", opener=open_private) as temp_file:
                 temp_file.writelines(_filter_events(file, round, events))
                 temp_file.flush()
                 atomic_files.sync(temp_file.fileno())  # otherwise, a power failure could leave an empty log
