@@ -289,6 +289,7 @@ class Peer:
             asked=asked,
         )
         self._run: LivePeerRun | None = None  # the current or most recent run
+        self._resumes = bool(resume)
         self._is_running = False
         self._stop_requested = False
         self._stopped_by = ""
@@ -332,13 +333,14 @@ class Peer:
             RecipeError: If the network uses a different value for a setting that this peer requested.
             NetworkError: If the port is in use, or no other peer was found in time.
             TrainingError: If the training loss is not finite, or the GPU runs out of memory.
-            UsageError: If this machine has no key for the network, or another process is using this peer's identity.
+            UsageError: If this machine has no key for the network, another process is using this peer's identity, or
+                `out` contains an earlier run of this peer and `resume` is not set.
             FolderInUse: If another peer with the same name is using the folder `out`.
         """
         self._stopped.clear()
         required = dict(self._requested_settings) if rounds is None else {**self._requested_settings, "rounds": rounds}
         settings, files = arguments.proposed_settings(self._config, required, self._warn), self._config.output.files
-        with nullcontext() if files is None else files.locked(), explain_device_errors():
+        with nullcontext() if files is None else files.locked(resume=self._resumes), explain_device_errors():
             try:
                 result = await self._run_with_identity_retry(settings, required, on_result)
                 for extension in self._extensions.values():

@@ -129,7 +129,7 @@ def _lock_unused_folder(stack: ExitStack, out: Path) -> Path:
         folder = out if number == 1 else Path(f"{out if out.name else out.resolve()}-{number}")
         with suppress(FolderInUse), ExitStack() as attempt:
             attempt.enter_context(lock_run_folder(folder))
-            if not RunFolder(folder).has_events:
+            if not RunFolder(folder).has_run:
                 stack.push(attempt.pop_all())
                 break
     return folder

@@ -57,7 +57,7 @@ from p2pfl.simulation.single_run import SimulationOptions, load_run_missing_base
 from p2pfl.simulation.state.checkpoints import is_legacy_run
 from p2pfl.specs import plugins
 from p2pfl.specs.arguments import COLLECTION, FLAG, FUNCTION, PATH, STRING, instance_of, with_method
-from p2pfl.storage.run_layout import BASELINES_DIR, EVENTS_FILE, RECIPE_FILE
+from p2pfl.storage.run_layout import BASELINES_DIR, RECIPE_FILE
 from p2pfl.storage.run_lock import lock_run_folder
 from p2pfl.telemetry.progress import create_progress_display as shown_progress
 from p2pfl.telemetry.run_folder.folder import RunFolder
@@ -334,7 +334,7 @@ def _run_with_baselines(
     )
     with lock_run_folder(folder), limit_threads(), ExitStack() as on_exit:
         on_exit.callback(stop_loader_workers, problem.data.train, problem.data.test)
-        if folder is not None and not options.resume and (folder / EVENTS_FILE).exists():
+        if folder is not None and not options.resume and RunFolder(folder).has_run:
             raise UsageError(
                 f"{folder} already contains a run. Choose another output folder with --out, or add --resume to "
                 "continue that run."

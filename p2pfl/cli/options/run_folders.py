@@ -14,7 +14,7 @@ from p2pfl.errors import UsageError
 from p2pfl.printable import format_names, printable
 from p2pfl.storage.files.home import home
 from p2pfl.storage.files.permissions import make_run_folder
-from p2pfl.storage.run_layout import EVENTS_FILE, MEAN_MODEL
+from p2pfl.storage.run_layout import MEAN_MODEL
 from p2pfl.storage.run_lock import lock_run_folder
 
 
@@ -51,7 +51,9 @@ def prepare_run_folder(folder: Path, advice: str = "Choose another folder with -
     Raises:
         UsageError: The folder contains a run or cannot be created.
     """
-    if (folder / EVENTS_FILE).exists():
+    from p2pfl.telemetry.run_folder.folder import RunFolder
+
+    if RunFolder(folder).has_run:
         raise UsageError(f"{folder} already contains a run. {advice}")
     try:
         make_run_folder(folder)

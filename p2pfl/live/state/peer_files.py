@@ -72,7 +72,7 @@ class PeerFiles:
         self._versions = self._read_versions()
 
     @contextmanager
-    def locked(self) -> Iterator[None]:
+    def locked(self, *, resume: bool) -> Iterator[None]:
         """Lock this peer's output files for the duration of the `with` block.
 
         Peers with different names use different files and may share the folder.
@@ -80,6 +80,7 @@ class PeerFiles:
         Raises:
             FolderInUse: If a peer with the same name is using the files, or has written them since this object was
                 created.
+            UsageError: If the folder has this peer's files of an earlier run, and the peer does not resume it.
         """
         lock = FileLock(self.folder / f".{self.model_path.stem}.peer.lock")
         is_free = True
@@ -93,6 +94,11 @@ class PeerFiles:
                 "Choose another output folder (out) or another peer name."
             )
         try:
+            if self._versions and not resume:
+                raise UsageError(
+                    f"{self.folder} already contains a run of {self._name!r}. Choose another folder with --out, or add "
+                    "--resume to continue that run."
+                )
             yield
         finally:
             self._versions = self._read_versions()
@@ -262,7 +268,7 @@ class PeerFiles:
                 "folder."
             )
         try:
-            if not _can_restart_run(self.folder, self._name):
+            if self.has_model(2) or not _can_restart_run(self.folder, self._name):
                 raise UsageError(
                     f"{self.folder} contains another run, or a run whose checkpoints are missing. Restore the "
                     "checkpoints, or start without --resume in another --out folder."

@@ -59,6 +59,12 @@ class RunFolder:
             return False
 
     @property
+    def has_run(self) -> bool:
+        """Whether a new run would overwrite an earlier one. A `Peer` in Python saves models, but no event log."""
+        saved = (self.path / name for name in (MODELS_DIR, CHECKPOINTS_DIR))
+        return self.has_events or any(any(folder.glob(f"*{MODEL_SUFFIX}")) for folder in saved)
+
+    @property
     def has_summary(self) -> bool:
         """Whether the folder contains a summary, which is written when a run finishes or is stopped."""
         return (self.path / SUMMARY_FILE).exists()
