@@ -268,14 +268,7 @@ def _print_statistics(console: Console, results: "Mapping[str, Statistics]") -> 
     print_table(console, ("column", *map(number_column, ("rows", "sum", "mean", "variance", "std"))), rows)
     for name, column in results.items():
         if column.histogram:
-            _print_histogram(console, name, column)
-
-
-def _print_histogram(console: Console, name: str, column: "Statistics") -> None:
-    print_bar_chart(console, name, bin_labels(column.edges), column.histogram)
-    outside = column.count - sum(column.histogram)
-    if outside:
-        console.print(Text(f"rows outside all bins: {outside}"))
+            print_bar_chart(console, name, bin_labels(column.edges), column.histogram)
 
 
 def bin_labels(edges: Sequence[float]) -> list[str]:

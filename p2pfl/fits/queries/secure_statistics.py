@@ -71,7 +71,7 @@ async def secure_statistics_async(
         columns: This peer's values, by column name or as a DataFrame. All peers must use the same names.
         min_peers: The number of peers to wait for, at least 3. All peers must use the same value.
         bins: The (from, to, count) of the histogram bins, for all columns or by column name. All peers must use the
-            same bins.
+            same bins. Bins with 1 to 9 rows are merged.
         network: The name of the network. See `Peer`.
         key: The network key. See `Peer`.
         name: This peer's display name, which also selects its persistent identity. Defaults to the host name.
@@ -147,13 +147,16 @@ async def query_columns(
     values = _validate_columns(columns, min_rows)
     question = _build_query(columns, bins)
     names = tuple(question.columns)
-    local = LocalQuery(question, question.encode(values), names, has_table=table is not None)
+    histograms = {name: name for name in names if question.columns[name] is not None}
+    local = LocalQuery(question, question.encode(values), names, histograms, has_table=table is not None)
+    if table is None:  # the edges of a histogram are compared with earlier ones on these rows
+        table = LocalTable(pd.DataFrame({name: pd.Series(values[name]) for name in histograms}))
 
     def make_run(
         scope: QueryScope, tracker: ParticipantTracker, log_release: Callable[[], None], peer_options: dict[str, Any]
     ) -> SumRun[Totals]:
         """Create the secure sums of the query, with the history of the dataset in `scope`."""
-        sums = QuerySums(local, table or LocalTable(pd.DataFrame()), open_history(*scope), owners=min_peers)
+        sums = QuerySums(local, table, open_history(*scope), owners=min_peers)
         return sums.make_run(tracker, log_release, peer_options, always_check_history=False)
 
     row_count = max(map(len, values.values()))

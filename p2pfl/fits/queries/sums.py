@@ -41,8 +41,7 @@ class LocalQuery:
         sums: The totals to compute.
         contribution: This owner's values, as encoded by `sums`.
         columns: The columns of the table that the totals describe.
-        histograms: By column, the name in `sums` of a histogram whose small bins are merged before its release. Peers
-            outside the grid list none, because they see the small counts in the totals anyway.
+        histograms: By column, the name in `sums` of a histogram whose small bins are merged before its release.
         criteria: The comparisons that select the rows of the query.
         amended: The columns since whose earlier answers too few owners have changed their rows to hide each other.
         has_table: Whether this owner has the other columns too, which define the rows of earlier fits.
@@ -98,14 +97,14 @@ class QuerySums:
         Args:
             log_release: Called before anything is shared.
             options: The keyword arguments of `make_sum_peer`.
-            always_check_history: Whether all owners have agreed to the checks. Otherwise they run only if the local
-                history may conflict with the query, because earlier releases support only the single sum.
+            always_check_history: Whether all owners have agreed to the checks. Otherwise they run only for a
+                histogram, or if the local history may conflict with the query.
         """
         query = self._query
         earlier = [subset.in_current_format(self._table) for subset in self._history.subsets]
         asked = [query_subset(name, query.criteria, self._table.version) for name in query.columns]
         new = [subset for subset in asked if not subset.is_covered_by(earlier)]
-        if always_check_history or _may_conflict(new, query.histograms, earlier):
+        if always_check_history or query.histograms or _may_conflict(new, earlier):
             # Another name keeps this run from mixing with that of an owner who computes the single sum.
             name = f"{options['query_name']}, compared with earlier fits"
             renamed: dict[str, Any] = {**options, "query_name": name}
@@ -228,13 +227,10 @@ def _run_and_confirm(program: Program[None]) -> Program[StudyReport]:
     return StudyReport()  # a report without a refusal means success
 
 
-def _may_conflict(new_totals: Sequence[Subset], histogram_columns: Collection[str], earlier: Sequence[Subset]) -> bool:
-    """Return whether a query's totals can be compared with earlier totals, or its histograms with a fit's counts."""
+def _may_conflict(new_totals: Sequence[Subset], earlier: Sequence[Subset]) -> bool:
+    """Return whether a query's totals can be compared with earlier totals."""
     summed_columns = {subset.column_key for subset in earlier if subset.is_total}
-    if any(subset.column_key in summed_columns for subset in new_totals):
-        return True
-    counted_by_fits = {subset.column_key for subset in earlier if not subset.is_total and not subset.is_query}
-    return any(match_key(column) in counted_by_fits for column in histogram_columns)
+    return any(subset.column_key in summed_columns for subset in new_totals)
 
 
 def _is_repetition(subset: Subset, answers: Answers, *, is_amended: bool) -> bool:

@@ -146,9 +146,7 @@ def local_contributions(queries: Sequence[ColumnQuery], columns: Mapping[str, Va
     contributions = dict(columns)
     for query in queries:
         if query.bins is not None:
-            contributions[query.column + HISTOGRAM_SUFFIX] = np.clip(
-                columns[query.column], query.bins[0], query.bins[1]
-            )
+            contributions[query.column + HISTOGRAM_SUFFIX] = columns[query.column]
     return contributions or {_ROW_COUNT_KEY: np.zeros(rows)}
 
 

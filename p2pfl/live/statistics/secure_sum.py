@@ -21,7 +21,7 @@ from p2pfl.live.peer import Peer
 from p2pfl.live.result import Result
 from p2pfl.privacy.aggregation.additive import DIGIT_BITS, sum_from_mean_digits, to_digits
 from p2pfl.privacy.aggregation.masks import MIN_SENDERS_FOR_TOTALS
-from p2pfl.privacy.aggregation.totals import Bins, ColumnStatisticsQuery, ExactColumnTotals
+from p2pfl.privacy.aggregation.totals import Bins, ColumnStatisticsQuery, ExactColumnTotals, merge_small_bins
 from p2pfl.runtime.tasks import await_shielded
 from p2pfl.types import PeerId
 from p2pfl.vectors.layout import ModelLayout, Vector
@@ -39,9 +39,9 @@ class Statistics:
         mean: The mean of the values.
         variance: The population variance, that is, the mean squared distance from the mean.
         std: The square root of `variance`.
-        histogram: The number of rows in each bin, or empty if no bins were requested. Rows outside all bins are not
-            counted.
-        edges: The bin edges, one more than the number of bins.
+        histogram: The number of rows in each bin, or empty if no bins were requested. Bins with 1 to 9 rows are merged
+            with their neighbors. Values outside the range are counted in the first or last bin.
+        edges: The edges of the merged bins, one more than the number of bins.
         members: The names of the peers that contributed rows.
     """
 
@@ -153,14 +153,15 @@ class ParticipantTracker:
 def to_statistics(total: ExactColumnTotals, bins: Bins | None, members: tuple[str, ...]) -> Statistics:
     """Convert the exact totals of a column to `Statistics`, rounding each value to the nearest float."""
     variance = total.variance
+    histogram, edges = merge_small_bins(total.histogram, bins.edges, total.withheld_edges) if bins else ((), ())
     return Statistics(
         total.rows,
         float(total.sum),
         float(total.mean),
         float(variance),
         math.sqrt(variance),
-        total.histogram,
-        bins.edges if bins else (),
+        histogram,
+        edges,
         members,
     )
 

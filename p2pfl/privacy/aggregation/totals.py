@@ -38,6 +38,8 @@ _BLOCK_ROWS = 1 << 16  # number of rows converted to Python integers at a time
 class Bins:
     """Equal-width histogram bins. Each includes its lower edge, and the last also includes its upper edge.
 
+    The first and the last bin also count the values beyond them, which would otherwise be a count of their own.
+
     Raises:
         UsageError: If the range or the number of bins is invalid.
     """
@@ -215,5 +217,5 @@ def _column_fields(name: str, values: Values, bins: Bins | None) -> list[int]:
         ]
         total += sum(quantized)
         squares += sum(value * value for value in quantized)
-    histogram = np.histogram(values, bins.edges)[0].tolist() if bins else []
+    histogram = np.histogram(np.clip(values, bins.low, bins.high), bins.edges)[0].tolist() if bins else []
     return [len(values), total + _SUM_OFFSET, squares, *histogram]
