@@ -108,7 +108,7 @@ def record_unaccounted_run(run: UnaccountedRun) -> None:
 def record_simulation(datasets: Iterable[str]) -> Provenance:
     """Record that a simulation trains on datasets, and return the provenance of its models. May raise `UsageError`.
 
-    Simulated noise follows from the seed, so it counts as no noise. Each dataset keeps its ID, so that a repeated
+    No ledger counts simulated noise, so it counts as no noise. Each dataset keeps its ID, so that a repeated
     simulation saves identical files.
     """
     ids = set()

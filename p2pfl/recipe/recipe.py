@@ -353,10 +353,17 @@ def may_average_statistics(recipe: NetworkRecipe) -> bool:
     return recipe.privacy is None
 
 
-def to_toml(recipe: NetworkRecipe) -> str:
-    """Serialize all settings of a recipe as TOML, so that the run can be reproduced."""
+def to_toml(recipe: NetworkRecipe, *, has_secret_noise: bool = False) -> str:
+    """Serialize all settings of a recipe as TOML, so that the run can be reproduced.
+
+    Args:
+        has_secret_noise: Whether to omit the default seed, from which a repetition would otherwise draw its noise.
+    """
     lines = ["# p2pfl recipe with all settings of this run"]
     for name, value in msgspec.structs.asdict(recipe).items():
+        if name == "seed" and has_secret_noise and value == 0:
+            lines.append("# no seed: the privacy noise is secret")
+            continue
         # JSON and TOML encode these values identically, except for the DEL character.
         text = msgspec.json.encode(value).decode().replace("\x7f", "\\u007f")
         lines.append(f"{name} = {text}")

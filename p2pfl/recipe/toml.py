@@ -199,7 +199,8 @@ def recipe_template(sweep: bool = False) -> str:
                 break_on_hyphens=False,  # values such as catch-up must stay on one line
             )
             is_automatic = not sweep and name in AUTOMATIC_SETTINGS
-            prefix = "# " if is_automatic else ""
+            is_unset = not sweep and name == "seed"  # a stated seed would make the privacy noise known
+            prefix = "# " if is_automatic or is_unset else ""
             lines += ["", *text, f"{prefix}{name} = {_format_value(value)}"]
     return "\n".join(lines) + "\n"
 

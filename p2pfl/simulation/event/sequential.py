@@ -50,7 +50,9 @@ class SequentialTrainer:
             else ""
         )
         if smallest_plan.noise:
-            suffix += ". This holds for a live run. Simulated noise follows from the seed, and gives no protection"
+            suffix += ". This holds for a live run"
+            if self._learners[0].noise_seed is not None:
+                suffix += ". This simulation's noise follows from the seed, and gives no protection"
         return (f"{smallest_plan}{suffix}", *([smallest_plan.warning] if smallest_plan.warning else []))
 
     @property

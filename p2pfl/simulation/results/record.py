@@ -247,7 +247,9 @@ class SimulationRecorder:
         self._writer.open()
         self._writer.write_header(ROUNDS_FILE, self.round_columns)
         self._writer.write_header(EDGES_FILE, EDGES_COLUMNS)
-        atomic_files.write(self.folder / RECIPE_FILE, format_recipe_file(recipe))
+        atomic_files.write(
+            self.folder / RECIPE_FILE, format_recipe_file(recipe, has_secret_noise=problem.has_secret_noise)
+        )
         if parse_name(recipe.topology) not in named.NAMES and problem.schedule.static:  # the recipe only has its name
             atomic_files.write(self.folder / TOPOLOGY_FILE, topology_to_toml(problem.schedule.at(0)).encode())
         RunFolder(self.folder).write_partition(self._partition_rows())

@@ -88,6 +88,7 @@ class Problem:
         pooled_steps: The steps per round of a pooled model with `fair_baselines`, or else 0.
         memories: The `memory` of each of the user's functions in the current run.
         shared_state: The name of a variable that training changes for all peers, which then need a single process.
+        has_secret_noise: Whether the privacy noise comes from the system's randomness, and not from the seed.
     """
 
     recipe: Recipe
@@ -120,6 +121,7 @@ class Problem:
     memories: FunctionMemories = field(default_factory=dict, repr=False, compare=False)
     shared_state: str = ""
     provenance: Provenance | None = None
+    has_secret_noise: bool = False
     _tried_devices: dict[str, DeviceChoice] = field(default_factory=dict, repr=False, compare=False)
 
     def try_device(self) -> DeviceChoice:
@@ -264,7 +266,7 @@ class Problem:
             class_names=self.data.labels,
             seat=str(peer),
             device=device,
-            noise_seed=self.recipe.seed,
+            noise_seed=None if self.has_secret_noise else self.recipe.seed,
             mixed_precision=self.recipe.mixed_precision,
             **training,
         )

@@ -67,6 +67,7 @@ class SweepJob(msgspec.Struct, frozen=True):
         labels: The names by which readers tell the swept objects and topology files apart.
         objects: The further arguments of `simulate`. A job that has any cannot be encoded as JSON.
         observed: The data and files that were read before the run, or None if the run need not record its inputs.
+        has_seed: Whether the user has chosen the seed, so that it also determines the privacy noise.
     """
 
     settings: dict[str, Setting]
@@ -77,6 +78,7 @@ class SweepJob(msgspec.Struct, frozen=True):
     labels: dict[str, str] = {}
     objects: dict[str, Any] = {}
     observed: ObservedInputs | None = None
+    has_seed: bool = False
 
     @property
     def functions(self) -> list[str]:
@@ -105,6 +107,8 @@ def create_job(
     labels: Mapping[str, str] = MappingProxyType({}),
     known: dict[Any, str] | None = None,
     hasher: Callable[[], FileHasher] = FileHasher,
+    *,
+    has_seed: bool = False,
 ) -> SweepJob:
     """Create the sweep job for a recipe, with an output folder whose name is derived from the run's identity.
 
@@ -124,7 +128,7 @@ def create_job(
     folder = (out if recipe.averages_models else out / BASELINES_DIR) / f"{slug}-{key[:HASH_CHARS]}"
     settings = recipe_to_settings(recipe) if is_auto(recipe.model) else msgspec.structs.asdict(recipe)
     labels = {**labels, **({GRAPH_FILE: topology.stem} if identity.get("topology", "").startswith(GRAPH) else {})}
-    return SweepJob(settings, str(folder), None, key, identity, labels, dict(objects))
+    return SweepJob(settings, str(folder), None, key, identity, labels, dict(objects), has_seed=has_seed)
 
 
 def baseline_recipe(recipe: Recipe, algorithm: str) -> Recipe:
@@ -248,6 +252,8 @@ def _simulate_job(job: SweepJob, recipe: Recipe, resume: bool, stopped: Callable
     folder = Path(job.folder)
     arguments: dict[str, Any] = {"save_models": False, "track": job.track, **job.objects}
     arguments.update(out=folder, resume=resume, progress=False)
+    if job.has_seed:
+        arguments["seed"] = recipe.seed
     if job.observed is None:
         return simulate(recipe, stopped=stopped, **arguments)
     recorder = InputRecorder(folder, job.observed)

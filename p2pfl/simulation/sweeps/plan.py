@@ -16,7 +16,7 @@ from p2pfl.data.sources.load import check_default_model
 from p2pfl.errors import RecipeError, UsageError
 from p2pfl.graphs.schedule import Schedule
 from p2pfl.graphs.topology import Topology
-from p2pfl.recipe.from_settings import build_run_recipe, convert_types, recipe_to_settings
+from p2pfl.recipe.from_settings import build_run_recipe, convert_types, recipe_to_settings, without_default_seed
 from p2pfl.recipe.recipe import EXACT_BASELINES, Recipe
 from p2pfl.recipe.size_limits import MAX_RUNS, check_grid_size
 from p2pfl.recipe.toml import Sweep, normalize_axis, read_sweep
@@ -91,13 +91,14 @@ class Plan:
             check_references(recipe, references)
             rewind()  # checking the settings has called the user's code, whose state is part of a run's identity
             inputs = {key: value for key, value in objects.items() if key != "engine"}
+            has_seed = "seed" in settings
             baselines = {
-                name: create_job(baseline_recipe(recipe, name), out, inputs, names, known, hasher)
+                name: create_job(baseline_recipe(recipe, name), out, inputs, names, known, hasher, has_seed=has_seed)
                 for name in references
             }
             shown = {**msgspec.structs.asdict(recipe), **dict.fromkeys(objects.keys() - {"track"}, OWN), **names}
             shown |= {} if "workers" in chosen else {"workers": 0}  # every run has one core
-            job = create_job(recipe, out, objects, names, known, hasher)
+            job = create_job(recipe, out, objects, names, known, hasher, has_seed=has_seed)
             if job.folder not in baseline_folders:
                 yield Cell(shown, job, baselines)
             if ignores_topology:
@@ -140,7 +141,7 @@ def build_plan(
     if isinstance(base, str | Path):
         base = read_sweep(Path(base))
     if isinstance(base, Recipe):
-        base = recipe_to_settings(base)
+        base = without_default_seed(recipe_to_settings(base))
     unload_modified_files()
     plugins.forget_components()
     start, common = (base, overrides) if isinstance(base, Sweep) else (Sweep({}), {**(base or {}), **overrides})

@@ -66,9 +66,9 @@ def tee(*sinks: Sink) -> Sink:
     return forward
 
 
-def format_recipe_file(recipe: NetworkRecipe) -> bytes:
+def format_recipe_file(recipe: NetworkRecipe, *, has_secret_noise: bool = False) -> bytes:
     """Return the contents of a run's recipe.toml, with the p2pfl version in a leading comment."""
-    return f"# written by p2pfl {installed_version()}\n{to_toml(recipe)}".encode()
+    return f"# written by p2pfl {installed_version()}\n{to_toml(recipe, has_secret_noise=has_secret_noise)}".encode()
 
 
 class RunWriter(AppendOnlyFiles):
