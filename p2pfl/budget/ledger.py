@@ -24,6 +24,7 @@ from msgspec import Meta
 from p2pfl.budget.row_overlaps import load_overlaps
 from p2pfl.budget.shared_budgets import (
     budget_group,
+    is_frame_dataset,
     merge_option_variants,
     related_datasets,
     strip_reader_options,
@@ -155,10 +156,10 @@ class Ledger:
         return related_datasets(file, self._overlaps) | {file, *partial_copies}
 
     def has_lost_rows(self, data: str) -> bool:
-        """Return whether a dataset's file was moved or deleted before its rows could be compared with others."""
+        """Return whether a dataset's file or DataFrame was gone before its rows could be compared with others."""
         file = strip_reader_options(data)
         path = Path(split_path(file)[0])
-        return file not in self._overlaps and path.is_absolute() and not path.exists()
+        return file not in self._overlaps and path.is_absolute() and (not path.exists() or is_frame_dataset(file))
 
     def _with_options(self, files: frozenset[str]) -> frozenset[str]:
         """Return the given dataset names together with their recorded variants that include reader options."""

@@ -20,7 +20,7 @@ from p2pfl.budget.ledger import Ledger, counted
 from p2pfl.budget.log import open_release_log
 from p2pfl.budget.model_cost import unaccounted_runs
 from p2pfl.budget.row_overlaps import HashedRows, load_overlaps, register_rows
-from p2pfl.budget.shared_budgets import strip_reader_options
+from p2pfl.budget.shared_budgets import is_frame_dataset, strip_reader_options
 from p2pfl.data.sources.row_values import MAX_COLUMNS, hash_column, hash_row_sample, sample_row_indices
 from p2pfl.data.tables.parsing.decoding import is_table, read_text, sheet_names
 from p2pfl.data.tables.parsing.files import TableFile, is_string_column, read_table
@@ -51,14 +51,14 @@ def store_row_hashes(
         data: The name of the dataset in the privacy ledger.
         examples: The samples of a dataset that is not a file. Files are read again from disk.
         spends: Whether the dataset is about to spend privacy budget. If not, and this machine tracks no budgets yet,
-            the function does nothing.
+            the function does nothing, except for a DataFrame, whose rows cannot be read later.
         others: The names of additional datasets that have a budget but are not in the ledger.
 
     Raises:
         UsageError: If the ledger folder cannot be read or written.
     """
     budgets = counted() | set(others)
-    if not (spends or budgets):
+    if not (spends or budgets or is_frame_dataset(data)):
         return
     # Files with a budget may have changed, or an earlier release may have stored less information about them.
     for name in sorted((budgets | _unaccounted_datasets()) - {data}):

@@ -6,11 +6,18 @@ from pathlib import Path
 
 from p2pfl.budget.row_overlaps import DatasetOverlaps, OverlapTable
 from p2pfl.specs.dataset_names import BUILTIN_DATASET_NAMES
+from p2pfl.storage.files.memory_files import is_placeholder
 from p2pfl.storage.run_layout import RECIPE_FILE
 
 MIN_SHARED_FRACTION = 0.5  # datasets share a budget if one contains at least this fraction of the other's rows
 _MIN_INHERITED_OVERLAP = 0.1  # minimum overlap for a dataset to inherit limits from a subset of a larger file
 _OPTIONS = re.compile(r":(?=[A-Za-z_]\w*=)")
+
+
+def is_frame_dataset(data: str) -> bool:
+    """Return whether a dataset is a DataFrame, whose rows only the process that has received it can hash."""
+    path = Path(strip_reader_options(data))
+    return path.is_absolute() and is_placeholder(path)
 
 
 def strip_reader_options(data: str) -> str:

@@ -37,6 +37,7 @@ from p2pfl.printable import format_names, pluralize, printable, shell_quote
 from p2pfl.recipe.read_options import ReadOptions
 from p2pfl.runtime.input_paths import find_copy
 from p2pfl.specs.matching import find_name, match_key
+from p2pfl.storage.files.memory_files import read_content
 
 _EXTENSION = re.compile(r"\.(jpe?g|jfif|png|tiff?|bmp|gif|webp|avif|heic|jp2|p[bgp]m)\b", re.IGNORECASE)
 _IMAGE_FOLDER_NAME = re.compile(r"image|img|photo|pic|scan|jpe?g|png|train|test|val", re.IGNORECASE)
@@ -90,8 +91,7 @@ def find_images(path: Path, options: ReadOptions, private: bool = False) -> Labe
 def read_label_table(path: Path, options: ReadOptions, private: bool = False) -> LabelTable | None:
     """Read a table as the labels of images, or return None if its rows are the samples themselves."""
     try:
-        with path.open("rb") as file:
-            has_file_names = _EXTENSION.search(file.read(1 << 16).decode("latin-1").replace("\0", ""))
+        has_file_names = _EXTENSION.search(read_content(path, 1 << 16).decode("latin-1").replace("\0", ""))
         folders = filter(lambda child: _IMAGE_FOLDER_NAME.search(child.name), list_children(path.parent, True))
         nearby = (file for folder in (path.parent, *folders) for file in _find_images(folder, 0))
         if not has_file_names and next(islice(nearby, _MIN_IMAGES - 1, None), None) is None:

@@ -1,19 +1,17 @@
-"""Stores a pandas DataFrame as a CSV file in `P2PFL_HOME`, so that it can be used wherever a table's path can.
+"""Gives a pandas DataFrame a path in `P2PFL_HOME`, so that it can be used wherever a table's path can.
 
-Worker processes, saved recipes and the privacy ledger all read a table again by its path. The path depends only on the
-content, so equal frames are one dataset.
+Recipes and the privacy ledger name a table by its path. The path depends only on the content, so equal frames are one
+dataset. The rows stay in memory (see `storage.files.memory_files`).
 """
 
 import hashlib
-import logging
 import sys
 from collections.abc import Mapping
 from typing import TYPE_CHECKING, Any, TypeGuard
 
 from p2pfl.errors import DataError
-from p2pfl.storage.files.atomic_files import write
 from p2pfl.storage.files.home import explain_write_errors, home, make_private_folder
-from p2pfl.storage.files.permissions import PRIVATE_FILE_MODE
+from p2pfl.storage.files.memory_files import keep_in_memory
 
 if TYPE_CHECKING:
     import pandas as pd
@@ -27,7 +25,7 @@ def is_frame(value: object) -> "TypeGuard[pd.DataFrame]":
 
 
 def frame_as_file(value: Any) -> Any:
-    """Return the path of a file with the rows of a DataFrame, and with its index if that is named.
+    """Return a path from which this process reads the rows of a DataFrame, with its index if that is named.
 
     Any other value is returned unchanged.
 
@@ -47,10 +45,8 @@ def frame_as_file(value: Any) -> Any:
     make_private_folder(folder)
     key = load_or_create_key(folder)  # a model file states the name, which must not confirm a guessed table
     path = folder / f"frame-{hashlib.blake2b(content, digest_size=10, key=key).hexdigest()}.csv"
-    if not path.exists():
-        with explain_write_errors(path):
-            write(path, content, mode=PRIVATE_FILE_MODE)
-        logging.getLogger("p2pfl").info("stored the DataFrame as %s", path)
+    with explain_write_errors(path):
+        keep_in_memory(path, content)
     return str(path.resolve())
 
 

@@ -14,6 +14,7 @@ from p2pfl.budget.model_files import (
     resolve_model_source,
 )
 from p2pfl.budget.module_origin import check_may_leave, module_provenance, trained_module
+from p2pfl.budget.shared_budgets import is_frame_dataset
 from p2pfl.budget.source import ReleaseSource
 from p2pfl.errors import UsageError
 from p2pfl.learning.learner import Learner
@@ -46,7 +47,8 @@ def open_release_gate(
     dataset_name = release.dataset or (f"data {learner.data[:12]}" if learner.data else f"data of {peer.name}")
     plan, examples = getattr(learner, "plan", None), getattr(learner, "own_examples", None)
     has_noise = plan is not None and bool(plan.noise)
-    if has_noise or counted():  # only a privacy budget needs the hashes, and hashing imports the table readers
+    # Only a privacy budget needs the hashes, and hashing imports the table readers.
+    if has_noise or counted() or is_frame_dataset(dataset_name):
         from p2pfl.budget.row_hashes import store_row_hashes
 
         store_row_hashes(dataset_name, () if examples is None else (examples,), spends=has_noise)

@@ -34,6 +34,7 @@ from p2pfl.simulation.setup.problem import Problem
 from p2pfl.simulation.state import checkpoints
 from p2pfl.simulation.state.function_memory import unsaved_state
 from p2pfl.specs import is_function_reference, plugins, split_names
+from p2pfl.storage.files.memory_files import export_contents, import_contents
 from p2pfl.storage.models.model_files import read_checkpoint_metadata, read_extra_tensors
 from p2pfl.storage.run_layout import BASELINES_DIR, CHECKPOINTS_DIR
 from p2pfl.storage.run_lock import lock_run_folder
@@ -68,6 +69,7 @@ class SweepJob(msgspec.Struct, frozen=True):
         objects: The further arguments of `simulate`. A job that has any cannot be encoded as JSON.
         observed: The data and files that were read before the run, or None if the run need not record its inputs.
         has_seed: Whether the user has chosen the seed, so that it also determines the privacy noise.
+        frames: The rows of the DataFrame that `data` names, if any, which a worker cannot read from disk.
     """
 
     settings: dict[str, Setting]
@@ -79,6 +81,7 @@ class SweepJob(msgspec.Struct, frozen=True):
     objects: dict[str, Any] = {}
     observed: ObservedInputs | None = None
     has_seed: bool = False
+    frames: dict[str, bytes] = {}
 
     @property
     def functions(self) -> list[str]:
@@ -128,7 +131,8 @@ def create_job(
     folder = (out if recipe.averages_models else out / BASELINES_DIR) / f"{slug}-{key[:HASH_CHARS]}"
     settings = recipe_to_settings(recipe) if is_auto(recipe.model) else msgspec.structs.asdict(recipe)
     labels = {**labels, **({GRAPH_FILE: topology.stem} if identity.get("topology", "").startswith(GRAPH) else {})}
-    return SweepJob(settings, str(folder), None, key, identity, labels, dict(objects), has_seed=has_seed)
+    frames = export_contents([recipe.data])
+    return SweepJob(settings, str(folder), None, key, identity, labels, dict(objects), has_seed=has_seed, frames=frames)
 
 
 def baseline_recipe(recipe: Recipe, algorithm: str) -> Recipe:
@@ -162,6 +166,7 @@ def resolve_job(job: SweepJob) -> Problem:
     """Load the data and the model of a job, without running it."""
     from p2pfl.simulation.simulate import resolve_with_objects
 
+    import_contents(job.frames)
     with isolated([value for name, value in job.objects.items() if name not in ("engine", "track")]), without_traces():
         recipe = build_run_recipe(register_custom_functions(job.settings))
         with seeded_run(recipe.seed, recipe.seed_for("data")):
@@ -210,6 +215,7 @@ def run_job(job: SweepJob, stopped: Callable[[], bool] | None = None) -> Row:
     saved_result = load_finished_result(job)
     if saved_result is not None:
         return saved_result
+    import_contents(job.frames)
     folder = RunFolder(Path(job.folder))
     row: Row = {"folder": job.folder, "error": None, "summary": None}
     warnings: list[str] = []

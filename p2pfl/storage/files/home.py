@@ -9,7 +9,7 @@
     networks/NAME/ledgers.json            the latest known state of each member's privacy ledger
     networks/NAME/admissions.json         signed records of which member admitted which peer
     training/                             keyed hashes of the rows that runs trained on (see `training_records`)
-    frames/                               the DataFrames that were passed as tables, as CSV files
+    frames/                               a placeholder without rows for each DataFrame that was passed as a table
     tried-codes.json                      the invitation codes used on this machine, and the networks joined
 
 Only the user can read these files (mode 0600, and 0700 for folders). They are written atomically.

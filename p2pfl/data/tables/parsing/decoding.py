@@ -22,6 +22,7 @@ from p2pfl.errors import DataError, suppress_warnings
 from p2pfl.printable import format_names, without_period
 from p2pfl.runtime.input_paths import input_path
 from p2pfl.specs.matching import find_name, match_key, unused_name
+from p2pfl.storage.files.memory_files import read_content
 
 if TYPE_CHECKING:
     import pandas as pd
@@ -147,7 +148,7 @@ def _read_uncompressed(
             raise _too_large_error(path.name)
         if extension in (".xlsx", ".xlsm", ".parquet"):
             return _parquet_to_csv(path) if extension == ".parquet" else _excel_to_csv(path, notes, sheet, wanted)
-        data = path.read_bytes()
+        data = read_content(path)
         if data.startswith(b"\x1f\x8b"):
             with gzip.open(io.BytesIO(data)) as file:
                 data = file.read(MAX_BYTES + 1)
