@@ -1,33 +1,20 @@
 """Sends the same tables and settings through `start`, `simulate` and `propose`, and compares the saved files."""
 
-from contextlib import ExitStack
-
 import pandas as pd
 import pytest
 
-from p2pfl.grid.training.run_records import find_run
-from p2pfl.recipe.from_settings import build_network_recipe
 from p2pfl.recipe.toml import read_recipe
 from p2pfl.storage.models.model_metadata import SIMULATED, ModelPrivacy, peek_model_metadata
-from tests.support.entry_points import draw_patients, intended_differences, recipe_differences
-from tests.support.live import LOOPBACK, TIMEOUT_S, Live
-
-SIZES = {"north": 400, "south": 200}
-PREPARATION = """\
-kind = "table"
-target = "ill"
-labels = ["no", "yes"]
-columns = [
-  { kind = "number", name = "age", low = 20, high = 100 },
-  { kind = "number", name = "bmi", low = 10, high = 40 },
-  { kind = "category", name = "ward", categories = ["a", "b", "c"] },
-]
-"""
-
-
-def finish(*processes):
-    for process in processes:
-        assert process.wait_for_exit(2 * TIMEOUT_S) == 0, process.output_tail()
+from tests.support.entry_points import (
+    PREPARATION,
+    SIZES,
+    draw_patients,
+    finish,
+    intended_differences,
+    propose,
+    recipe_differences,
+)
+from tests.support.live import Live
 
 
 def read_run(folder, model):
@@ -55,34 +42,6 @@ def simulate(folder, reading, settings):
     return read_run(live.folder / "run", "mean")
 
 
-def propose(folder, reading, settings, policy, monkeypatch):
-    """Return the recipe, the model's metadata, and the processes of `propose` and `runs show`."""
-    with ExitStack() as stack:
-        scientist = stack.enter_context(Live(folder / "scientist"))
-        network = ("--network", scientist.network, "--interface", LOOPBACK)
-        owners = {name: stack.enter_context(Live(folder / name, beside=scientist)) for name in SIZES}
-        for name, live in owners.items():
-            finish(
-                live.command(
-                    name, "dataset", "add", "patients", str(folder / f"{name}.csv"), *reading, "--policy", policy
-                )
-            )
-        nodes = [live.command(name, "serve", "--name", name, "--no-page", *network) for name, live in owners.items()]
-        scientist.wait_until("the nodes listen", lambda: all(node.output_contains(LOOPBACK) for node in nodes))
-        process = scientist.command("sofia", "propose", "--data", "#patients", *settings, "--owners", "2", *network)
-        finish(process)
-        run_id = next((scientist.home / "proposals").iterdir()).name
-        finish(*[live.command(name, "requests", "approve", run_id) for name, live in owners.items()])
-        model = ("--model", str(folder / "proposed.safetensors"))
-        finish(shown := scientist.command("sofia", "runs", "show", run_id, "--wait", *model, "--interface", LOOPBACK))
-    monkeypatch.setenv("P2PFL_HOME", str(scientist.home))
-    run = find_run(run_id)
-    recipe = build_network_recipe(
-        {**run.proposal.recipe, "model": run.proposal.name, "optimizer": run.proposal.optimizer}
-    )
-    return recipe, peek_model_metadata(folder / "proposed.safetensors"), process, shown
-
-
 @pytest.mark.exhaustive
 @pytest.mark.computes
 @pytest.mark.waits(40)
@@ -108,7 +67,7 @@ def test_entry_points_give_the_same_recipe_encoding_and_guarantee(is_private, tm
         guarantee = ModelPrivacy("ledger", 2.0, 1e-5, covers_origin=True)
         assert started_model.protection == proposed_model.protection == guarantee
         assert shown.logged("epsilon 2", "any owner")
-        assert simulated_model.protection == SIMULATED  # anyone can compute its noise from the seed
+        assert simulated_model.protection == SIMULATED  # no ledger counts a simulation
     else:
         assert started_model.protection is simulated_model.protection is proposed_model.protection is None
     assert scientist.logged("risk", "clip") != is_private

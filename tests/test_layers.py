@@ -395,7 +395,7 @@ def test_plain_peer_loads_no_unused_feature(tmp_path: Path) -> None:
         "data.text": {"encoding", "vocabulary"},
         "extensions.attack": set(),
         "extensions.classroom": {"live", "protocol", "scores"},
-        "extensions.initial_weights": {"live", "protocol"},
+        "extensions.initial_weights": {"live", "protocol", "redrawing"},
         "extensions.stopping": {"live", "protocol"},
         "learning.models": {"image_inputs", "named", "next_word", "pretrained"},
         **{folder: set() for folder in ("analysis", "audit", "bench", "desk", "fits", "grid", "page", "relay")},

@@ -58,7 +58,8 @@ def store_row_hashes(
         UsageError: If the ledger folder cannot be read or written.
     """
     budgets = counted() | set(others)
-    if not (spends or budgets or is_frame_dataset(data)):
+    is_frame = any(map(is_frame_dataset, (data, *(entry.origin for entry in examples))))
+    if not (spends or budgets or is_frame):
         return
     # Files with a budget may have changed, or an earlier release may have stored less information about them.
     for name in sorted((budgets | _unaccounted_datasets()) - {data}):

@@ -132,9 +132,9 @@ def test_command_for_other_peers_repeats_query() -> None:
     )
 
 
-def test_output_shows_unrounded_sum_and_rows_outside_bins(capsys: pytest.CaptureFixture[str]) -> None:
-    statistics = Statistics(13, 12345678.5, 2.0, 4.0, 2.0, (10, 2), (0.0, 5.0, 10.0), ("a", "b", "c"))
+def test_output_shows_unrounded_sum_and_bars(capsys: pytest.CaptureFixture[str]) -> None:
+    statistics = Statistics(60, 12345678.5, 2.0, 4.0, 2.0, (50, 10), (0.0, 5.0, 10.0), ("a", "b", "c"))
     _print_statistics(Console(width=80), {"age": statistics})
     lines = capsys.readouterr().out.splitlines()
-    assert lines[1].split() == ["age", "13", "12345678.5", "2", "4", "2"]
-    assert lines[4:] == [f" 0 to 5  10  {'█' * 40}", f"5 to 10   2  {'█' * 8}", "rows outside all bins: 1"]
+    assert lines[1].split() == ["age", "60", "12345678.5", "2", "4", "2"]
+    assert lines[4:] == [f" 0 to 5  50  {'█' * 40}", f"5 to 10  10  {'█' * 8}"]

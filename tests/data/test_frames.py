@@ -7,6 +7,7 @@ import torch
 
 import p2pfl
 from p2pfl.budget.ledger import Limit, set_limit
+from p2pfl.budget.module_origin import check_may_leave, module_provenance
 from p2pfl.errors import BudgetError, DataError, NetworkError, UsageError
 from p2pfl.live.access.discovery import no_discovery
 from tests.support.patients import patients
@@ -32,7 +33,7 @@ def forms(tmp_path):
     return frames, paths
 
 
-def test_frame_is_loaded_like_its_file_and_stored_once(forms, home):
+def test_frame_is_loaded_like_its_file_and_has_one_placeholder(forms, home):
     frames, paths = forms
     expected = p2pfl.load_data(paths[0], target="ill", missing="category")
     for frame in (frames[0], frames[0].set_axis(range(500, 590))):
@@ -41,6 +42,41 @@ def test_frame_is_loaded_like_its_file_and_stored_once(forms, home):
         assert torch.equal(data.train.inputs, expected.train.inputs)
     [stored] = home.glob("frames/*.csv")
     assert has_mode(stored, 0o600)
+    assert len(stored.read_bytes().splitlines()) == 1
+
+
+def end_process(monkeypatch):
+    """Forget the frames, as the end of the process does."""
+    monkeypatch.setattr("p2pfl.storage.files.memory_files._contents", {})
+
+
+@pytest.mark.slow
+def test_later_process_resumes_only_with_the_frame(forms, tmp_path, monkeypatch):
+    frame, out = forms[0][0], tmp_path / "run"
+    p2pfl.simulate(data=frame, **SETTINGS, peers=2, rounds=1, out=out)
+    end_process(monkeypatch)
+    with pytest.raises(DataError, match="DataFrame"):
+        p2pfl.simulate(out=out, rounds=2, resume=True)
+    assert p2pfl.simulate(data=frame, out=out, rounds=2, resume=True).summary["rounds"] == 2
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("is_live", [False, True])
+def test_later_budget_recognizes_the_rows_of_a_frame(forms, tmp_path, monkeypatch, is_live):
+    (frame, *_), (same, other, _) = forms
+    p2pfl.create_network("lab")
+    if is_live:
+        reading = {"target": "ill", "missing": "category"}
+        model = p2pfl.Peer("a", "logistic", frame, min_peers=1, **reading, **ALONE).run_sync(1).model
+    else:
+        p2pfl.simulate(data=frame, **SETTINGS, peers=2, rounds=1, out=tmp_path / "run")
+        model = p2pfl.load_model(tmp_path / "run/models/mean.safetensors")
+    end_process(monkeypatch)
+    set_limit(other, Limit(4.0))
+    check_may_leave(module_provenance(model))
+    set_limit(same, Limit(4.0))
+    with pytest.raises(UsageError, match="budget"):
+        check_may_leave(module_provenance(model))
 
 
 @pytest.mark.slow

@@ -46,9 +46,32 @@ def test_three_peers_get_statistics_of_pooled_rows(query: Callable[..., Any]) ->
     assert (statistics.count, statistics.sum, statistics.mean) == (len(POOLED), POOLED.sum(), POOLED.mean())
     assert statistics.variance == pytest.approx(POOLED.var(), rel=1e-14)
     assert statistics.std == pytest.approx(POOLED.std(), rel=1e-14)
-    assert statistics.edges == (0, 25, 50, 75, 100)
+    assert statistics.edges == (0, 50, 75, 100)  # only 4 rows are below 25
     assert statistics.histogram == tuple(np.histogram(POOLED, statistics.edges)[0])
     assert statistics.members == ("a", "b", "c")
+
+
+@pytest.mark.slow
+def test_two_histograms_do_not_single_out_a_row() -> None:
+    ages = {"a": range(20, 50), "b": range(50, 80), "c": range(80, 110)}  # one row for each age
+
+    def ask_all(bins: tuple[int, int, int]) -> Statistics:
+        memory, lan = MemoryNetwork(), MemoryLan()
+        options = {"min_peers": 3, "wait_s": 30.0, "discovery": lambda found, _: MemoryDiscovery(lan, "s", found)}
+
+        async def ask() -> list[dict[str, Statistics]]:
+            queries = (
+                secure_statistics_async(
+                    {"age": rows}, name=name, bins=bins, transport=memory.create_transport(), **options
+                )
+                for name, rows in ages.items()
+            )
+            return await asyncio.gather(*queries)
+
+        return asyncio.run(ask())[0]["age"]
+
+    assert ask_all((21, 109, 2)).histogram == (45, 45)  # with the rows outside the range
+    assert ask_all((22, 110, 2)).histogram == (90,)  # the edges 65 and 66 differ in one row
 
 
 @pytest.mark.exhaustive

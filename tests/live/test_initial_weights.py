@@ -17,6 +17,7 @@ from tests.support.messages import naming
 
 DATA = torch.linspace(-1, 1, 32).reshape(8, 4), torch.arange(8) % 2
 SECURE = {"secure": True, "topology": "complete"}
+BASE = {"weight": torch.linspace(-1, 1, 12).view(3, 4), "bias": torch.linspace(0, 1, 3)}
 
 
 def frozen_base() -> nn.Module:
@@ -68,8 +69,55 @@ def test_private_run_needs_permission_or_same_file(
     for name in "abcd":  # the other peers first build their model without the privacy settings
         options = {"init": weights, "share_init": share_init} if name in owners else {}
         model = frozen_base()
+        model[0].load_state_dict(BASE)
         network.add(name, model, DATA, **options, **(settings if name == "d" else {}))
     assert pretrained_parameters(network) == [[is_used] * 4] * 4
+
+
+def classifier(base: float = 0.0, head: float = 0.0) -> nn.Module:
+    """Return a model with a frozen base, a head whose weights are far above new ones, and a bias of zeros."""
+    model = frozen_base()
+    model[0].load_state_dict({name: values + base for name, values in BASE.items()})
+    model[1].load_state_dict({"weight": 50 + head + torch.arange(6.0).view(2, 3), "bias": torch.zeros(2)})
+    return model
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("changes", "share_init", "head"),
+    [({}, False, 50), ({"head": 20}, False, 0), ({"head": 20, "base": 1}, True, 70)],
+    ids=["same", "other head", "shared"],
+)
+def test_private_run_uses_a_module_only_if_shared_or_common(changes: dict, share_init: bool, head: float) -> None:
+    network = p2pfl.LocalNetwork(lr=1e-5, noise=1.0)
+    network.add("a", classifier(), DATA)
+    network.add("b", classifier(**changes), DATA, share_init=share_init)
+    for result in network.run(1).values():
+        assert result.model[1].weight[0, 0].item() == pytest.approx(head, abs=1)
+        assert result.model[1].bias.abs().max() < 0.01
+        assert torch.equal(result.model[0].bias, BASE["bias"] + changes.get("base", 0))
+
+
+@pytest.mark.slow
+def test_private_run_refuses_to_send_frozen_parameters_and_leaves_the_modules() -> None:
+    network, model = p2pfl.LocalNetwork(noise=1.0), classifier()
+    network.add("a", model, DATA)
+    network.add("b", classifier(base=1), DATA)
+    with pytest.raises(UsageError, match=naming("0.weight", "share_init")):
+        network.run(1)
+    torch.testing.assert_close(model.state_dict(), classifier().state_dict(), rtol=0, atol=0)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("scale", [1, 10])
+def test_only_a_module_that_seems_trained_causes_a_warning(scale: int, caplog: pytest.LogCaptureFixture) -> None:
+    network = p2pfl.LocalNetwork(noise=1.0)
+    for name in "ab":
+        model = nn.Sequential(nn.Linear(4, 100), nn.LayerNorm(100), nn.Linear(100, 2))
+        model[0].weight.data *= scale
+        network.add(name, model, DATA)
+    network.run(1)
+    assert ("newly drawn" in caplog.text) == (scale > 1)
 
 
 @pytest.mark.exhaustive

@@ -80,7 +80,7 @@ def test_common_model_of_a_ring_is_the_mean_of_all_models(tmp_path):
 
 
 def test_secure_sums_equal_the_plain_mean():
-    results = train_network(topology="complete", secure=True)
+    results = train_network(topology="complete", secure=True, share_init=True)
     torch.testing.assert_close(final_weights(results), train_by_hand(COMPLETE.matmul), rtol=0, atol=1e-4)
 
 

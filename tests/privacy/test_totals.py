@@ -124,11 +124,11 @@ def test_variance_is_exact_for_large_mean() -> None:
     assert totals["x"].variance == Fraction(2, 3)
 
 
-def test_histogram_ignores_out_of_range_values() -> None:
+def test_outer_bins_count_out_of_range_values() -> None:
     totals = pooled_totals(
         ColumnStatisticsQuery({"x": Bins.parse("0:10:2")}), [{"x": [-1, 0, 4.9]}, {"x": [5, 10, 10.1]}]
     )
-    assert totals["x"].histogram == (2, 2)
+    assert totals["x"].histogram == (3, 3)
 
 
 @pytest.mark.parametrize(

@@ -28,6 +28,7 @@ from p2pfl.service.units import EXIT_TERMINATED
 from p2pfl.standby.machine import standby_service
 from p2pfl.standby.messages import StartSweepRun
 from p2pfl.standby.terms import Terms
+from p2pfl.storage.files.permissions import make_run_folder
 from p2pfl.storage.keys.identities import lock_identity
 from p2pfl.storage.keys.known_peers import known_peer_names, resolve_peer_id
 from p2pfl.storage.run_lock import lock_run_folder
@@ -59,7 +60,7 @@ def stand_by(options: StartOptions) -> None:
     if checked.description:
         printing.print_line(console, printable(checked.description))
     try:
-        folder.mkdir(parents=True, exist_ok=True)
+        make_run_folder(folder)
     except OSError as error:
         raise UsageError(f"cannot create the folder {folder}: {error.strerror}. Choose another with --out.") from error
     if options.service:

@@ -14,6 +14,7 @@ from p2pfl.averaging.shares.frozen_weights import (
     frozen_parameters_digest,
     replace_frozen,
 )
+from p2pfl.budget.gate import ReleasePolicy
 from p2pfl.budget.module_origin import read_origin, trained_module
 from p2pfl.events import RunEvent, Started
 from p2pfl.extensions.initial_weights.protocol import WeightSelection
@@ -59,7 +60,7 @@ class InitialWeightsFile(LiveExtension):
 
     def _may_be_trained(self, learner: Learner, prepared: Prepared, recipe: NetworkRecipe) -> bool:
         """Return whether the model's weights come from this peer's user, and not from a seed, a hub or a proposal."""
-        if self.run.config.release.gate is not None:
+        if isinstance(self.run.config.release.gate, ReleasePolicy):
             return False  # every owner has received the weights with the proposal
         if not isinstance(learner, TorchLearner) or learner.build_module is None:
             return True

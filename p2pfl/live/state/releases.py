@@ -47,8 +47,8 @@ def open_release_gate(
     dataset_name = release.dataset or (f"data {learner.data[:12]}" if learner.data else f"data of {peer.name}")
     plan, examples = getattr(learner, "plan", None), getattr(learner, "own_examples", None)
     has_noise = plan is not None and bool(plan.noise)
-    # Only a privacy budget needs the hashes, and hashing imports the table readers.
-    if has_noise or counted() or is_frame_dataset(dataset_name):
+    is_frame = is_frame_dataset(dataset_name) or is_frame_dataset(getattr(examples, "origin", ""))
+    if has_noise or counted() or is_frame:  # only a privacy budget needs the hashes, which import the table readers
         from p2pfl.budget.row_hashes import store_row_hashes
 
         store_row_hashes(dataset_name, () if examples is None else (examples,), spends=has_noise)

@@ -1,4 +1,4 @@
-"""Defines who can read the files that p2pfl writes. Models, scores and logs describe private data, so only the owner."""
+"""Defines who can read what p2pfl writes. Models, scores and logs describe private data, so only their owner can."""
 
 import os
 from pathlib import Path

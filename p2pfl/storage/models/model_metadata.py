@@ -43,7 +43,7 @@ class ModelPrivacy(msgspec.Struct, frozen=True, omit_defaults=True):
                 f"{excluded}"
             )
         if self.kind == "simulated":
-            return "no protection: the model comes from a simulation, which keeps no ledger and may take its noise from the seed"
+            return "no protection: the model comes from a simulation, whose noise may follow from the seed"
         return "no guarantee: no privacy ledger accounts for all training of this model"
 
     def __str__(self) -> str:
