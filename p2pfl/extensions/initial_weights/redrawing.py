@@ -66,7 +66,7 @@ def _has_other_size(own: Tensor, new: Tensor) -> bool:
 def _draw_tensors(module: nn.Module, names: Collection[str], seed: int) -> dict[str, Tensor]:
     """Return new values for those of the named tensors that are not frozen, and that their layers initialize."""
     paths = wrapped_paths(module)
-    drawn = {}
+    drawn: dict[str, Tensor] = {}
     with DEFAULT_RNG_LOCK, torch.random.fork_rng(devices=[]), torch.no_grad():
         torch.default_generator.manual_seed(seed)
         for path, layer in module.named_modules():
