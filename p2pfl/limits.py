@@ -14,4 +14,5 @@ DEFAULT_INVITATION_MINUTES = 10
 MAX_INVITATION_MINUTES = 60  # a longer lifetime gives others on the LAN more time to find a written-down code
 
 MIN_ROWS = 10  # the fewest rows that a result or a disclosed name may describe, so that individuals stay hidden
+MAX_HISTOGRAM_BINS = 200  # of a released histogram, each of whose edges is compared with all earlier ones
 MIN_OWNERS = 3  # of a total; with two owners, each could derive the other's values from it

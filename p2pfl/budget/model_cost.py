@@ -14,7 +14,7 @@ import msgspec
 from p2pfl.budget.ledger import Ledger
 from p2pfl.budget.log import ReleaseLogEntry
 from p2pfl.budget.lost_entries import lost_rounds
-from p2pfl.budget.shared_budgets import is_frame_dataset, strip_reader_options
+from p2pfl.budget.shared_budgets import strip_reader_options
 from p2pfl.budget.source import random_id
 from p2pfl.privacy.accounting import compute_epsilon
 from p2pfl.privacy.provenance import UNKNOWN_ORIGIN, Provenance
@@ -113,10 +113,6 @@ def record_simulation(datasets: Iterable[str]) -> Provenance:
     """
     ids = set()
     for data in datasets:
-        if is_frame_dataset(data):
-            from p2pfl.budget.row_hashes import store_row_hashes  # imports this module
-
-            store_row_hashes(data, spends=False)
         with create_and_lock_folder(home() / "ledger", ".simulations.lock"):
             known = (run for run in sorted(_stored_runs()) if run.is_simulation and run.data == data)
             run = next(known, UnaccountedRun(random_id(), data, is_simulation=True))

@@ -17,6 +17,7 @@ from p2pfl.budget.ledger import Ledger
 from p2pfl.budget.model_cost import record_simulation
 from p2pfl.budget.model_files import file_provenance, is_trained_without_noise, resolve_model_source, save_model_source
 from p2pfl.budget.refusals import provenance_refusal_reason
+from p2pfl.budget.shared_budgets import is_frame_dataset
 from p2pfl.budget.source import ReleaseSource
 from p2pfl.errors import UsageError
 from p2pfl.privacy.provenance import Provenance
@@ -68,10 +69,20 @@ def file_origin(file: Path, metadata: ModelMetadata) -> ModuleOrigin:
     return ModuleOrigin(metadata.origin.runs)
 
 
+def record_training_data(datasets: Iterable[str]) -> Provenance:
+    """Call `record_simulation`, after hashing the DataFrames among the datasets, which no later process can read."""
+    names = sorted(datasets)
+    for name in filter(is_frame_dataset, names):
+        from p2pfl.budget.row_hashes import store_row_hashes  # imports the table readers
+
+        store_row_hashes(name, spends=False)
+    return record_simulation(names)
+
+
 def module_provenance(module: nn.Module) -> Provenance:
     """Return the runs that a module is known to come from. Raises `UsageError` if the ledger cannot be written."""
     runs, datasets = read_origin(module)
-    return Provenance(tuple(sorted({*runs, *record_simulation(datasets).runs})))
+    return Provenance(tuple(sorted({*runs, *record_training_data(datasets).runs})))
 
 
 def record_file_origins(files: Collection[Path], module: nn.Module) -> None:

@@ -13,8 +13,7 @@ import torch
 from msgspec import structs
 from torch import nn
 
-from p2pfl.budget.model_cost import record_simulation
-from p2pfl.budget.module_origin import module_provenance
+from p2pfl.budget.module_origin import module_provenance, record_training_data
 from p2pfl.data.partition import union_of_partitions
 from p2pfl.data.sources.load import is_builtin_data
 from p2pfl.data.sources.seen_rows import record_split
@@ -356,7 +355,7 @@ def _with_training_record(problem: Problem, options: SimulationOptions) -> tuple
     provenance = None
     if options.folder is not None:
         with record.guarded():
-            known = record_simulation(problem.data_paths)
+            known = record_training_data(problem.data_paths)
             if problem.recipe.model == OWN or is_function_reference(problem.recipe.model):
                 known |= module_provenance(problem.build())
             provenance = known if known.runs else None

@@ -217,6 +217,7 @@ def test_query_times_out_with_only_two_peers(query: Callable[..., Any]) -> None:
         ({"age": [[1, 2]] * 10}, {}, ("'age'", "not a list")),
         ({"id": [2**60] * 9 + [1 - 2**60]}, {}, ("'id'", 1 - 2**60, "float64")),
         ({"age": ROWS["a"]}, {"bins": {"height": (0, 1, 2)}}, ("bins", "'height'")),
+        ({"age": ROWS["a"]}, {"bins": (0, 1, 201)}, ("200 bins", "201")),
         ({"age": ROWS["a"]}, {"bins": (0, 1)}, ("bins (0, 1)", "form")),
         ({}, {}, ("no columns",)),
         ({f"{index:0500}": ROWS["a"] for index in range(40)}, {}, ("40 columns", "too many")),

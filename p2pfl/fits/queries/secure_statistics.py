@@ -231,8 +231,10 @@ def _build_query(columns: Columns, bins: Binned | Mapping[str, Binned] | None) -
 def _parse_bins(spec: Binned) -> Bins:
     try:
         low, high, count = spec
-        return Bins(float(low), float(high), int(count))
+        bins = Bins(float(low), float(high), int(count))
     except TypeError, ValueError:
         raise UsageError(
             f"the bins {spec!r} are invalid. Use the form (from, to, count), for example (0, 100, 10)."
         ) from None
+    bins.check_releasable()
+    return bins

@@ -20,10 +20,10 @@ from p2pfl.fits.requests.request import FitReport, FitRequest, StudyReport
 from p2pfl.grid.catalog.cards import MAX_NAME_LENGTH, Name
 from p2pfl.grid.catalog.schemas import MAX_CLASSES, Word
 from p2pfl.grid.node.requests import Request
+from p2pfl.limits import MAX_HISTOGRAM_BINS
 from p2pfl.types import PeerId
 
 MAX_COLUMNS = 64  # maximum number of columns per query
-MAX_BINS = 200
 MAX_OWNERS = 256
 MAX_GROUPS = 256
 
@@ -43,7 +43,7 @@ class ColumnQuery(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True)
     """
 
     column: Annotated[str, Meta(max_length=64)]
-    bins: tuple[float, float, Annotated[int, Meta(ge=1, le=MAX_BINS)]] | None = None
+    bins: tuple[float, float, Annotated[int, Meta(ge=1, le=MAX_HISTOGRAM_BINS)]] | None = None
     values: Annotated[tuple[Word, ...], Meta(max_length=MAX_CLASSES)] = ()
 
     def __post_init__(self) -> None:

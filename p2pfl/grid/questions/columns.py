@@ -10,7 +10,7 @@ from msgspec.structs import replace
 
 from p2pfl.errors import UsageError
 from p2pfl.grid.catalog.schemas import Schema, sort_labels
-from p2pfl.grid.messages.questions import MAX_BINS, ColumnQuery, ColumnStatistics
+from p2pfl.grid.messages.questions import ColumnQuery, ColumnStatistics
 from p2pfl.limits import MIN_ROWS
 from p2pfl.printable import format_names
 from p2pfl.privacy.aggregation.totals import Bins, ColumnStatisticsQuery, ExactColumnTotals, Values, merge_small_bins
@@ -67,8 +67,7 @@ def build_column_query(
                 f"column {column!r} is categorical ({format_names(values)}) and is counted per category. Remove the "
                 "bins for this column."
             )
-        if Bins(*bins).count > MAX_BINS:
-            raise UsageError(f"a histogram can have at most {MAX_BINS} bins, but {bins[2]} were requested")
+        Bins(*bins).check_releasable()
     # Owners of earlier releases recognize only their own spelling of the column and of its values.
     return ColumnQuery(
         column=column if column in spellings else spellings.most_common(1)[0][0], bins=bins, values=values

@@ -17,7 +17,7 @@ import numpy as np
 import numpy.typing as npt
 
 from p2pfl.errors import UsageError
-from p2pfl.limits import MIN_ROWS
+from p2pfl.limits import MAX_HISTOGRAM_BINS, MIN_ROWS
 
 Values: TypeAlias = npt.NDArray[np.float64]  # finite values, shape [rows]
 
@@ -72,6 +72,11 @@ class Bins:
             raise UsageError(
                 f"the histogram bins {text!r} are invalid. Use the form FROM:TO:COUNT, for example 0:100:10."
             ) from None
+
+    def check_releasable(self) -> None:
+        """Raise `UsageError` if there are too many bins to compare their edges with those of earlier answers."""
+        if self.count > MAX_HISTOGRAM_BINS:
+            raise UsageError(f"a histogram can have at most {MAX_HISTOGRAM_BINS} bins, but {self.count} were requested")
 
     @property
     def edges(self) -> tuple[float, ...]:
