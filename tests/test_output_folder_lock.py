@@ -147,5 +147,7 @@ def test_peer_does_not_overwrite_model_saved_since_its_creation(tmp_path: Path) 
     before = contents(tmp_path)
     with pytest.raises(FolderInUse):
         second.run_sync()
+    for again in (first, peer("ann", tmp_path)):
+        with pytest.raises(UsageError, match="resume"):
+            again.run_sync()
     assert contents(tmp_path) == before
-    assert first.run_sync().round == peer("ann", tmp_path).run_sync().round == 1  # a deliberate rerun still works

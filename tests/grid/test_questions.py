@@ -241,9 +241,9 @@ def patients(tmp_path: Path) -> Path:
 def test_column_values_are_in_original_units(patients: Path) -> None:
     source = make_dataset_source(str(patients), target="ill", missing="mean", columns={"sex": ("f", "m")})
     queries = (ColumnQuery(column="age", bins=(30, 40, 1)), ColumnQuery(column="sex", values=("f", "m", "x")))
-    age, sex, clipped = load_column_values(publish_dataset("patients", source), queries).values()
+    age, sex, binned = load_column_values(publish_dataset("patients", source), queries).values()
     assert sorted(age.tolist()) == [20.1 + row for row in range(60) if row % 5]
-    assert (clipped.min(), clipped.max()) == (30, 40)
+    assert binned.tolist() == age.tolist()
     assert np.bincount(sex.astype(int)).tolist() == [29, 29, 0, 2]  # x is undeclared, so it counts as "other"
 
 

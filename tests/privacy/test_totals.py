@@ -116,7 +116,9 @@ def test_totals_equal_statistics_of_pooled_rows(peer_rows: list[list[float]]) ->
     assert (totals["x"].rows, totals["x"].sum) == (len(pooled), sum(pooled))
     assert totals["x"].mean == statistics.mean(pooled)
     assert totals["x"].variance == totals["y"].variance == statistics.pvariance(pooled)
-    assert totals["y"].histogram == tuple(np.histogram([-float(value) for value in pooled], (-1, 0, 1, 2, 3))[0])
+    assert totals["y"].histogram == tuple(
+        np.histogram([-float(value) for value in pooled], (-np.inf, 0, 1, 2, np.inf))[0]
+    )
 
 
 def test_variance_is_exact_for_large_mean() -> None:
