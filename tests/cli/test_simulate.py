@@ -235,7 +235,7 @@ def test_new_recipe_passes_check_and_is_described(run: Run) -> None:
     status, out, _ = run("recipe", "new", "made/recipe.toml")
     assert (status, "p2pfl simulate made/recipe.toml" in out) == (0, True)
     written = tomllib.loads(Path("made/recipe.toml").read_text(encoding="utf-8"))
-    assert (written["model"], set(written)) == ("auto", set(Recipe.__struct_fields__) - set(AUTOMATIC_SETTINGS))
+    assert (written["model"], set(written)) == ("auto", set(Recipe.__struct_fields__) - {*AUTOMATIC_SETTINGS, "seed"})
     status, out, _ = run("recipe", "check", "made/recipe.toml")
     assert status == 0
     assert line_mentions(out, Path("made/recipe.toml"), "one run")
