@@ -15,8 +15,10 @@ from p2pfl.errors import UsageError
 from p2pfl.printable import shell_join, shell_quote, without_period
 from p2pfl.service.units import SERVICE_ENV_VAR, STOP_TIMEOUT_S, ServiceSpec, launchd_plist, service_name, systemd_unit
 
-# Copied to the service, so that it finds its modules, caches and GPU, and dials the same hosts directly.
-_INHERITED_ENV_VARS = ("PYTHONPATH", "CUDA_VISIBLE_DEVICES", "NO_PROXY", "no_proxy", "XDG_CACHE_HOME")
+# Copied to the service, so that it finds its modules and caches, and dials the same hosts directly.
+_INHERITED_ENV_VARS = ("PYTHONPATH", "NO_PROXY", "no_proxy", "XDG_CACHE_HOME")
+# These select NVIDIA's and AMD's GPUs. They are copied even if they are empty, which hides all GPUs.
+_GPU_ENV_VARS = ("CUDA_VISIBLE_DEVICES", "CUDA_DEVICE_ORDER", "HIP_VISIBLE_DEVICES", "ROCR_VISIBLE_DEVICES")
 # Hugging Face's HF_* variables are copied too, except for secrets. A path to a token and a switch are not secret.
 _SECRET_NAME = re.compile(r"(?<!DISABLE_IMPLICIT)_(TOKEN|SECRET|PASSWORD|KEY)(?!IZER|S?_PATH$)")
 _URL_LOGIN = re.compile(r"://[^/]*@")
@@ -71,6 +73,7 @@ def install_service(network: str, peer: str, arguments: Sequence[str]) -> tuple[
             "P2PFL_HOME": str(home().absolute()),
             SERVICE_ENV_VAR: manager,
             **{name: os.environ[name] for name in _INHERITED_ENV_VARS if os.environ.get(name)},
+            **{name: os.environ[name] for name in _GPU_ENV_VARS if name in os.environ},
             **{name: value for name, value in hub.items() if name not in secrets},
             **({"HTTPS_PROXY": f"http://{proxy.address}"} if proxy is not None and proxy.address else {}),
         },

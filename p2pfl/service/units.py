@@ -93,6 +93,7 @@ def systemd_unit(service: ServiceSpec, *, system: bool) -> str:
         "RestartPreventExitStatus=0 2",
         f"SuccessExitStatus={EXIT_TERMINATED}",
         "KillMode=mixed",
+        "OOMPolicy=continue",  # by default, systemd stops the whole service if one child is killed for memory
         f"TimeoutStopSec={STOP_TIMEOUT_S}",
         "",
         "[Install]",
@@ -114,6 +115,7 @@ def launchd_plist(service: ServiceSpec, log: Path) -> str:
         "KeepAlive": {"SuccessfulExit": False},
         "ThrottleInterval": RESTART_DELAY_S,
         "ExitTimeOut": STOP_TIMEOUT_S,
+        "ProcessType": "Interactive",  # launchd throttles the CPU and I/O of every other type, and of a job without one
     }
     return plistlib.dumps(properties, sort_keys=False).decode()
 

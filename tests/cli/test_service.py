@@ -58,6 +58,7 @@ RestartSec=30
 RestartPreventExitStatus=0 2
 SuccessExitStatus=143
 KillMode=mixed
+OOMPolicy=continue
 TimeoutStopSec=120
 
 [Install]
@@ -85,6 +86,7 @@ def test_launchd_plist_restarts_on_failure_and_preserves_arguments() -> None:
         "KeepAlive": {"SuccessfulExit": False},
         "ThrottleInterval": 30,
         "ExitTimeOut": 120,
+        "ProcessType": "Interactive",
     }
 
 
@@ -164,7 +166,8 @@ def test_service_installs_start_command_with_absolute_paths(
     monkeypatch: pytest.MonkeyPatch, capfd: pytest.CaptureFixture[str], tools: Path, tmp_path: Path
 ) -> None:
     write_tool(tools, "systemctl", f'echo "$@" >> "{tmp_path}/calls"')
-    monkeypatch.setenv("CUDA_VISIBLE_DEVICES", "1")
+    monkeypatch.setenv("CUDA_VISIBLE_DEVICES", "")
+    monkeypatch.setenv("CUDA_DEVICE_ORDER", "PCI_BUS_ID")
     create_network("home")
     Path("rows.csv").write_text("a,b\n" + "1,2\n3,4\n5,6\n" * 9)
     argv = ["start", "--data", "rows.csv", "--target", "b", "--name", "ann", "--interface", "127.0.0.1", "--lr", "0.1"]
@@ -181,7 +184,8 @@ def test_service_installs_start_command_with_absolute_paths(
         "restart": "systemctl --user restart p2pfl-home-ann.service",
         "remove": f"systemctl --user disable --now p2pfl-home-ann.service && rm {unit}",
     }
-    assert 'Environment="CUDA_VISIBLE_DEVICES=1"' in unit.read_text(encoding="utf-8").splitlines()
+    gpu_lines = {'Environment="CUDA_VISIBLE_DEVICES="', 'Environment="CUDA_DEVICE_ORDER=PCI_BUS_ID"'}
+    assert gpu_lines <= set(unit.read_text(encoding="utf-8").splitlines())
     (command,) = [line for line in unit.read_text(encoding="utf-8").splitlines() if line.startswith("ExecStart=")]
     work_dir = tmp_path / "work"
     assert command.partition('" "')[2] == (
