@@ -457,6 +457,11 @@ class Peer:
         if self._is_running and self._run is not None and (paths := paths_of(self._run.transport)) is not None:
             paths.use_forwarders(addresses, key)
 
+    def change_key(self, ring: KeyRing) -> None:
+        """Let a running peer of a derived network adopt a newer key, and disconnect the peers that `ring` bans."""
+        if self._is_running and self._run is not None:
+            self._run.change_key(ring)
+
     def capture_checkpoint(
         self, round: int, vector: Vector, state: State | None, algorithm: State | None
     ) -> Callable[[], object]:

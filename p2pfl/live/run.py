@@ -68,6 +68,7 @@ from p2pfl.runtime.thread_limits import default_thread_limit
 from p2pfl.telemetry.peer_warnings import describe_isolation, describe_undelivered
 from p2pfl.telemetry.run_folder.writer import tee
 from p2pfl.telemetry.version import installed_version
+from p2pfl.trust.network_key import KeyRing
 from p2pfl.types import PeerId, Setting
 
 _MAX_BODY_BYTES = 1 << 40
@@ -209,6 +210,10 @@ class LivePeerRun:
         self._access.origins.mark_announced(addresses)
         self._access.origins.provided_this_run.update(addresses if is_from_user else ())
         self.driver.handle(PeerDiscovered("", addresses, is_from_user))
+
+    def change_key(self, ring: KeyRing) -> None:
+        """Adopt a newer key and its bans, and pass them on to the other members. See `Peer.change_key`."""
+        self._access.adopt_ring(ring, lambda change: self.driver.handle(LocalKeyChange(change)))
 
     # Startup
 

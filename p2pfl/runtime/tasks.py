@@ -4,7 +4,7 @@ import asyncio
 from collections.abc import Callable, Coroutine, Hashable
 from contextlib import suppress
 from types import TracebackType
-from typing import Self
+from typing import Never, Self
 
 
 class NamedTaskGroup:
@@ -98,6 +98,27 @@ async def run_uncancelable(work: Coroutine[object, object, None]) -> None:
     task.result()
     if canceled:
         raise asyncio.CancelledError
+
+
+async def run_unless[T](work: Coroutine[object, object, T], guard: Coroutine[object, object, Never]) -> T:
+    """Await a coroutine. If `guard` raises an exception first, cancel the coroutine and raise that exception."""
+    guard_task = asyncio.ensure_future(guard)
+    try:
+        async with asyncio.timeout(None) as scope:
+
+            def interrupt(_: object) -> None:
+                with suppress(RuntimeError):  # the coroutine has just ended
+                    scope.reschedule(0)
+
+            guard_task.add_done_callback(interrupt)
+            return await work
+    except TimeoutError:
+        if scope.expired():
+            guard_task.result()
+        raise
+    finally:
+        if not guard_task.cancel() and not guard_task.cancelled():
+            guard_task.exception()  # mark the exception as retrieved
 
 
 async def run_with_graceful_stop[T](work: Coroutine[object, object, T], request_stop: Callable[[], None]) -> T:

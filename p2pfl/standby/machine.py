@@ -103,8 +103,8 @@ class StandbyMachine:
         run = self._run
         if run is None or run.job.submitter == caller:
             return ""
-        is_reserved = run.end is None or time.monotonic() < self._reserved_until
-        return run.job.submitter_name if is_reserved else ""
+        is_reserved = time.monotonic() < self._reserved_until and run.job.submitter not in self._node.banned
+        return run.job.submitter_name if run.end is None or is_reserved else ""
 
     def _active_run_of(self, caller: PeerId) -> str | None:
         run = self._run

@@ -1,6 +1,7 @@
 """Starts the child process of a run, stores its record, and ends it when a limit is reached."""
 
 import asyncio
+import math
 import time
 from contextlib import closing, suppress
 from pathlib import Path
@@ -39,6 +40,7 @@ class SupervisedRun:
         self.end: RunEnd | None = None
         self.message = ""
         self._node = node
+        self._banned_at_start = node.banned
         self._deadline = time.monotonic() + allowed_s
         self._allowed_bytes = allowed_bytes
         self._last_message_time = time.monotonic()
@@ -67,7 +69,8 @@ class SupervisedRun:
         try:
             with closing(await AsyncPipe.from_connection(child.pipe)) as pipe:  # closing it stops the peers
                 pipe.send(msgspec.msgpack.encode(self.job))
-                tasks = [asyncio.create_task(each) for each in (self._receive(pipe), self._watch(), self._find(pipe))]
+                work = (self._receive(pipe), self._watch(), self._stop_on_ban(), self._find(pipe))
+                tasks = [asyncio.create_task(each) for each in work]
                 await self._decision
                 for task in tasks:
                     task.cancel()
@@ -116,6 +119,11 @@ class SupervisedRun:
                 self.stop("time limit")
             if folder_bytes(self.stored.folder) > self._allowed_bytes:
                 self.stop("disk limit")
+
+    async def _stop_on_ban(self) -> None:
+        """End the run after any ban. Its peers have random IDs, and only the submitter knows who else has its key."""
+        await self._node.wait_until(lambda: self._node.banned != self._banned_at_start, math.inf)
+        self.stop("ban")
 
     async def _find(self, pipe: AsyncPipe) -> None:
         """Ask the machine with seat 0 for that peer's addresses, and pass them to the child."""

@@ -22,7 +22,7 @@ _POLL_INTERVAL_S = 0.1
 _SILENCE_S = 15.0  # after which a machine that does not answer is given up
 _CLOSED_AT_ONCE_S = 2.0  # the operating system closes a killed process's connections; a sleeping machine closes none
 _STOP_TIMEOUT_S = 1.0
-_CONSEQUENCES = ("lost peer", "stopped by submitter")  # causes that usually follow from another machine's failure
+_CONSEQUENCES = ("ban", "lost peer", "stopped by submitter")  # these usually follow from another machine's failure
 
 
 @dataclass(frozen=True)
@@ -127,6 +127,8 @@ class LanAttempt:
         start_time = time.monotonic()
         cause: Cause | None = None
         while True:
+            if machine in self._node.banned:
+                raise Denied("not allowed", "it was banned from the network")
             if cause is None and not self._node.is_connected(machine):  # it has closed since the previous answer
                 cause = "killed"
             try:
@@ -160,7 +162,7 @@ async def stop_run(node: GridNode, id: str, machines: Iterable[PeerId]) -> None:
         with suppress(P2pflError):
             await node.ask(machine, StopSweepRun(id), timeout_s=_STOP_TIMEOUT_S)
 
-    await asyncio.gather(*map(stop, machines))
+    await asyncio.gather(*(stop(machine) for machine in machines if machine not in node.banned))
 
 
 def _failures_of(tasks: Iterable[asyncio.Task[MachineFailure | None]]) -> list[MachineFailure]:

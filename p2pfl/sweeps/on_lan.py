@@ -3,7 +3,7 @@
 import asyncio
 import dataclasses
 import time
-from collections.abc import Callable, Generator, Mapping, Sequence
+from collections.abc import Callable, Collection, Generator, Mapping, Sequence
 from contextlib import ExitStack
 from functools import cached_property, partial
 from pathlib import Path
@@ -165,6 +165,7 @@ class LanSweep:
         node = self._session.node
         specs = [build_run_spec(job) for job in jobs]
         placed = self._placement.machines(max(spec.peers for spec in specs))
+        self._check_bans(placed.keys())
         answers = await asyncio.gather(*(describe_machine(node, each) for each in placed))
         machines = [dataclasses.replace(each, name=self._placement.machine_name(each.id)) for each in answers]
         for machine in machines:
@@ -198,6 +199,7 @@ class LanSweep:
             self._abandoned_ids.add(id)
             if earlier_id is not None and failure.cause == "stopped by submitter":
                 continue
+            self._check_bans(self._placement.machines(spec.peers).keys())
             attempts += 1
             if attempts == MAX_ATTEMPTS or not failure.is_disturbance:
                 return failed_row(job, cause, failure.reason_code)
@@ -225,18 +227,21 @@ class LanSweep:
         """Wait until the machines of a run can start it, and return False if the sweep was stopped first.
 
         Raises:
-            NetworkError: A machine has not become ready within `MAX_WAIT_S`.
+            NetworkError: A machine has not become ready within `MAX_WAIT_S`, or a ban prevents the run.
         """
         node = self._session.node
         seats = self._placement.machines(spec.peers)
         deadline = time.monotonic() + MAX_WAIT_S
         reported: set[str] = set()
         while not is_stopped():
+            self._check_bans(seats.keys())
             machines = await asyncio.gather(*(describe_machine(node, each) for each in seats))
             problems = {each.id: await self._describe_wait(each, job, spec, len(seats[each.id])) for each in machines}
             waits = [f"{self._placement.machine_name(each)}: {text}" for each, text in problems.items() if text]
             if not waits:
                 return True
+            if node.lockout_message:
+                raise NetworkError(node.lockout_message)
             if time.monotonic() > deadline:
                 raise NetworkError(
                     f"gave up after {MAX_WAIT_S / 60:g} minutes waiting for {waits[0]}. Repeat the command to "
@@ -248,6 +253,15 @@ class LanSweep:
                     self._say(f"waiting for {text}.")
             await asyncio.sleep(_WAIT_INTERVAL_S)
         return False
+
+    def _check_bans(self, machines: Collection[PeerId]) -> None:
+        """Raise `NetworkError` if one of the machines is banned, since no wait would help."""
+        node = self._session.node
+        if banned := sorted(node.banned.intersection(machines)):
+            raise NetworkError(
+                f"{self._placement.machine_name(banned[0])} has seats in {self._folder}, but is banned from network "
+                f"{node.network!r}. Choose another output folder to use other machines."
+            )
 
     async def _describe_wait(self, machine: FoundMachine, job: SweepJob, spec: RunSpec, peers: int) -> str:
         offer = machine.offer

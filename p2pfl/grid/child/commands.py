@@ -1,8 +1,12 @@
-"""Lets a grid node control the peer in its child process with `stop`, `peer ADDRESS` and `forwarders KEY ADDRESS…`."""
+"""Lets a grid node control the peer in its child process.
+
+The commands are `stop`, `peer ADDRESS`, `forwarders KEY ADDRESS…` and `key KEY BANNED_ID…`.
+"""
 
 import asyncio
 from collections.abc import Callable
 from contextlib import suppress
+from dataclasses import replace
 from functools import partial
 from typing import TypeAlias
 
@@ -31,5 +35,8 @@ def make_command_handler(peer: Peer, on_stop: Callable[[], None] = lambda: None)
                 loop.call_soon_threadsafe(partial(peer.add_peer, words[1], is_from_user=False))
             elif words[:1] == ["forwarders"]:
                 loop.call_soon_threadsafe(peer.use_forwarders, words[2:], KeyRing.of_token(words[1]))
+            elif words[:1] == ["key"]:
+                ring = replace(KeyRing.of_token(words[1]), banned=frozenset(words[2:]))
+                loop.call_soon_threadsafe(peer.change_key, ring)
 
     return on_command

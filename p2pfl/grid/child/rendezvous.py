@@ -1,4 +1,4 @@
-"""Lets the child processes of different nodes find each other for a shared task, even without multicast."""
+"""Lets the child processes of different nodes find each other for a shared task, and follow the network's bans."""
 
 import asyncio
 from collections.abc import AsyncIterator, Callable, Container
@@ -39,10 +39,14 @@ class Rendezvous:
         node.register_handler(Meet, self._handle_meet)
 
     @asynccontextmanager
-    async def register_child(self, id: str, child: JobProcess) -> AsyncIterator[None]:
-        """Send `child` the addresses of forwarders and of the task's other processes while the context is open."""
+    async def register_child(self, id: str, child: JobProcess, purpose: str) -> AsyncIterator[None]:
+        """Send `child` its key, the bans and the addresses of forwarders and partners while the context is open.
+
+        Args:
+            purpose: The purpose for which the key of the child's network is derived. See `KeyRing.beside`.
+        """
         self._children[id] = child
-        updates = asyncio.create_task(self._send_forwarders(child))
+        updates = asyncio.create_task(self._send_updates(child, purpose))
         try:
             yield
         finally:
@@ -50,13 +54,19 @@ class Rendezvous:
             del self._children[id]
             self._addresses.pop(id, None)
 
-    async def _send_forwarders(self, child: JobProcess) -> None:
-        """Send a child the node's forwarders and the key for them, and again after each change, until canceled."""
-        sent: tuple[str, ...] = ()
+    async def _send_updates(self, child: JobProcess, purpose: str) -> None:
+        """Send a child its key, the bans and the node's forwarders, and again after each change, until canceled."""
+        sent: list[tuple[str, ...]] = []
         while (ring := self._node.ring) is not None:
-            if sent != (current := (ring.beside(FORWARD_PURPOSE).token, *self._node.forwarder_addresses)):
-                child.send("forwarders", *(sent := current))
-            await asyncio.sleep(_FORWARDER_POLL_S)
+            current = [
+                ("key", ring.beside(purpose).token, *sorted(ring.banned)),
+                ("forwarders", ring.beside(FORWARD_PURPOSE).token, *self._node.forwarder_addresses),
+            ]
+            for command in current:
+                if command not in sent:
+                    child.send(*command)
+            sent = current
+            await self._node.wait_until(lambda: self._node.ring is not ring, _FORWARDER_POLL_S)
 
     def announce(self, id: str, addresses: tuple[str, ...], participants: Container[PeerId] | None = None) -> None:
         """Start exchanging a child process's listening addresses with the other nodes, in the background.

@@ -6,6 +6,7 @@ bans and peer IDs.
 
 import asyncio
 import json
+import math
 import secrets
 import socket
 import time
@@ -147,6 +148,11 @@ class GridNode:
         return self._access.ring
 
     @property
+    def banned(self) -> frozenset[PeerId]:
+        """The IDs of the banned members. The set only grows, and `wait_until` notices each change."""
+        return self._access.banned
+
+    @property
     def addresses(self) -> tuple[str, ...]:
         """The `host:port` addresses at which other nodes can reach this node."""
         return self._transport.addresses
@@ -225,6 +231,8 @@ class GridNode:
                 if type(request) in (Compare, Complete):  # these constant requests must not keep a link open
                     return await self._connections.calls.ask(peer, request)
                 async with self._use_link(peer, timeout_s):
+                    if peer in self.banned:  # its link may still be closing
+                        raise NetworkError(f"{self.peer_name(peer)} is banned from the network")
                     return await self._connections.calls.ask(peer, request)
         except TimeoutError:
             if not scope.expired():
@@ -244,7 +252,7 @@ class GridNode:
         with self._connections.hold_link(peer):
             if may_close:  # after one round trip, the other end has either closed the link or learned of the hold
                 await self._catalogs.exchange(peer)
-            await self._wait_for({peer}, self.is_connected, timeout_s)
+            await self._wait_for({peer}, lambda each: self.is_connected(each) or each in self.banned, timeout_s)
             yield
 
     async def wait_for_peers(self, peers: Collection[PeerId], timeout_s: float) -> frozenset[PeerId]:
@@ -294,6 +302,11 @@ class GridNode:
     async def wait_until(self, condition: Callable[[], bool], timeout_s: float) -> bool:
         """Wait until `condition` is true, rechecking it after each event. Return False on timeout."""
         return await self._events.wait_until(condition, timeout_s)
+
+    async def wait_for_ban(self, peers: Collection[PeerId]) -> PeerId:
+        """Wait until one of the given members is banned, and return its ID."""
+        await self.wait_until(lambda: not self.banned.isdisjoint(peers), math.inf)
+        return min(self.banned.intersection(peers))
 
     def start_task(self, work: Coroutine[Any, Any, None]) -> None:
         """Run a coroutine in the background until the node stops. An exception in it stops the node."""
@@ -456,7 +469,10 @@ class GridNode:
 
     def _on_key_change(self, change: KeyChange) -> None:
         self._access.rekey(change)
-        self.table.set_banned(self._access.banned)
+        self.table.set_banned(self.banned)
+        for peer in self.banned:
+            self._connections.calls.abort_peer_calls(peer)  # this also ends the queries that the peer has asked
+        self._events.wake_waiters()
 
     def _report(self, event: RunEvent) -> None:
         """Update the node's state in response to an event, and forward the event to the sinks."""

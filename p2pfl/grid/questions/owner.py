@@ -2,7 +2,7 @@
 
 import asyncio
 from collections.abc import Sequence
-from typing import Any
+from typing import Any, NoReturn
 
 from msgspec.structs import replace
 
@@ -30,6 +30,7 @@ from p2pfl.grid.messages.questions import (
 from p2pfl.grid.node.node import GridNode
 from p2pfl.grid.questions.review import Asker, review_question
 from p2pfl.printable import printable
+from p2pfl.runtime.tasks import run_unless
 from p2pfl.types import PeerId
 
 _DISCLOSED_REASONS = ("not allowed", "others lost", "revealing")  # their details may be sent to the scientist
@@ -119,7 +120,7 @@ class _QueryService:
             "dataset": local_part.dataset,
             "name": node.name,
             "secret": node.identity.secret,
-            "key": ring.beside(f"ask-{id[:16]}").token,
+            "key": ring.beside(_key_purpose(id)).token,
             "network": node.network,
             "interface": node.interface,
         }
@@ -140,9 +141,20 @@ class _QueryService:
             raise Denied("not ready", "a problem on the owner's machine must be fixed by the owner") from None
 
     async def _run_worker(self, order: StatisticsJob | FitJob) -> StatisticsReply | FitReply:
+        return await run_unless(self._run_child(order), self._deny_on_ban(order))
+
+    async def _deny_on_ban(self, order: StatisticsJob | FitJob) -> NoReturn:
+        """Raise `Denied` once one of the owners is banned, because a total needs all of them."""
+        banned = await self._node.wait_for_ban({part.owner for part in order.question.parts})
+        reason = f"the owner {self._node.peer_name(banned)} is banned from the network"
+        self._node.info(f"ended a query on {order.dataset}: {reason}")
+        raise Denied("others lost", reason)
+
+    async def _run_child(self, order: StatisticsJob | FitJob) -> StatisticsReply | FitReply:
+        purpose = _key_purpose(order.id)
         self._active_queries += 1
         try:
-            async with start_job(order) as child, self._rendezvous.register_child(order.id, child):
+            async with start_job(order) as child, self._rendezvous.register_child(order.id, child, purpose):
                 async for message in child.messages():
                     match message:
                         case Listening(addresses=addresses):
@@ -163,3 +175,7 @@ class _QueryService:
         finally:
             self._active_queries -= 1
         raise Denied("others lost", "the secure sum ended without a result")
+
+
+def _key_purpose(query_id: str) -> str:
+    return f"ask-{query_id[:16]}"

@@ -1,6 +1,7 @@
 """Implements a data owner's training service, which receives proposals, runs approved ones and sends the models."""
 
 import asyncio
+import math
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
 from datetime import UTC, datetime
@@ -25,6 +26,8 @@ from p2pfl.grid.training.training_records import (
     DATASET_REMOVED,
     ENDED_BEFORE_JOINING,
     FINISHED_ELSEWHERE,
+    OWNERS_BANNED,
+    PROPOSER_BANNED,
     TrainingRecord,
     display_reason,
     read_training,
@@ -65,6 +68,7 @@ class _TrainingService:
         self._queue = RequestQueue()
         self._check_lock = asyncio.Lock()  # one proposal check at a time, because each needs a CPU core and memory
         self._running: dict[str, asyncio.Task[None]] = {}
+        self._started: set[str] = set()  # the running requests whose first round has begun
         # The failure reason of each request that could not be trained. These are retried when the catalog changes.
         self._failed: dict[str, str] = {}
         self._catalog_watcher = CatalogWatcher()
@@ -200,7 +204,7 @@ class _TrainingService:
             self._node.start_task(self.abort(id, FINISHED_ELSEWHERE))
 
     async def abort(self, id: str, reason: str) -> None:
-        """Abort a training run permanently, because no other owners are left to train with."""
+        """Abort a training run permanently, because no other owners are left to train with, or because of a ban."""
         if (task := self._running.get(id)) is None:
             await self._record_abort(id, reason)
         elif id not in self._aborting:
@@ -243,18 +247,20 @@ class _TrainingService:
         node, id = self._node, request.id
         ring = node.ring
         assert ring is not None  # nodes always use encrypted connections
+        purpose = f"run-{id}"
         job = TrainJob(
             request=id,
             name=node.name,
             secret=node.identity.secret,
-            key=ring.beside(f"run-{id}").token,
+            key=ring.beside(purpose).token,
             interface=node.interface,
         )
-        await self._repair_ledger()
+        ban_watch = asyncio.create_task(self._abort_on_ban(request))
         try:
+            await self._repair_ledger()
             if request.trouble:  # other requests may have been approved in its place
                 await asyncio.to_thread(check_limits, request, datetime.now(UTC))
-            async with start_job(job) as child, self._rendezvous.register_child(id, child):
+            async with start_job(job) as child, self._rendezvous.register_child(id, child, purpose):
                 async for message in child.messages():
                     if isinstance(message, JobFailed):
                         self._failed[id] = message.reason
@@ -262,6 +268,7 @@ class _TrainingService:
                     elif isinstance(message, RunEvent):
                         self._report_progress(request, message)
                         if isinstance(message, Started):
+                            self._started.add(id)
                             await self._try_save(lambda: self._queue.record_failure(id, ""))
             if id not in self._failed:
                 node.info(self._result_message(request))
@@ -271,10 +278,25 @@ class _TrainingService:
             self._failed[id] = "broke down"
             await self._report_failure(id, str(error))
         finally:
+            ban_watch.cancel()
+            self._started.discard(id)
             if id in self._aborting:
                 await self._record_abort(id, self._aborting[id])
                 del self._aborting[id]
             self._running.pop(id, None)  # done last, or the run would restart before its end is saved
+
+    async def _abort_on_ban(self, request: TrainingRequest) -> None:
+        """Abort a run once its proposer is banned, or once bans leave too few owners to start it."""
+        await self._node.wait_until(lambda: bool(self._ban_reason(request)), math.inf)
+        await self.abort(request.id, self._ban_reason(request))
+
+    def _ban_reason(self, request: TrainingRequest) -> str:
+        banned, owners = self._node.banned, set(request.proposal.owners)
+        if request.proposer in banned:
+            return PROPOSER_BANNED
+        if banned.isdisjoint(owners) or request.id in self._started:
+            return ""
+        return OWNERS_BANNED if len(owners - banned) < _min_owners(request) else ""
 
     async def _report_failure(self, id: str, reason: str) -> None:
         """Log why an approved request cannot be trained, and save the reason for display on the web page."""
@@ -287,7 +309,7 @@ class _TrainingService:
         match event:
             case Listening(addresses=addresses):
                 self._rendezvous.announce(request.id, addresses, request.proposal.owners)
-                if (min_owners := int(request.proposal.settings.get("min_peers") or 1)) > 1:
+                if (min_owners := _min_owners(request)) > 1:
                     node.info(f"request {short_id}: training starts once {min_owners} owners are ready")
             case Started(members=members):
                 node.info(f"request {short_id}: training started with the owners {', '.join(members)}")
@@ -314,6 +336,10 @@ class _TrainingService:
             f"request {request.id[:8]}: training finished with test accuracy {100 * joint_accuracy:.1f} % (trained "
             f"alone {100 * local_accuracy:.1f} %)"
         )
+
+
+def _min_owners(request: TrainingRequest) -> int:
+    return int(request.proposal.settings.get("min_peers") or 1)
 
 
 def _is_finished(id: str) -> bool:

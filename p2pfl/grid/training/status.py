@@ -14,6 +14,7 @@ from p2pfl.grid.training.training_records import (
     ENDED_BEFORE_DECISION,
     ENDED_BEFORE_JOINING,
     FINISHED_ELSEWHERE,
+    OWNERS_BANNED,
     TrainingRecord,
     trained_model_file,
     trained_model_metadata,
@@ -61,7 +62,7 @@ def build_proposal_status(request: TrainingRequest, training: TrainingRecord | N
         state=training.state,
         # Other reasons are not disclosed, because they may contain file paths or other owners' results.
         why=training.why
-        if training.why in ("", FINISHED_ELSEWHERE, ENDED_BEFORE_JOINING)
+        if training.why in ("", FINISHED_ELSEWHERE, ENDED_BEFORE_JOINING, OWNERS_BANNED)
         else "the reason is only shown to the owner, in the output of p2pfl serve",
         round=training.round,
         rounds=rounds,

@@ -29,6 +29,8 @@ FINISHED_ELSEWHERE = "the other owners finished it while this one was away"
 ENDED_BEFORE_JOINING = "it was over before this owner could take part"
 ENDED_BEFORE_DECISION = "it was over before the owner decided"
 DATASET_REMOVED = "the owner has removed the dataset"
+PROPOSER_BANNED = "the proposer is banned from the network"
+OWNERS_BANNED = "too few of the owners are left, because the others are banned from the network"
 _DISPLAY_REASONS = {
     FINISHED_ELSEWHERE: "the other owners finished the run while this owner was offline",
     ENDED_BEFORE_JOINING: "the run ended before this owner could join",

@@ -74,6 +74,30 @@ def require_key_ring(network: str) -> KeyRing:
     return ring
 
 
+def watch_if_stored(ring: KeyRing | None) -> RingWatch | None:
+    """Return a watch on this machine's key ring if it has the key that a caller has passed, so that bans apply."""
+    if ring is None:
+        return None
+    with contextlib.suppress(UsageError):  # such as a derived network, whose name no stored network can have
+        watch = RingWatch(ring.name)
+        stored = load_key_ring(ring.name)
+        if stored is not None and ring.key in stored.keys:
+            return watch
+    return None
+
+
+async def wait_for_new_ban(ring: KeyRing) -> None:
+    """Return once this machine has stored a further ban for the network of `ring`, which may be never."""
+    if watch_if_stored(ring) is None:
+        await asyncio.Event().wait()
+    known = require_key_ring(ring.name).banned
+    while True:
+        await asyncio.sleep(_POLL_INTERVAL_S)
+        with contextlib.suppress(UsageError):  # the commands that need the damaged file report it
+            if not require_key_ring(ring.name).banned <= known:
+                return
+
+
 class NetworkAccess:
     """The identity and network keys that a peer uses during one run."""
 
@@ -124,6 +148,7 @@ class NetworkAccess:
         if encrypted and key is None:
             self._ring_watch = RingWatch(network)
             key = require_key_ring(network)
+        self._key_watch = self._ring_watch or watch_if_stored(key)
         # The privacy ledger states that other peers presented in earlier runs, and a getter for the current states.
         self.ledgers: Mapping[PeerId, SignedLedgerHead] = (
             load_ledger_states(network) if self._ring_watch is not None else {}
@@ -306,17 +331,24 @@ class NetworkAccess:
                 return
             self._accept_old_keys(tuple(key for key in self.ring.former if self._old_key_expiry[key] > _now()))
             try:
-                ring = self._ring_watch.news() if self._ring_watch is not None else None
+                ring = self._key_watch.news() if self._key_watch is not None else None
             except UsageError as error:
                 self._warn(str(error))
                 continue
-            if ring is None:
+            if ring is None or self.adopt_ring(ring, on_key_change):
                 continue
-            merged = self.ring.joined(ring)
-            if (merged.key, merged.epoch, merged.banned) != (self.ring.key, self.ring.epoch, self.ring.banned):
-                self._announce_key(on_key_change, ring)
-            elif ring.key == self.ring.key:  # `p2pfl network retire`
+            if ring.key == self.ring.key:  # `p2pfl network retire`
                 self._accept_old_keys(tuple(key for key in self.ring.former if key in ring.former))
+
+    def adopt_ring(self, ring: KeyRing, on_key_change: Callable[[KeyChange], None]) -> bool:
+        """Pass a key ring to `on_key_change` if it has a newer key or further bans, and return whether it has."""
+        if self.ring is None:
+            return False
+        merged = self.ring.joined(ring)
+        is_newer = (merged.key, merged.epoch, merged.banned) != (self.ring.key, self.ring.epoch, self.ring.banned)
+        if is_newer:
+            self._announce_key(on_key_change, ring)
+        return is_newer
 
     def _announce_key(self, on_key_change: Callable[[KeyChange], None], ring: KeyRing) -> None:
         try:

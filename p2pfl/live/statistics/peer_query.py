@@ -9,7 +9,7 @@ import asyncio
 import socket
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, NoReturn
 
 import pandas as pd
 
@@ -22,7 +22,7 @@ from p2pfl.budget.source import ReleaseSource
 from p2pfl.data.sources.frames import frame_as_file
 from p2pfl.errors import BudgetError, NetworkError, RecipeError, UsageError
 from p2pfl.events import Listening, RunEvent, Sink
-from p2pfl.live.access.credentials import as_key_ring, require_key_ring
+from p2pfl.live.access.credentials import as_key_ring, require_key_ring, wait_for_new_ban
 from p2pfl.live.access.discovery import DiscoveryFactory
 from p2pfl.live.access.entry_points import local_members, remote_members
 from p2pfl.live.result import Result
@@ -33,6 +33,7 @@ from p2pfl.live.statistics.secure_sum import (
 )
 from p2pfl.network.transport import Transport
 from p2pfl.privacy.aggregation.masks import MIN_SENDERS_FOR_TOTALS
+from p2pfl.runtime.tasks import run_unless
 from p2pfl.storage.keys.identities import lock_identity
 from p2pfl.storage.keys.network_keys import default_network
 from p2pfl.trust.network_key import FORWARD_PURPOSE, KeyRing, NetworkKey
@@ -158,8 +159,15 @@ async def run_query[T](
             runs[:] = [query.make_run(scope, tracker, lambda: record(tracker, runs[-1].peer.id), options)]
             return await run_sum_peer(runs[-1].peer)
 
-    result, tracker = await _retry_while_busy(run_sum, auxiliary_network, wait_s)
+    sums = _retry_while_busy(run_sum, auxiliary_network, wait_s)
+    result, tracker = await (sums if ring is None else run_unless(sums, _fail_on_ban(ring)))
     return runs[-1].result(result), tuple(tracker.group.values())
+
+
+async def _fail_on_ban(ring: KeyRing) -> NoReturn:
+    """Raise `NetworkError` after any ban. Peers have other IDs in a query, so only a new key excludes the member."""
+    await wait_for_new_ban(ring)
+    raise NetworkError(f"a member of network {ring.name!r} was banned during the query. Repeat the query.")
 
 
 async def _retry_while_busy(
