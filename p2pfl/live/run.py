@@ -138,7 +138,7 @@ class LivePeerRun:
             ),
             sink=tee(self._on_event, self._notify_sinks),
             status=self._status_json,
-            checkpoints=self.checkpoints if config.output.files is not None else None,
+            checkpoints=self.checkpoints if config.output.files is not None and config.output.has_checkpoints else None,
             rekey=access.rekey,
             origins=access.origins,
             clearance=builder.message_logger.clearance,

@@ -17,6 +17,7 @@ class RunJob(msgspec.Struct, frozen=True, kw_only=True):
     Attributes:
         key: The token of the run's own key.
         name: The name of the machine.
+        allowed_bytes: The disk space that is left for the run.
     """
 
     request: StartSweepRun
@@ -27,6 +28,7 @@ class RunJob(msgspec.Struct, frozen=True, kw_only=True):
     submitter_name: str
     submitter: str
     interface: str | None
+    allowed_bytes: int
 
     def __repr__(self) -> str:
         return f"RunJob(folder={self.folder!r})"  # omits the key

@@ -1,39 +1,38 @@
 """Runs a machine's peers of one run in a child process, stores their folders, and reports their record."""
 
 import asyncio
+import hashlib
 import secrets
-import shutil
 from collections.abc import Callable
 from contextlib import closing, suppress
 from dataclasses import replace
+from functools import partial
 from multiprocessing.connection import Connection
 from pathlib import Path
 
 from p2pfl.budget.gate import ReleaseGate
 from p2pfl.budget.ledger import name_of
 from p2pfl.budget.source import ReleaseSource
-from p2pfl.data.examples import Data
 from p2pfl.errors import RecipeError
-from p2pfl.events import Listening, PeerGone, RunEvent, Started
+from p2pfl.events import Listening, PeerGone, RunEvent, Started, Told
 from p2pfl.learning.devices import try_device
 from p2pfl.learning.training.custom_metrics import SINGLE_PEER_HINT, SINGLE_PEER_KINDS, load_custom_metrics
-from p2pfl.learning.training.learner_builder import LearnerBuilder
 from p2pfl.live.driver.driver import use_single_thread
 from p2pfl.live.peer import Peer, Result, no_discovery
 from p2pfl.live.summary import write_summary
 from p2pfl.network.http.in_process_shortcut import InProcessRegistry
 from p2pfl.recipe.from_settings import received_settings_error
 from p2pfl.recipe.read_options import read_options
-from p2pfl.recipe.recipe import NetworkRecipe
 from p2pfl.recipe.user_code.loading import register_custom_functions
 from p2pfl.runtime.processes import listen_to_parent, raise_open_file_limit
 from p2pfl.runtime.worker_thread import serialize_computation
+from p2pfl.standby.builders import BuiltinDataBuilder, HostedBuilder, OwnDataBuilder
 from p2pfl.standby.child_messages import ChildEnded, FromChild, PeerListening, RecordLines, RunJob, name_hosted_peer
-from p2pfl.standby.own_data import check_own_data
+from p2pfl.standby.data_checks import check_builtin_data, check_own_data, refuse_protected_files
 from p2pfl.standby.record import Entry, Failure, LabelEntry, encode_entry
 from p2pfl.standby.recording import PeerRecorder
+from p2pfl.standby.rounded_scores import round_entry
 from p2pfl.standby.terms import CODE_SETTINGS, named_function
-from p2pfl.storage.run_layout import CHECKPOINTS_DIR
 from p2pfl.storage.run_lock import lock_run_folder
 from p2pfl.telemetry.run_folder.writer import RunFolderSink
 from p2pfl.trust.identity import SECRET_BYTES, Identity
@@ -43,14 +42,11 @@ from p2pfl.types import Setting
 _START_TIMEOUT_S = 600.0  # another machine may have to download the dataset first
 
 
-class _BuiltinDataBuilder(LearnerBuilder):
-    """A builder that uses a built-in dataset as a simulation does. All peers have it, so they agree on no schema."""
+class _HostedPeer(Peer):
+    """A peer that saves its model but no checkpoints, because a disturbed run is repeated and never resumed."""
 
-    def apply_schema(self, *arguments: object, **options: object) -> None:
-        self.disable_schema()
-
-    def load(self, recipe: NetworkRecipe) -> Data:
-        return replace(super().load(recipe), test=self.read().test)  # also where each writer has its own test samples
+    def disable_checkpoints(self) -> None:
+        self._config = replace(self._config, output=replace(self._config.output, has_checkpoints=False))
 
 
 class HostedPeers:
@@ -64,6 +60,7 @@ class HostedPeers:
         self._is_shared = len(job.request.seats) > 1
         self._registry = InProcessRegistry() if self._is_shared else None
         self._peers: dict[int, Peer] = {}  # by seat
+        self._builders: dict[int, HostedBuilder] = {}
         self._listening: set[int] = set()
         self._addresses: list[str] = []  # of peers that the others should dial
         self._failure: Failure | None = None
@@ -71,9 +68,12 @@ class HostedPeers:
 
     def run(self, pipe: Connection) -> ChildEnded:
         """Run the peers until they end or the pipe closes, and raise the exception that has ended one of them."""
-        settings = self._load_code()
-        if self._job.terms.has_own_data:
-            check_own_data(self._job.terms)  # the owner may have set a budget since the last run
+        with refuse_protected_files():  # the owner may have set a budget since the last run
+            settings = self._load_code()
+            if self._job.terms.has_own_data:
+                check_own_data(self._job.terms)
+            else:
+                check_builtin_data(self._data)
         self._log_release()
         if self._is_shared:
             raise_open_file_limit()
@@ -104,9 +104,11 @@ class HostedPeers:
     def _log_release(self) -> None:
         """Pass the record through the release gate, before its first line exists."""
         job = self._job
-        source = ReleaseSource(name_of(self._data), network=NetworkKey.of_token(job.key).name, peer=job.name)
-        contents = "the record of a sweep's run: curves, traffic, timings and outcome"
-        ReleaseGate(source).release("scores", {job.submitter: job.submitter_name}, columns=contents)
+        dataset = name_of(self._data) if job.terms.has_own_data else self._data
+        source = ReleaseSource(dataset, network=NetworkKey.of_token(job.key).name, peer=job.name)
+        contents = f"the scores, traffic and times of a sweep's run with {self._spec.describe_settings()}"
+        digest = hashlib.blake2b(contents.encode(), digest_size=16).hexdigest()  # `p2pfl log` groups entries by it
+        ReleaseGate(source).release("scores", {job.submitter: job.submitter_name}, columns=contents, content=digest)
 
     async def _run_all(self, pipe: Connection, settings: dict[str, Setting]) -> None:
         loop = asyncio.get_running_loop()
@@ -134,13 +136,19 @@ class HostedPeers:
             if self._failure is None:
                 self._error = error
             self._stop(Failure("error"))
-        shutil.rmtree(folder / CHECKPOINTS_DIR, ignore_errors=True)  # a disturbed run is repeated, never resumed
 
     async def _run_peer(self, name: str, seat: int, settings: dict[str, Setting], files: RunFolderSink) -> None:
         job = self._job
-        builder = self._create_builder(seat, str(settings.get("model", "")))
+        builder = self._builders[seat] = self._create_builder(seat, str(settings.get("model", "")))
         recorder = PeerRecorder(seat, self._spec.settings)
-        peer = self._peers[seat] = Peer(
+
+        def on_event(event: RunEvent) -> None:
+            if isinstance(event, Listening):  # the owner's page shows this message
+                text = f"{job.submitter_name} started this run with {self._spec.describe_settings()}"
+                files(Told(peer=event.peer, time_s=event.time_s, text=text))
+            self._on_event(seat, recorder, event)
+
+        peer = self._peers[seat] = _HostedPeer(
             name,
             builder,
             key=job.key,
@@ -150,7 +158,7 @@ class HostedPeers:
             port=0,
             wait_s=_START_TIMEOUT_S,
             out=files.folder,
-            sinks=(files, lambda event: self._on_event(seat, recorder, event)),
+            sinks=(files, on_event),
             discovery=no_discovery,
             facts=builder.facts,
             dataset=name_of(self._data) if job.terms.has_own_data else None,
@@ -160,6 +168,7 @@ class HostedPeers:
             share_cores=not self._is_shared,
             process=self._registry,
         )
+        peer.disable_checkpoints()
         peer.request_settings(**settings)
 
         def save_summary(result: Result) -> None:
@@ -177,11 +186,13 @@ class HostedPeers:
                 self._record(LabelEntry(seat=seat, label=label[:128], count=count))
             self._record(recorder.result_entry(result))
 
-    def _create_builder(self, seat: int, model: str) -> LearnerBuilder:
+    def _create_builder(self, seat: int, model: str) -> HostedBuilder:
         terms = self._job.terms
         metrics = [self._in_project(function) for function in self._spec.metrics]
-        builder_type = LearnerBuilder if terms.has_own_data else _BuiltinDataBuilder
-        return builder_type(
+        create: Callable[..., HostedBuilder] = BuiltinDataBuilder
+        if terms.has_own_data:
+            create = partial(OwnDataBuilder, accepted_classes=terms.classes)
+        return create(
             data=self._data,
             part=None if terms.has_own_data else (seat + 1, self._spec.peers),
             options=read_options(terms.read_settings),
@@ -190,6 +201,7 @@ class HostedPeers:
             own_model=model or None,
             metrics=load_custom_metrics(metrics, allowed_kinds=SINGLE_PEER_KINDS, unsupported_hint=SINGLE_PEER_HINT),
             validation=self._spec.validation,
+            allowed_bytes=self._job.allowed_bytes // len(self._job.request.seats),
         )
 
     def _on_event(self, seat: int, recorder: PeerRecorder, event: RunEvent) -> None:
@@ -222,6 +234,9 @@ class HostedPeers:
             self._peers[seat].add_peer(address, is_from_user=False)
 
     def _record(self, entry: Entry) -> None:
+        if self._job.terms.has_own_data:
+            data = self._builders[entry.seat].loaded
+            entry = round_entry(entry, 0 if data is None else len(data.test))
         self._send(RecordLines(encode_entry(entry)))
 
     def _on_write_error(self, text: str) -> None:

@@ -11,8 +11,6 @@ from p2pfl.errors import Denied
 from p2pfl.grid.node.node import GridNode
 from p2pfl.printable import pluralize
 from p2pfl.runtime.malloc_trim import MemoryTrimmer
-from p2pfl.specs import parse_name
-from p2pfl.specs.dataset_names import CHATS, HEART, SPOKEN_DIGITS
 from p2pfl.standby.child_messages import RunJob
 from p2pfl.standby.messages import (
     OWN_DATA,
@@ -35,7 +33,6 @@ from p2pfl.trust.network_key import NetworkKey
 from p2pfl.types import PeerId
 
 _DAY_S = 24 * 3600.0
-_SHOWN_SETTINGS = ("model", "topology", "algorithm", "rounds", "seed")
 _RESERVATION_S = 15.0  # after a run, so that another submitter does not get between the runs of a sweep
 
 
@@ -156,8 +153,9 @@ class StandbyMachine:
             submitter_name=name,
             submitter=caller,
             interface=self._node.interface,
+            allowed_bytes=left_bytes,
         )
-        self._run = SupervisedRun(self._node, job, self._left_s(), left_bytes)
+        self._run = SupervisedRun(self._node, job, self._left_s())
         self._reserved_until = float("inf")
         self._supervision = asyncio.create_task(self._supervise(self._run))
 
@@ -166,8 +164,6 @@ class StandbyMachine:
             return f"its owner allows {pluralize(self._terms.max_peers, 'peer')}"
         if len(set(request.seats)) < len(request.seats) or max(request.seats) >= request.spec.peers:
             return "the seats are not those of the run"
-        if parse_name(request.spec.data) in (HEART, SPOKEN_DIGITS, CHATS) and Path(request.spec.data).exists():
-            return "one of its files has the name of that dataset, and would be read instead"
         return ""
 
     async def _supervise(self, run: SupervisedRun) -> None:
@@ -209,6 +205,5 @@ class StandbyMachine:
 
 def _describe_run(request: StartSweepRun) -> str:
     spec = request.spec
-    settings = (f"{key} {str(spec.settings[key])[:40]}" for key in _SHOWN_SETTINGS if key in spec.settings)
     data = "this machine's data" if spec.data == OWN_DATA else spec.data
-    return f"{len(request.seats)} of {pluralize(spec.peers, 'peer')} on {data}: {', '.join(settings)}"
+    return f"{len(request.seats)} of {pluralize(spec.peers, 'peer')} on {data}: {spec.describe_settings()}"

@@ -10,12 +10,14 @@ from msgspec import Meta
 
 from p2pfl.grid.node.requests import Request
 from p2pfl.limits import MAX_MEMBERS
+from p2pfl.printable import printable
 from p2pfl.protocol.messages.fields import Addresses, Id, Settings, ShortText, Size, Text
 from p2pfl.standby.record import MAX_PART_BYTES, Cause, Failure, SeatIndex
 
 OWN_DATA = "own"  # the value of `data` with which each machine trains on the data that its owner has named
 MAX_CODE_FILES = 200
 MAX_FUNCTIONS = 1000
+_MAX_SHOWN_CHARS = 200  # of a setting; a topology can list thousands of edges
 
 RunId: TypeAlias = Annotated[str, Meta(pattern=r"^[a-z2-7]{26}\Z")]  # secret, since the run's key derives from it
 PeerCount: TypeAlias = Annotated[int, Meta(ge=1, le=MAX_MEMBERS)]
@@ -77,6 +79,15 @@ class RunSpec(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=T
     columns: ShortText = ""
     validation: Annotated[float, Meta(ge=0, lt=1)] = 0.0
     metrics: Annotated[tuple[Text, ...], Meta(max_length=32)] = ()
+
+    def describe_settings(self) -> str:
+        """Return every setting that the submitter has chosen, for the owner. The others have their defaults."""
+        chosen = {key: str(value) for key, value in self.settings.items() if key != "min_peers"}
+        if self.validation:
+            chosen["validation"] = str(self.validation)
+        if self.metrics:
+            chosen["metrics"] = "+".join(self.metrics)
+        return printable(", ".join(f"{key} {text[:_MAX_SHOWN_CHARS]}" for key, text in chosen.items()))
 
 
 class RecordPart(msgspec.Struct, frozen=True):

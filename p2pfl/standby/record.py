@@ -9,6 +9,7 @@ from typing import Annotated, Literal, TypeAlias
 import msgspec
 from msgspec import Meta
 
+from p2pfl.errors import UsageError
 from p2pfl.limits import MAX_MEMBERS
 from p2pfl.protocol.messages.fields import Count, Seconds, Settings, ShortText, Size
 from p2pfl.telemetry.run_folder.endings import EndReason
@@ -34,6 +35,10 @@ Cause: TypeAlias = Literal[
     "stopped by submitter",
     "ban",
     "refused",
+    "too large",
+    "protected data",
+    "too few samples",
+    "other classes",
     "invalid record",
     "error",
     "lost peer",
@@ -154,6 +159,14 @@ class Failure(msgspec.Struct, frozen=True, omit_defaults=True, forbid_unknown_fi
         return self.reason_code != "invalid input" or bool(self.file)
 
 
+class RunRefused(UsageError):
+    """Raised when a machine refuses to train. The owner sees the message, and the submitter only the `cause`."""
+
+    def __init__(self, cause: Cause, message: str) -> None:
+        super().__init__(message)
+        self.cause: Cause = cause
+
+
 _DESCRIPTIONS: dict[Cause, str] = {
     "killed": "its process was killed",
     "asleep": "it was asleep, or cut off from the network",
@@ -164,6 +177,10 @@ _DESCRIPTIONS: dict[Cause, str] = {
     "stopped by submitter": "the submitter stopped the run",
     "ban": "a member was banned, who may know the key of the run",
     "refused": "it refused the run",
+    "too large": "the run does not fit in the disk space that its owner allows (--max-gb)",
+    "protected data": "its data has a privacy budget or a policy",
+    "too few samples": "it has too few samples for this run",
+    "other classes": "another machine has a class that it lacks. Its owner can accept that class with --classes",
     "invalid record": "it sent an oversized or malformed record",
     "lost peer": "it lost the connection to another peer",
 }

@@ -20,6 +20,7 @@ from p2pfl.standby.record import (
     RejectionEntry,
     ResultEntry,
     RoundEntry,
+    RunRefused,
     StartEntry,
 )
 from p2pfl.telemetry.run_folder.endings import reason_code_of
@@ -105,6 +106,9 @@ def failure_of(error: BaseException, project: Path | None) -> Failure:
     causes = list(_causes(error))
     if any(isinstance(cause, OSError) and cause.errno in _DISK_ERRORS for cause in causes):
         return Failure("disk full")
+    for cause in causes:
+        if isinstance(cause, RunRefused):
+            return Failure(cause.cause, "invalid input")
     for cause in reversed(causes):
         for frame in reversed(traceback.extract_tb(cause.__traceback__)):
             file = Path(frame.filename)

@@ -33,7 +33,7 @@ class SupervisedRun:
         message: The details of a failure, which only the owner sees.
     """
 
-    def __init__(self, node: GridNode, job: RunJob, allowed_s: float, allowed_bytes: int) -> None:
+    def __init__(self, node: GridNode, job: RunJob, allowed_s: float) -> None:
         self.job = job
         self.stored = StoredRun(Path(job.folder))
         self.addresses: tuple[str, ...] = ()
@@ -42,7 +42,6 @@ class SupervisedRun:
         self._node = node
         self._banned_at_start = node.banned
         self._deadline = time.monotonic() + allowed_s
-        self._allowed_bytes = allowed_bytes
         self._last_message_time = time.monotonic()
         self._last_check_time = time.time()  # unlike the monotonic clock, this one advances during sleep
         self._decision: asyncio.Future[RunEnd] = asyncio.get_running_loop().create_future()
@@ -117,7 +116,7 @@ class SupervisedRun:
             self._last_check_time = time.time()
             if time.monotonic() > self._deadline:
                 self.stop("time limit")
-            if folder_bytes(self.stored.folder) > self._allowed_bytes:
+            if folder_bytes(self.stored.folder) > self.job.allowed_bytes:
                 self.stop("disk limit")
 
     async def _stop_on_ban(self) -> None:

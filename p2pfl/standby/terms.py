@@ -10,6 +10,7 @@ from collections.abc import Mapping
 
 import msgspec
 
+from p2pfl.grid.policy.policy import DatasetPolicy
 from p2pfl.recipe.read_options import read_options
 from p2pfl.recipe.settings import NetworkSettings
 from p2pfl.recipe.user_code.loading import PLUGIN_SETTINGS
@@ -18,6 +19,9 @@ from p2pfl.specs.dataset_names import CHATS, HEART, QUADRATIC, SPOKEN_DIGITS, TO
 from p2pfl.standby.messages import OWN_DATA, Offer, RunSpec
 from p2pfl.types import PeerId, Setting
 
+OWNER_POLICY = DatasetPolicy()  # its minimum sizes also apply to a machine with its own data
+_MAX_VALIDATION = 0.5  # a larger fraction would leave too few samples to train on
+_ALL_CLASSES = "it trains on all classes of the data. Remove --classes"
 CODE_SETTINGS = ("model", *PLUGIN_SETTINGS)
 _NAMES_WITH_OPTIONS = "|".join((QUADRATIC, HEART, SPOKEN_DIGITS, CHATS, *TORCHVISION_NAMES))
 _OPTION = r"(?!file=)\w+=[\w+-]*(\.[\de+-]+)?"  # a word or a number, but no path
@@ -35,6 +39,7 @@ class Terms(msgspec.Struct, frozen=True, kw_only=True):
         project: The folder whose code a run may name.
         data: The owner's data, the only built-in dataset that is offered, or an empty string for all of them.
         read_settings: How the owner's data is read.
+        classes: The classes that the owner accepts in a model, if other machines have classes that this one lacks.
         submitters: The members that may submit runs. If empty, every member may.
         max_hours: The time that runs may take within any 24 hours.
         max_bytes: The size that `folder` may reach.
@@ -44,6 +49,7 @@ class Terms(msgspec.Struct, frozen=True, kw_only=True):
     project: str | None = None
     data: str = ""
     read_settings: dict[str, Setting] = {}
+    classes: tuple[str, ...] = ()
     submitters: frozenset[PeerId] = frozenset()
     max_peers: int = 1
     max_hours: float
@@ -86,7 +92,7 @@ def find_misfit(offer: Offer, spec: RunSpec) -> str:
     if unknown := sorted(spec.settings.keys() - {*NetworkSettings.__struct_fields__}):
         return f"it accepts no setting {unknown[0]}"
     if spec.settings.get("classes"):
-        return "it trains on all classes of the data. Remove --classes"
+        return _ALL_CLASSES
     for function in named_functions(spec):
         if function not in offer.code.functions:
             return f"its owner has not offered {function}. Start it with a project that defines this function"
@@ -109,8 +115,27 @@ def _find_data_misfit(offer: Offer, spec: RunSpec) -> str:
         return f"it offers only its own data (--data {OWN_DATA})"
     if spec.columns not in ("", offer.columns):
         return "its owner has fixed other columns. Remove --target and the other options for reading the data"
-    if spec.settings.get("epsilon") or spec.settings.get("noise"):
-        return "it returns exact scores of its data, which no epsilon would cover. Use p2pfl propose instead"
-    if spec.settings.get("alpha"):
+    return find_training_misfit(spec.settings, spec.validation)
+
+
+def find_training_misfit(settings: Mapping[str, Setting], validation: float) -> str:
+    """Return why a machine does not train on its own data with these settings, or an empty string."""
+    if settings.get("epsilon") or settings.get("noise"):
+        return "it returns scores of its data without noise, which no epsilon would cover. Use p2pfl propose instead"
+    if settings.get("alpha"):
         return "it trains on all of its own data, so alpha does not apply"
+    if settings.get("classes"):
+        return _ALL_CLASSES
+    batch_size = settings.get("batch_size", NetworkSettings().batch_size)
+    if not isinstance(batch_size, int) or batch_size < OWNER_POLICY.min_batch:
+        return f"smaller batches would reveal its samples, so set --batch-size to at least {OWNER_POLICY.min_batch}"
+    if needs_drop_last(settings) and not settings.get("drop_last"):
+        return "a round could consist of the short last batch of an epoch. Add --drop-last"
+    if validation > _MAX_VALIDATION:
+        return f"it holds out at most {_MAX_VALIDATION:.0%} of its samples. Lower --validation"
     return ""
+
+
+def needs_drop_last(settings: Mapping[str, Setting]) -> bool:
+    """Return whether a round is one batch, which for an owner's data must never be the short last one of an epoch."""
+    return settings.get("steps") == 1

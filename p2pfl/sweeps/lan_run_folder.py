@@ -129,7 +129,8 @@ class LanRunFolder:
         )
         if not are_builtin or peer_settings_error(self._settings):
             raise ValueError("the choices of auto are invalid")
-        resolved = {key: value for key, value in requested.items() if key == "topology"}  # needs no file or function
+        # The topology now needs no file or function, and `drop_last` may have been set for the machines' own data.
+        resolved = {key: value for key, value in requested.items() if key in ("topology", "drop_last")}
         resolved["data"] = self._spec.data
         try:
             self._recipe = convert_types(self._job.settings | resolved | choices, Recipe)

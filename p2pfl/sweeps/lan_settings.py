@@ -19,7 +19,7 @@ from p2pfl.simulation.sweeps.jobs import SweepJob
 from p2pfl.specs import is_file_function_reference, plugins, split_names
 from p2pfl.standby.messages import OWN_DATA, ProjectCode, RunSpec
 from p2pfl.standby.project_code import read_project_code
-from p2pfl.standby.terms import CODE_SETTINGS, hash_columns, named_function, names_builtin_data
+from p2pfl.standby.terms import CODE_SETTINGS, hash_columns, named_function, names_builtin_data, needs_drop_last
 from p2pfl.telemetry.version import installed_version
 from p2pfl.types import Setting
 
@@ -38,6 +38,8 @@ def build_run_spec(job: SweepJob) -> RunSpec:
     settings = {key: value for key, value in job.settings.items() if key in NetworkSettings.__struct_fields__}
     settings.pop("epochs" if recipe.steps else "steps", None)
     settings = {key: value for key, value in settings.items() if value or key not in ("epsilon", "noise")}
+    if recipe.data == OWN_DATA and needs_drop_last(settings):
+        settings["drop_last"] = True
     if is_quadratic(recipe):
         recipe = with_quadratic_options(recipe)
         settings["model"] = "point" if recipe.model == SETTINGS["model"].default else recipe.model

@@ -22,6 +22,7 @@ def start(monkeypatch, capsys, tmp_path):
         (("--standby", "--rounds", "3"), "--rounds"),
         (("--standby", "--insecure"), "--insecure"),
         (("--standby", "--target", "y"), "--data"),
+        (("--standby", "--classes", "a,b"), "--data"),
         (("--standby", "--submitter", "nobody"), "nobody"),
         (("--max-peers", "2"), "--standby"),
     ],
@@ -34,7 +35,7 @@ def test_option_without_an_effect_is_refused(start, arguments, word):
 
 @pytest.mark.exhaustive
 def test_own_data_needs_named_submitters(start, tmp_path):
-    (tmp_path / "rows.csv").write_text("x,y\n" + "".join(f"{row * 0.37},{'ab'[row % 2]}\n" for row in range(60)))
+    (tmp_path / "rows.csv").write_text("x,y\n" + "".join(f"{row * 0.37},{'ab'[row % 2]}\n" for row in range(200)))
     status, _, error = start("--standby", "--data", "rows.csv", "--target", "y")
     assert status == 2
     assert "--submitter" in error

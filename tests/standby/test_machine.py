@@ -2,15 +2,12 @@
 
 import time
 
-import pandas as pd
 import pytest
 
 from p2pfl.budget.source import random_id
-from p2pfl.errors import Denied, UsageError
+from p2pfl.errors import Denied
 from p2pfl.events import Told
 from p2pfl.standby.messages import DescribeMachine, FetchRecord, StartSweepRun, StopSweepRun
-from p2pfl.standby.own_data import check_own_data
-from tests.support.commands import run_command
 from tests.support.standby import run_spec
 
 
@@ -81,29 +78,15 @@ def test_run_belongs_to_its_submitter(lab):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("terms", "cause"), [({"max_hours": 1e-5}, "time limit"), ({"max_bytes": 10}, "disk limit")])
+@pytest.mark.parametrize(
+    ("terms", "cause"), [({"max_hours": 1e-5}, "time limit"), ({"max_bytes": 10**5}, "disk limit")]
+)
 def test_limit_of_the_owner_ends_the_run_and_prevents_the_next(lab, terms, cause):
     machine = lab.add("a", **terms)
     ask = lab.member("laptop")
     request = _request(machine)
     ask(machine, request)
+    (lab.runs_of("a")[0] / "written by the project").write_bytes(bytes(10**5))
     assert _failure(ask, machine, request.id).cause == cause
     with pytest.raises(Denied, match="owner allows"):
         ask(machine, _request(machine))
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("protection", ["privacy budget", "policy"])
-def test_copy_of_protected_data_is_refused(lab, tmp_path, protection, monkeypatch, capsys):
-    table = pd.DataFrame({"x": [number * 0.37 for number in range(60)], "z": range(60), "y": ["a", "b"] * 30})
-    original, copy = tmp_path / "rows.csv", tmp_path / "copy.csv"
-    table.to_csv(original, index=False)
-    table.to_csv(copy, index=False)
-    terms = lab.terms("a", data=str(copy), read_settings={"target": "y"})
-    assert "'y'" in check_own_data(terms)
-    if protection == "policy":
-        run_command(monkeypatch, capsys, "dataset", "add", "rows", original, "--target", "y")
-    else:
-        run_command(monkeypatch, capsys, "privacy", "limit", original, "--epsilon", "4")
-    with pytest.raises(UsageError, match=protection):
-        check_own_data(terms)

@@ -54,6 +54,17 @@ def test_own_data_is_used_only_as_its_owner_has_fixed_it(offer):
     assert "own data" in find_misfit(offer, run_spec(data="digits"))
 
 
+def test_own_data_is_trained_on_only_in_batches_of_the_grids_minimum(offer):
+    def misfit(validation=0.0, **settings):
+        return find_misfit(replace(offer, data="own"), run_spec(settings, data="own", validation=validation))
+
+    assert misfit(batch_size=16) == misfit(steps=1, drop_last=True) == misfit(validation=0.5) == ""
+    assert "--batch-size" in misfit(batch_size=15)
+    assert "--drop-last" in misfit(steps=1)
+    assert "--validation" in misfit(validation=0.99)
+    assert find_misfit(offer, run_spec({"batch_size": 1, "steps": 1})) == ""
+
+
 def test_other_release_is_named(offer):
     assert "0.0.1" in find_misfit(replace(offer, release="0.0.1"), run_spec())
 

@@ -8,7 +8,6 @@ from contextlib import asynccontextmanager
 
 import networkx as nx
 import numpy as np
-import pandas as pd
 import pytest
 
 import p2pfl
@@ -17,9 +16,8 @@ from p2pfl.errors import Denied, NetworkError, UsageError
 from p2pfl.grid.node.node import GridNode, default_scientist_name
 from p2pfl.standby.machine import StandbyMachine
 from p2pfl.standby.messages import DescribeMachine, FetchRecord, Offer, ProjectCode, RecordPart, StartSweepRun
-from p2pfl.storage.keys.identities import load_or_create_identity
 from p2pfl.telemetry.version import installed_version
-from tests.support.standby import NETWORK, SMALL
+from tests.support.standby import SMALL
 
 SCORES = ["accuracy_mean", "accuracy_worst", "loss_mean", "rounds", "steps"]
 _MODEL = """\
@@ -151,22 +149,6 @@ def test_exception_in_the_project_is_repeated_and_its_message_stays_on_the_machi
     received = [file.read_text() for file in (tmp_path / "live").rglob("*") if file.is_file()]
     assert not any("secret" in text for text in [*lab.lines, *received])
     assert any("secret" in getattr(event, "text", "") for event in lab.owner_events)
-
-
-@pytest.mark.slow
-def test_machines_with_their_own_tables_return_no_labels(lab, tmp_path):
-    submitter = load_or_create_identity(NETWORK, default_scientist_name()).peer
-    generator = np.random.default_rng(0)
-    for name, rows in (("a", 400), ("b", 120)):
-        x = generator.normal(size=rows)
-        table = pd.DataFrame({"x": x, "z": generator.normal(size=rows), "y": np.where(x > 0, "sick", "healthy")})
-        table.to_csv(file := tmp_path / f"{name}.csv", index=False)
-        lab.add(name, data=str(file), read_settings={"target": "y"}, submitters=frozenset({submitter}))
-    [row] = lab.sweep(peers=2, data=None, steps=30).to_dict("records")
-    assert row["accuracy_worst"] > 0.85
-    received = "".join(file.read_text() for file in (tmp_path / "live").rglob("*") if file.is_file())
-    assert "healthy" not in received
-    assert "a.csv" not in received
 
 
 @pytest.mark.slow

@@ -25,6 +25,7 @@ from p2pfl.grid.node.serving import serve
 from p2pfl.printable import format_names, pluralize, printable
 from p2pfl.recipe.read_options import READ_SETTINGS, read_options
 from p2pfl.service.units import EXIT_TERMINATED
+from p2pfl.specs import split_names
 from p2pfl.standby.machine import standby_service
 from p2pfl.standby.messages import StartSweepRun
 from p2pfl.standby.terms import Terms
@@ -37,8 +38,8 @@ _SUBMITTER_HINT = "To get a member's ID, run on its machine:  p2pfl sweep --on l
 _ACCEPTED_OPTIONS = {
     *STANDBY_OPTIONS,
     *READ_SETTINGS,
-    *("standby", "study", "data", "device", "name", "network", "join", "peer", "port", "interface", "no_forward"),
-    *("out", "service", "no_page", "json"),  # the waiting process serves no page, which keeps it small
+    *("standby", "study", "data", "classes", "device", "name", "network", "join", "peer", "port", "interface"),
+    *("no_forward", "out", "service", "no_page", "json"),  # the waiting process serves no page, which keeps it small
 }
 
 
@@ -107,6 +108,7 @@ def _typed_terms(options: StartOptions, network: str, folder: Path) -> Terms:
         project=None if project is None else str(project),
         data=data,
         read_settings=options.read_settings,
+        classes=tuple(split_names(str(options.settings.get("classes", "")))),
         submitters=frozenset(resolve_peer_id(text, network, hint) for text in options.submitter or ()),
         max_peers=options.max_peers,
         max_hours=options.max_hours,
@@ -117,7 +119,7 @@ def _typed_terms(options: StartOptions, network: str, folder: Path) -> Terms:
 
 def _check_own_data_options(terms: Terms) -> None:
     if not terms.has_own_data:
-        if read_options(terms.read_settings):
+        if read_options(terms.read_settings) or terms.classes:
             raise UsageError("options such as --target describe this machine's own data. Name it with --data.")
     elif not terms.submitters:
         raise UsageError(

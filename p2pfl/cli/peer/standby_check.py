@@ -44,11 +44,12 @@ def check_terms(terms: Terms, recipe: Path | None) -> CheckedTerms:
 def _check_in_child(pipe: Connection, recipe: str) -> None:
     terms = msgspec.msgpack.decode(read_first_message(pipe), type=Terms)
     try:
-        checked = CheckedTerms(_with_project_data(terms, Path(recipe)) if recipe else terms)
-        if checked.terms.has_own_data:
-            from p2pfl.standby.own_data import check_own_data
+        from p2pfl.standby.data_checks import check_own_data, refuse_protected_files
 
-            checked = replace(checked, description=check_own_data(checked.terms))
+        with refuse_protected_files():
+            checked = CheckedTerms(_with_project_data(terms, Path(recipe)) if recipe else terms)
+            if checked.terms.has_own_data:
+                checked = replace(checked, description=check_own_data(checked.terms))
     except (Exception, SystemExit) as error:  # the owner's code can raise anything
         checked = CheckedTerms(terms, error=describe_error(error))
     pipe.send_bytes(msgspec.msgpack.encode(checked))

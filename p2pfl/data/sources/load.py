@@ -399,10 +399,18 @@ def mixed_writers(data: Data, parts: int, alpha: float | None) -> str:
     )
 
 
+def load_builtin_data(spec: str) -> Data:
+    """Load a built-in dataset, even if a file has the same name. Raise `DataError` if there is no such dataset."""
+    data = _load_builtin(spec, Path("data"))
+    if data is None:
+        raise DataError(f"{spec} is not a built-in dataset. Use one of {', '.join(NAMES)}.")
+    return data
+
+
 def _load_by_name_or_path(name: str | Path, root: Path, whole: bool) -> Data:
     if isinstance(name, str):
-        if (data := _load_builtin(name, root)) is not None:
-            return replace(data, measured=frozenset())  # the schema of a built-in dataset is public
+        if not _is_shadowed(name) and (data := _load_builtin(name, root)) is not None:
+            return data
         if is_function_reference(name):
             return _load_from_function(name)
     path = _resolve_existing_path(name)
@@ -425,8 +433,17 @@ def _is_builtin(spec: str) -> bool:
     return spec in NAMES
 
 
+def _is_shadowed(spec: str) -> bool:
+    return any(spec_has_name(spec, name) for name in _NATURALLY_PARTITIONED) and not _is_builtin(spec)
+
+
 def _load_builtin(spec: str, root: Path) -> Data | None:
-    """Load a built-in dataset, or return None if the name is not in `NAMES`."""
+    """Load a built-in dataset, whose schema is public, or return None if the name is not in `NAMES`."""
+    data = _read_builtin(spec, root)
+    return None if data is None else replace(data, measured=frozenset())
+
+
+def _read_builtin(spec: str, root: Path) -> Data | None:
     if spec == _MNIST10K:
         return _load_mnist10k()
     if spec == _DIGITS:
@@ -435,7 +452,7 @@ def _load_builtin(spec: str, root: Path) -> Data | None:
         from p2pfl.data.sources import quadratic
 
         return quadratic.make_quadratic_dataset(quadratic.parse_options(_parse_dataset_spec(spec)), spec)
-    if any(spec_has_name(spec, name) for name in _NATURALLY_PARTITIONED) and _is_builtin(spec):
+    if any(spec_has_name(spec, name) for name in _NATURALLY_PARTITIONED):
         from p2pfl.data.sources.chats import load_chats
         from p2pfl.data.sources.heart_and_voices import load_heart_or_spoken_digits
 

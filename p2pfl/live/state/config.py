@@ -32,6 +32,7 @@ class OutputConfig:
     facts: Callable[[], ModelMetadata]
     keep: SavedRounds
     history_size: int
+    has_checkpoints: bool = True  # whether `files` also receives checkpoints
 
 
 @dataclass(frozen=True, kw_only=True)
