@@ -137,8 +137,8 @@ def test_weight_decay_shifts_quadratic_optimum():
 
 @pytest.mark.exhaustive
 def test_expensive_gradient_is_measured_periodically_and_in_last_round():
-    run = p2pfl.simulate(**(DIGITS | {"model": "mlp", "steps": 8}), rounds=20, samples=256)
-    assert list(run.rounds.index[run.rounds["gradient_norm"].notna()] + 1) == [8, 16, 20]
+    run = p2pfl.simulate(**(DIGITS | {"model": "mlp", "steps": 8}), rounds=40, samples=256)
+    assert list(run.rounds.index[run.rounds["gradient_norm"].notna()] + 1) == [32, 40]
 
 
 @pytest.mark.slow

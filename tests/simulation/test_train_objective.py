@@ -134,6 +134,14 @@ def test_expensive_objective_is_skipped_only_if_there_is_a_test_set(monkeypatch)
 
 
 @pytest.mark.slow
+def test_objective_reads_at_most_a_twentieth_as_many_samples_as_the_run(monkeypatch):
+    monkeypatch.setattr(train_objective, "_NEGLIGIBLE_S", 0.0)
+    run = p2pfl.simulate(train=TRAIN, test=TEST, model=dense, peers=2, rounds=40, batch_size=20, workers=1)
+    run_samples = 40 * (3 * 120 + 3 * 30)  # a step counts as three passes; two peers and their average are tested
+    assert run.rounds["train_objective"].count() == run_samples // 20 // (3 * 120) == 2
+
+
+@pytest.mark.slow
 def test_diagnostics_can_be_turned_off_and_a_custom_metric_keeps_its_name():
     assert "train_objective" not in p2pfl.simulate(**SETTINGS, model=dense, diagnostics=False).metrics
     run = p2pfl.simulate(**SETTINGS, model=dense, metrics={"train_objective": lambda model: 7.0})

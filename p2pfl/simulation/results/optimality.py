@@ -16,7 +16,7 @@ from p2pfl.simulation.setup.problem import Problem
 from p2pfl.simulation.training.batches import steps_per_round
 from p2pfl.simulation.training.full_gradient import FullGradient
 
-_MAX_COST_FRACTION = 1 / 8  # maximum samples used to measure gradients, as a fraction of those processed in training
+_MAX_COST_FRACTION = 1 / 20  # maximum samples used to measure gradients, as a fraction of those processed in training
 _MIN_CURVE_POINTS = 32  # measurements of the suboptimality, which together cost less than finding the minimum
 _NEGLIGIBLE_COST = 5_000_000  # samples × parameters up to which a gradient takes about a millisecond
 
@@ -142,7 +142,7 @@ def _gradient_interval(problem: Problem, parameters: int) -> int:
     """Return the number of evaluations between gradient measurements, or 0 if measuring is too expensive.
 
     The interval is a power of two, so that runs with different seeds have measured rounds in common. Measuring is too
-    expensive if one pass over the training set would cost more than the entire training run.
+    expensive if even one pass over the training set would cost more than `_MAX_COST_FRACTION` of the training.
     """
     recipe, interval = problem.recipe, 1
     samples = sum(map(len, problem.parts))
@@ -151,7 +151,7 @@ def _gradient_interval(problem: Problem, parameters: int) -> int:
     )
     if samples * parameters <= _NEGLIGIBLE_COST:
         return 1
-    if samples > samples_per_round * recipe.rounds:
+    if samples > _MAX_COST_FRACTION * samples_per_round * recipe.rounds:
         return 0
     while (
         samples > _MAX_COST_FRACTION * samples_per_round * recipe.evaluate_every * interval and interval < recipe.rounds

@@ -21,10 +21,9 @@ from p2pfl.simulation.training.forward_cost import forward_cost
 from p2pfl.simulation.training.training_loss import TrainingLossEvaluator
 from p2pfl.vectors.layout import ModelLayout
 
-_MAX_EARLIER_ROUNDS = 10  # measured rounds before the last
-_MAX_COST_FRACTION = 1 / 4  # of training and testing, which those rounds may add
-_NEGLIGIBLE_S = 0.03  # estimated time of a measurement that is made in all of those rounds
-_MAX_OPTIONAL_S = 60.0  # estimated time from which a run with a test set may skip the objective
+_MAX_MEASUREMENTS = 11
+_MAX_COST_FRACTION = 1 / 20  # of training and testing; the gradient norm may add as much
+_NEGLIGIBLE_S = 0.2  # estimated time that the measurements of any run may take
 _STEP_COST = 3  # of a training step, in forward passes
 _MULTIPLICATIONS_PER_S = 2e10
 
@@ -33,7 +32,8 @@ class ObjectiveMonitor:
     """A monitor that adds the objective to the reports of some rounds. `OptimalityMonitor` defines the objective.
 
     A closed form is computed at every evaluation. Otherwise, every model takes a pass over the training set. That is
-    done in the last round, and in up to ten evenly spaced others, as far as they add less than a quarter to the run.
+    done in the last round and in up to ten evenly spaced others, as far as they add less than a twentieth to the run.
+    Without a test set, the last round is always measured, because no other score ranks the run.
 
     Attributes:
         note: Why the objective was skipped although it was not turned off, or an empty string.
@@ -116,17 +116,16 @@ class ObjectiveMonitor:
         trained = sum(steps_per_round(recipe, count) * min(recipe.batch_size, count) for count in problem.counts)
         tested = 0 if problem.test is None else (problem.peers + 1) * len(problem.test)
         run_passes = _STEP_COST * trained * recipe.rounds + tested * evaluations
-        seconds = passes * self._seconds_per_sample()
-        if problem.test is not None and passes > run_passes and seconds > _MAX_OPTIONAL_S:
-            self.note = "note: the training objective was skipped, because it would take longer than the run."
+        allowed_passes = max(_MAX_COST_FRACTION * run_passes, _NEGLIGIBLE_S / self._seconds_per_sample)
+        measurements = min(_MAX_MEASUREMENTS, int(allowed_passes / passes))
+        if not measurements and problem.test is not None:
+            self.note = "note: the training objective was skipped, because it would slow down a run this short."
             return 0
-        earlier = min(_MAX_EARLIER_ROUNDS, int(_MAX_COST_FRACTION * run_passes / passes))
-        if seconds <= _NEGLIGIBLE_S:
-            earlier = _MAX_EARLIER_ROUNDS
-        elif recipe.engine == "ray":  # an actor has only its own data, so one core of the cluster would do all the work
-            earlier = 0
-        return recipe.evaluate_every * math.ceil(evaluations / (earlier + 1))
+        if recipe.engine == "ray" and measurements * passes * self._seconds_per_sample > _NEGLIGIBLE_S:
+            measurements = 1  # an actor has only its own data, so one core of the cluster would do all the work
+        return recipe.evaluate_every * math.ceil(evaluations / max(1, measurements))
 
+    @cached_property
     def _seconds_per_sample(self) -> float:
         """Estimate the time of a forward pass from shapes, so that the same rounds are measured on every machine."""
         cost = forward_cost(self._problem, self._layout.torch_dtype)
