@@ -423,6 +423,7 @@ def _create_recorder(problem: Problem, options: SimulationOptions, layout: Model
         name=options.baseline,
         progress=options.progress,
         warn=options.warnings.show,
+        log=options.log,
         stopped=options.stopped,
         checkpointed=not options.baseline,
         snapshots=_create_model_saver(problem, options, layout),

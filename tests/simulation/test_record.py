@@ -5,6 +5,7 @@ The tables have the same format as those of live peers, and a write error never 
 
 import os
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import msgspec
@@ -408,3 +409,15 @@ def test_run_resumes_after_power_loss_at_any_checkpoint(tmp_path: Path, monkeypa
         assert run.metrics["round"].tolist() == uninterrupted.metrics["round"].tolist()
         assert len(run.edges) == len(uninterrupted.edges)
         assert [event.round for event in run.events if isinstance(event, Started)] == [0, number]
+
+
+@pytest.mark.parametrize(("rounds", "expected"), [(600, []), (1203, ["2.0 hours"])])
+def test_run_of_over_an_hour_says_so_once_after_its_first_rounds(monkeypatch, rounds, expected):
+    now, lines = [0.0], []
+    monkeypatch.setattr(record, "time", SimpleNamespace(monotonic=lambda: now[0]))
+    case = problem(rounds=rounds, diagnostics=False)
+    recorder = SimulationRecorder(case, module_layout(case.build()), log=lines.append)
+    for round, seconds in enumerate([30, 6, 6, 6, 60]):  # the first round includes the set-up
+        now[0] += seconds
+        recorder.report(report(round))
+    assert [line.rpartition("about ")[2].rstrip(".") for line in lines] == expected

@@ -32,6 +32,7 @@ from p2pfl.simulation.results.csv_rows import (
     span_round_columns,
 )
 from p2pfl.simulation.results.custom_metrics import CustomMetricEvaluator, CustomMetricValues
+from p2pfl.simulation.results.long_run import LongRunNotice
 from p2pfl.simulation.results.model_snapshots import ModelSnapshotWriter
 from p2pfl.simulation.results.optimality import OptimalityMonitor
 from p2pfl.simulation.results.own_tests import OwnTestEvaluator
@@ -138,6 +139,7 @@ class SimulationRecorder:
         name: str = "",
         progress: Callable[[SimulationProgress], None] | None = None,
         warn: Callable[[str], None] | None = None,
+        log: Callable[[str], None] | None = None,
         stopped: Callable[[], bool] | None = None,
         checkpointed: bool = True,
         snapshots: ModelSnapshotWriter | None = None,
@@ -150,6 +152,7 @@ class SimulationRecorder:
             name: The name of a baseline run, which is included in progress updates.
             progress: The callback that receives the progress after every round.
             warn: The callback that receives warnings for the user.
+            log: The callback that receives notes for the user.
             stopped: A function that returns whether a stop was requested. Calling `stop` has the same effect.
             checkpointed: Whether to write checkpoints. This requires `folder`.
             snapshots: The writer that saves the models of selected rounds.
@@ -205,6 +208,7 @@ class SimulationRecorder:
         self.final_objective: RoundReport | None = None  # a report with the objective at the final models
         self.figures: dict[str, float] = {}  # latest additional metrics, averaged over peers
         self._snapshots = snapshots
+        self._long_run = LongRunNotice(log, recipe.stops_early)
         self._tracking = None if tracker is None else TrackerThread(tracker, self.warn)
         self._start_time = time.monotonic()
         self._first_round_s = 0.0  # duration of the first round
@@ -308,8 +312,13 @@ class SimulationRecorder:
             self._writer.flush()  # so that no round is lost if the process is killed
         if self._tracking is not None:
             self._tracking.log(report.round + 1, _tracker_metrics(self.rounds[-1], cells))
+        self._note_long_run()
         if self._progress is not None:
             self._progress(self._progress_after(len(self.rounds)))
+
+    def _note_long_run(self) -> None:
+        done = len(self.rounds)
+        self._long_run.after_rounds(done, self.problem.recipe.rounds - self.first_round - done, self.elapsed_s)
 
     def can_defer(self, round: int) -> bool:
         if not self.rounds or self._tracking is not None:  # the first round determines the columns
@@ -344,6 +353,7 @@ class SimulationRecorder:
             self._writer.write_columns(ROUNDS_FILE, format_round_columns(columns, self._header))
             self._writer[EDGES_FILE].write("".join([self._edge_lines(*edges) for edges in self.edges[-count:]]))
             self._writer.flush()
+        self._note_long_run()
         if self._progress is not None:
             for round in span.rounds:
                 self._progress(self._progress_after(round + 1 - self.first_round))
