@@ -116,7 +116,6 @@ def saved_weights(out):
 def leaves_only_private_files_and_no_rows(entrances, name):
     getattr(entrances, name)(entrances.folder / "out", 1)
     written = [*files_in(entrances.folder / "out"), *entrances.folder.rglob("*.safetensors")]
-    written = [file for file in written if file.name != "record.jsonl"]  # what a standby machine gives the submitter
     assert written
     if os.name != "nt":
         assert [file for file in written if file.stat().st_mode & (stat.S_IRWXG | stat.S_IRWXO)] == []

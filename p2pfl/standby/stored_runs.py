@@ -12,6 +12,7 @@ import msgspec
 from p2pfl.standby.messages import RecordPart, RunSpec, StartSweepRun
 from p2pfl.standby.record import MAX_PART_BYTES, Failure
 from p2pfl.storage.files import atomic_files
+from p2pfl.storage.files.permissions import make_run_folder
 from p2pfl.types import PeerId
 
 REQUEST_FILE = "request.json"
@@ -45,7 +46,7 @@ class StoredRun:
     def create(cls, parent: Path, request: StartSweepRun, submitter: PeerId, submitter_name: str) -> "StoredRun":
         """Create a new folder for a run, or raise `OSError`."""
         folder = parent / f"{time.strftime('%Y%m%d-%H%M%S')}-{request.id}"
-        folder.mkdir(parents=True)
+        make_run_folder(folder, exist_ok=False)
         stored = StoredRequest(submitter, submitter_name, request.spec, request.seats)
         atomic_files.write(folder / REQUEST_FILE, msgspec.json.format(msgspec.json.encode(stored)), b"\n")
         return cls(folder)
