@@ -6,13 +6,14 @@ import time
 from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
+from typing import BinaryIO
 
 import msgspec
 
 from p2pfl.standby.messages import RecordPart, RunSpec, StartSweepRun
 from p2pfl.standby.record import MAX_PART_BYTES, Failure
 from p2pfl.storage.files import atomic_files
-from p2pfl.storage.files.permissions import make_run_folder
+from p2pfl.storage.files.permissions import make_run_folder, open_private
 from p2pfl.types import PeerId
 
 REQUEST_FILE = "request.json"
@@ -62,6 +63,10 @@ class StoredRun:
             return msgspec.json.decode((self.folder / REQUEST_FILE).read_bytes(), type=StoredRequest).submitter
         except OSError, msgspec.DecodeError:
             return ""
+
+    def open_record(self) -> BinaryIO:
+        """Open the record for appending."""
+        return open(self.folder / RECORD_FILE, "ab", opener=open_private)
 
     def read_part(self, offset: int, end: RunEnd | None) -> RecordPart:
         """Return as many complete lines of the record, from a byte offset, as fit in one response.

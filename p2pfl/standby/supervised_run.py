@@ -15,8 +15,7 @@ from p2pfl.standby.child import run_peers
 from p2pfl.standby.child_messages import PULSE_INTERVAL_S, ChildEnded, FromChild, PeerListening, RecordLines, RunJob
 from p2pfl.standby.messages import FindSweepRun
 from p2pfl.standby.record import MAX_RECORD_BYTES, Cause, Failure
-from p2pfl.standby.stored_runs import RECORD_FILE, RunEnd, StoredRun, folder_bytes, is_disk_full
-from p2pfl.storage.files.permissions import open_private
+from p2pfl.standby.stored_runs import RunEnd, StoredRun, folder_bytes, is_disk_full
 
 _MAX_MESSAGE_BYTES = 1 << 20
 _SLEEP_S = 5.0  # a gap of this length between two checks means that the machine was asleep
@@ -90,7 +89,7 @@ class SupervisedRun:
 
     async def _receive(self, pipe: AsyncPipe) -> None:
         try:
-            with open(self.stored.folder / RECORD_FILE, "ab", opener=open_private) as record:
+            with self.stored.open_record() as record:
                 async for encoded in pipe.messages(_MAX_MESSAGE_BYTES):
                     self._last_message_time = time.monotonic()
                     match msgspec.msgpack.decode(encoded, type=FromChild):
