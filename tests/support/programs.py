@@ -26,6 +26,7 @@ from pathlib import Path
 from subprocess import CompletedProcess, TimeoutExpired
 from types import FrameType
 
+from p2pfl.runtime.random_state import DEFAULT_RNG_LOCK
 from tests.support.slack import SLACK
 from tests.support.strict_warnings import WARNING_ACTION
 
@@ -189,6 +190,7 @@ def _start_server(path: str, arguments: Sequence[str], descriptors: Sequence[int
         try:
             gc.freeze()  # keep the GC from closing descriptors that are closed by number below
             multiprocessing.forkserver._forkserver.__init__()  # its lock was held at the time of the fork
+            DEFAULT_RNG_LOCK._at_fork_reinit()  # if it was held, the threads of every child would wait for it
             atexit._clear()  # the parent's exit handlers must not run here or in children
             weakref.finalize._registry.clear()
             weakref.finalize._registered_with_atexit = False
