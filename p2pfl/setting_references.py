@@ -21,8 +21,8 @@ from typing import Any, cast
 from p2pfl.errors import P2pflError, RecipeError
 
 SWITCHES = (  # the settings in messages whose flag takes no value
-    *("auto_encoding", "common_model", "fair_baselines", "hold", "if_present", "insecure", "overlap", "personalize"),
-    *("resume", "secure", "share_init", "share_scores", "wait_for_all"),
+    *("auto_encoding", "common_model", "drop_last", "fair_baselines", "hold", "if_present", "insecure", "overlap"),
+    *("personalize", "resume", "secure", "share_init", "share_scores", "wait_for_all"),
 )
 COMMAND_LINE_ONLY = (
     *("card_only", "column", "help", "image_shape", "join", "json", "log_json", "max_gb", "max_hours", "max_mb"),

@@ -78,7 +78,7 @@ def opacus_epsilon(steps, rate=BATCH / ROWS, delta=1e-5):
 
 
 def simulate(run):
-    words = "--data rows.csv --target label --model logistic --peers 2 --rounds 1 --epsilon 1 --out simulated"
+    words = "--data rows.csv --target label --model logistic --peers 2 --rounds 1 --epsilon 1 --seed 0 --out simulated"
     status, out, err = run("simulate", *words.split())
     assert status == 0
     assert "no protection" in " ".join((out + err).split())
