@@ -35,7 +35,6 @@ EFFECTS = {
     "_Options _devices _timeout": "ranks on several machines need a routable host name or GLOO_SOCKET_IFNAME",
     "_get_fp32_precision_state _set_fp32_precision_state": "cuDNN's default precision becomes an explicit setting",
     "_reset_parameters": "a private run cannot draw new weights for attention layers, and refuses if they differ",
-    "_growth_tracker": "a check of float16 on a GPU may double the loss scale in another step",
     "_dynamo _disable_dynamo": "a slower start",
     # NumPy
     "_bit_generator": "private training refuses a model or dataset that has its own RandomState",
