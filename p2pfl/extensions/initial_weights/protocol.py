@@ -167,7 +167,8 @@ def report_initial_weights(
     if local is None:
         return events
     if local.is_module:
-        if local.substitute is not None and not (is_late or owner or running.start or running.init_private):
+        has_chosen_start = any((owner, running.start, running.init_private))
+        if local.substitute is not None and not (is_late or has_chosen_start):
             event = Warned if local.substitute.loses_training else Told
             text = "the run starts from newly drawn weights, because those of a model can reveal its training data."
             events.append(event(peer=me, text=f"{text} {_MODULE_ADVICE}"))
