@@ -222,3 +222,17 @@ def usual_umask():
 @pytest.mark.usefixtures("usual_umask")
 def test_entrance_keeps_rule(rule, entrance, tmp_path, monkeypatch, capsys):
     rule(Entrances(tmp_path, monkeypatch, capsys), entrance)
+
+
+@pytest.mark.slow
+def test_default_seed_of_a_stored_recipe_does_not_determine_added_noise(tmp_path):
+    table = tmp_path / "rows.csv"
+    table.write_text("x,label\n" + "".join(f"{row / 7},{'ab'[row % 2]}\n" for row in range(200)), encoding="utf-8")
+    p2pfl.simulate(data=str(table), target="label", model="logistic", peers=2, rounds=1, out=tmp_path / "plain")
+    recipe = tmp_path / "plain" / "recipe.toml"
+    seeded = p2pfl.simulate(recipe, noise=1, seed=0, out=tmp_path / "seeded").vectors
+    assert not torch.equal(p2pfl.simulate(recipe, noise=1).vectors, seeded)
+    assert torch.equal(p2pfl.simulate(tmp_path / "seeded" / "recipe.toml").vectors, seeded)
+    p2pfl.sweep(recipe, {"noise": [1]}, out=tmp_path / "sweep", workers=1)
+    [swept] = (tmp_path / "sweep").rglob("recipe.toml")
+    assert "\nseed =" not in swept.read_text(encoding="utf-8")

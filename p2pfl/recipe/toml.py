@@ -19,12 +19,13 @@ from p2pfl.command_lines import command_line
 from p2pfl.errors import RecipeError
 from p2pfl.recipe.auto import AUTOMATIC_SETTINGS
 from p2pfl.recipe.checks import setting_error
-from p2pfl.recipe.from_settings import build_run_recipe, check_attackers, check_value
+from p2pfl.recipe.from_settings import build_run_recipe, check_attackers, check_value, without_default_seed
 from p2pfl.recipe.recipe import REFERENCE_ALGORITHMS, NetworkRecipe, Recipe
 from p2pfl.recipe.relative_paths import resolve_relative_paths
 from p2pfl.recipe.settings import PRIVACY, SETTINGS, settings_in_group
 from p2pfl.recipe.size_limits import check_grid_size
 from p2pfl.recipe.text_files import InvalidTomlError, TextDecodeError, key_location, parse_toml, read_text, toml_hint
+from p2pfl.recipe.unused import is_stored_recipe
 from p2pfl.recipe.user_code.loading import register_custom_functions
 from p2pfl.setting_references import TOML
 from p2pfl.specs import did_you_mean_suffix
@@ -135,6 +136,18 @@ def read_explicit_settings(path: Path) -> dict[str, Setting]:
     return {name: AUTO if value == AUTO else getattr(recipe, name) for name, value in settings.items()}
 
 
+def states_seed(path: Path) -> bool:
+    """Return whether the user has chosen the seed of a recipe file, so that it may determine the privacy noise."""
+    _, _, settings = _read_settings(path)
+    return "seed" in _without_stored_default_seed(settings)
+
+
+def _without_stored_default_seed(settings: dict[str, Any]) -> dict[str, Any]:
+    """Drop the seed 0 that a run without noise has stored. A run with noise stores only a seed that determined it."""
+    has_noise = settings.get("epsilon") or settings.get("noise")
+    return without_default_seed(settings) if is_stored_recipe(settings) and not has_noise else settings
+
+
 def is_sweep_file(path: Path) -> bool:
     """Return whether a TOML file contains a list, as only a sweep may. Raise `RecipeError` if it cannot be read."""
     _, _, settings = _read_settings(path)
@@ -157,7 +170,7 @@ def read_sweep(path: Path) -> Sweep:
         )
     register_custom_functions(settings)
     grid = {key: value for key, value in settings.items() if isinstance(value, list)}
-    base = {key: value for key, value in settings.items() if key not in grid}
+    base = {key: value for key, value in _without_stored_default_seed(settings).items() if key not in grid}
     for key, values in grid.items():
         if not values:
             raise RecipeError(f"{key_location(path, text, key)}{key} is an empty list. Specify at least one value.")

@@ -16,7 +16,13 @@ from p2pfl.recipe.settings.conditions import NO_TRAINING, Condition, RunFacts
 
 _SCALAR_SETTINGS = ("engine", "peers", "rounds", "topology", "topology_seed", "mixing", "seed")
 # A stored recipe of any release lists these settings.
-_ALWAYS_STORED = {name for name in NetworkSettings.__struct_fields__ if not SETTINGS[name].about.since} - {"topology"}
+_ALWAYS_STORED = {name for name in NetworkSettings.__struct_fields__ if not SETTINGS[name].about.since}
+_ALWAYS_STORED -= {"seed", "topology"}
+
+
+def is_stored_recipe(names: Collection[str]) -> bool:
+    """Return whether setting names are those of a recipe that a run has stored, which also lists the defaults."""
+    return _ALWAYS_STORED.issubset(names)
 
 
 def given_settings(settings: Mapping[str, Any], typed: Collection[str] = ()) -> list[str]:
@@ -27,7 +33,7 @@ def given_settings(settings: Mapping[str, Any], typed: Collection[str] = ()) -> 
         typed: The names that the user wrote. A quantity among them counts even with its default value, as in
             `--clip 1`, unless the names are those of a stored recipe, which lists every setting.
     """
-    if _ALWAYS_STORED.issubset(typed):
+    if is_stored_recipe(typed):
         typed = ()
     names = []
     for name, entry in SETTINGS.items():

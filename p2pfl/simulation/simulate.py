@@ -31,7 +31,7 @@ from p2pfl.recipe.auto import AUTOMATIC_SETTINGS, describe_choices, explicit_set
 from p2pfl.recipe.from_settings import build_run_recipe, check_attackers, recipe_to_settings, without_default_seed
 from p2pfl.recipe.read_options import AUTO_OPTIONS, read_options
 from p2pfl.recipe.recipe import AVERAGED_STATISTICS_NOTE, Recipe
-from p2pfl.recipe.toml import Sweep, is_sweep_file, read_explicit_settings, read_recipe, read_sweep
+from p2pfl.recipe.toml import Sweep, is_sweep_file, read_explicit_settings, read_recipe, read_sweep, states_seed
 from p2pfl.recipe.topology_files import TopologyLike, as_topology, with_peer_count
 from p2pfl.recipe.unused import given_settings
 from p2pfl.recipe.user_code.fresh_state import StateMark, isolated, seeded_run, watch
@@ -226,7 +226,7 @@ def _has_seed(recipe: _RecipeSource, settings: Mapping[str, Any]) -> bool:
     if "seed" in settings:
         return True
     if isinstance(recipe, str | Path):
-        return "seed" in read_explicit_settings(Path(recipe))
+        return states_seed(Path(recipe))
     if isinstance(recipe, Recipe):
         return recipe.seed != 0
     return "seed" in (recipe or {})

@@ -128,7 +128,7 @@ def command(
     checks.check_size_limits(source, settings, preset)
     with console.status("loading PyTorch …"):
         from p2pfl.data.sources.load import check_default_model
-        from p2pfl.recipe.toml import read_explicit_settings
+        from p2pfl.recipe.toml import states_seed
         from p2pfl.recipe.unused import given_settings
         from p2pfl.simulation.results.record import DisplayCallback
         from p2pfl.simulation.simulate import merge_recipe, simulate
@@ -151,7 +151,7 @@ def command(
     typed_defaults: dict[str, Any] = {name: settings[name] for name in given_settings({}, settings)}
     if "buffers" in settings:
         typed_defaults["buffers"] = settings["buffers"]
-    if "seed" in settings or (source is not None and "seed" in read_explicit_settings(source)):
+    if "seed" in settings or (source is not None and states_seed(source)):
         typed_defaults["seed"] = full_recipe.seed
     topology = "auto" if is_auto(full_recipe.model) else safe_file_name(full_recipe.topology.partition(":")[0])
     folder = out or create_run_folder(topology)
