@@ -204,11 +204,6 @@ def recipe_to_settings(recipe: Recipe) -> dict[str, Setting]:
     return {key: value for key, value in settings.items() if key != "topology" or value != NetworkRecipe().topology}
 
 
-def without_default_seed(settings: Mapping[str, Setting]) -> dict[str, Setting]:
-    """Return the settings of a `Recipe` without a seed of 0, which the user may never have chosen."""
-    return {key: value for key, value in settings.items() if key != "seed" or value != 0}
-
-
 def baseline_overrides(name: str, is_fair: bool = False) -> dict[str, Setting]:
     """Return the setting overrides that turn a recipe into the baseline "alone", "fedavg" or "pooled".
 

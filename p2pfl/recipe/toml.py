@@ -19,7 +19,7 @@ from p2pfl.command_lines import command_line
 from p2pfl.errors import RecipeError
 from p2pfl.recipe.auto import AUTOMATIC_SETTINGS
 from p2pfl.recipe.checks import setting_error
-from p2pfl.recipe.from_settings import build_run_recipe, check_attackers, check_value, without_default_seed
+from p2pfl.recipe.from_settings import build_run_recipe, check_attackers, check_value, recipe_to_settings
 from p2pfl.recipe.recipe import REFERENCE_ALGORITHMS, NetworkRecipe, Recipe
 from p2pfl.recipe.relative_paths import resolve_relative_paths
 from p2pfl.recipe.settings import PRIVACY, SETTINGS, settings_in_group
@@ -136,16 +136,34 @@ def read_explicit_settings(path: Path) -> dict[str, Setting]:
     return {name: AUTO if value == AUTO else getattr(recipe, name) for name, value in settings.items()}
 
 
-def states_seed(path: Path) -> bool:
-    """Return whether the user has chosen the seed of a recipe file, so that it may determine the privacy noise."""
-    _, _, settings = _read_settings(path)
-    return "seed" in _without_stored_default_seed(settings)
+def states_seed(settings: Mapping[str, Any], recipe: Recipe | Mapping[str, Any] | str | Path | None = None) -> bool:
+    """Return whether the user has chosen the seed, so that it may determine the privacy noise.
+
+    Args:
+        settings: The settings that the user has given, which override those of `recipe`.
+    """
+    if "seed" in settings:
+        return True
+    if isinstance(recipe, str | Path):
+        _, _, recipe = _read_settings(Path(recipe))
+    return "seed" in without_default_seed(recipe or {})
 
 
-def _without_stored_default_seed(settings: dict[str, Any]) -> dict[str, Any]:
-    """Drop the seed 0 that a run without noise has stored. A run with noise stores only a seed that determined it."""
-    has_noise = settings.get("epsilon") or settings.get("noise")
-    return without_default_seed(settings) if is_stored_recipe(settings) and not has_noise else settings
+def without_default_seed(recipe: Recipe | Mapping[str, Any]) -> dict[str, Any]:
+    """Return the settings of a recipe without a seed of 0 that the user may never have chosen.
+
+    A `Recipe` always has a seed, and so has the stored recipe of a run without noise. A run with noise stores only a
+    seed that has determined the noise.
+    """
+    if isinstance(recipe, Recipe):
+        settings = recipe_to_settings(recipe)
+        lists_defaults = True
+    else:
+        settings = dict(recipe)
+        lists_defaults = is_stored_recipe(settings) and not (settings.get("epsilon") or settings.get("noise"))
+    if lists_defaults and settings.get("seed") == 0:
+        del settings["seed"]
+    return settings
 
 
 def is_sweep_file(path: Path) -> bool:
@@ -170,7 +188,7 @@ def read_sweep(path: Path) -> Sweep:
         )
     register_custom_functions(settings)
     grid = {key: value for key, value in settings.items() if isinstance(value, list)}
-    base = {key: value for key, value in _without_stored_default_seed(settings).items() if key not in grid}
+    base = {key: value for key, value in without_default_seed(settings).items() if key not in grid}
     for key, values in grid.items():
         if not values:
             raise RecipeError(f"{key_location(path, text, key)}{key} is an empty list. Specify at least one value.")

@@ -28,10 +28,18 @@ from p2pfl.learning.modules import check_single_optimizer
 from p2pfl.learning.training.custom_metrics import MetricFunctions, load_custom_metrics
 from p2pfl.printable import format_names
 from p2pfl.recipe.auto import AUTOMATIC_SETTINGS, describe_choices, explicit_settings, is_auto
-from p2pfl.recipe.from_settings import build_run_recipe, check_attackers, recipe_to_settings, without_default_seed
+from p2pfl.recipe.from_settings import build_run_recipe, check_attackers, recipe_to_settings
 from p2pfl.recipe.read_options import AUTO_OPTIONS, read_options
 from p2pfl.recipe.recipe import AVERAGED_STATISTICS_NOTE, Recipe
-from p2pfl.recipe.toml import Sweep, is_sweep_file, read_explicit_settings, read_recipe, read_sweep, states_seed
+from p2pfl.recipe.toml import (
+    Sweep,
+    is_sweep_file,
+    read_explicit_settings,
+    read_recipe,
+    read_sweep,
+    states_seed,
+    without_default_seed,
+)
 from p2pfl.recipe.topology_files import TopologyLike, as_topology, with_peer_count
 from p2pfl.recipe.unused import given_settings
 from p2pfl.recipe.user_code.fresh_state import StateMark, isolated, seeded_run, watch
@@ -181,7 +189,10 @@ def simulate(
         with limit_threads():
             problem = resolve_with_objects(full_recipe, objects, folder if resume else None)
         problem = _complete_problem(problem, full_recipe, settings, objects)
-        has_seed = _has_saved_seed(recipe, settings, folder) if resume else _has_seed(recipe, settings)
+        if resume and folder is not None and (folder / RECIPE_FILE).exists():
+            has_seed = states_seed({}, folder / RECIPE_FILE)  # the noise stays as secret as it was at the start
+        else:
+            has_seed = states_seed(settings, recipe)
         problem = replace(problem, has_secret_noise=_uses_private_noise(problem) and not has_seed)
         options = SimulationOptions(
             folder, resume, None, say, save_models, stopped, objects.get("engine"), address, warnings=WarningOutput(say)
@@ -219,24 +230,6 @@ def _split_inputs(
 def _typed_settings(recipe: object, settings: Mapping[str, Any]) -> dict[str, Any]:
     """Return the settings that the caller has written in Python, and not in a file or a `Recipe`."""
     return {**recipe, **settings} if isinstance(recipe, Mapping) else dict(settings)
-
-
-def _has_seed(recipe: _RecipeSource, settings: Mapping[str, Any]) -> bool:
-    """Return whether the user has chosen the seed. A `Recipe` cannot tell the seed 0 from its default."""
-    if "seed" in settings:
-        return True
-    if isinstance(recipe, str | Path):
-        return states_seed(Path(recipe))
-    if isinstance(recipe, Recipe):
-        return recipe.seed != 0
-    return "seed" in (recipe or {})
-
-
-def _has_saved_seed(recipe: _RecipeSource, settings: Mapping[str, Any], folder: Path | None) -> bool:
-    """Return whether a resumed run has started with a chosen seed."""
-    if folder is not None and (folder / RECIPE_FILE).exists():
-        return _has_seed(folder / RECIPE_FILE, {})
-    return _has_seed(recipe, settings)
 
 
 def _uses_private_noise(problem: Problem) -> bool:
@@ -303,7 +296,7 @@ def _combine_arguments(
     if isinstance(recipe, Sweep):
         return _select_run(recipe, given), {"references": recipe.references, **given}
     if isinstance(recipe, Recipe) and (unset or _has_objects(recipe)):
-        recipe = without_default_seed(recipe_to_settings(recipe))
+        recipe = without_default_seed(recipe)
     if not isinstance(recipe, Mapping):
         return recipe, given
     recipe, arguments = split_arguments(with_frames_as_files({**recipe, **unset}))

@@ -151,7 +151,7 @@ def command(
     typed_defaults: dict[str, Any] = {name: settings[name] for name in given_settings({}, settings)}
     if "buffers" in settings:
         typed_defaults["buffers"] = settings["buffers"]
-    if "seed" in settings or (source is not None and states_seed(source)):
+    if states_seed(settings, source):
         typed_defaults["seed"] = full_recipe.seed
     topology = "auto" if is_auto(full_recipe.model) else safe_file_name(full_recipe.topology.partition(":")[0])
     folder = out or create_run_folder(topology)

@@ -16,10 +16,10 @@ from p2pfl.data.sources.load import check_default_model
 from p2pfl.errors import RecipeError, UsageError
 from p2pfl.graphs.schedule import Schedule
 from p2pfl.graphs.topology import Topology
-from p2pfl.recipe.from_settings import build_run_recipe, convert_types, recipe_to_settings, without_default_seed
+from p2pfl.recipe.from_settings import build_run_recipe, convert_types
 from p2pfl.recipe.recipe import EXACT_BASELINES, Recipe
 from p2pfl.recipe.size_limits import MAX_RUNS, check_grid_size
-from p2pfl.recipe.toml import Sweep, normalize_axis, read_sweep
+from p2pfl.recipe.toml import Sweep, normalize_axis, read_sweep, states_seed, without_default_seed
 from p2pfl.recipe.topology_files import as_topology, with_peer_count
 from p2pfl.recipe.topology_writing import portable_topology, save_topology
 from p2pfl.recipe.user_code.fresh_state import rewind, watch
@@ -91,7 +91,7 @@ class Plan:
             check_references(recipe, references)
             rewind()  # checking the settings has called the user's code, whose state is part of a run's identity
             inputs = {key: value for key, value in objects.items() if key != "engine"}
-            has_seed = "seed" in settings
+            has_seed = states_seed(settings)
             baselines = {
                 name: create_job(baseline_recipe(recipe, name), out, inputs, names, known, hasher, has_seed=has_seed)
                 for name in references
@@ -140,8 +140,8 @@ def build_plan(
     """
     if isinstance(base, str | Path):
         base = read_sweep(Path(base))
-    if isinstance(base, Recipe):
-        base = without_default_seed(recipe_to_settings(base))
+    if isinstance(base, Recipe | Mapping):
+        base = without_default_seed(base)
     unload_modified_files()
     plugins.forget_components()
     start, common = (base, overrides) if isinstance(base, Sweep) else (Sweep({}), {**(base or {}), **overrides})
