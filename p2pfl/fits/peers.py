@@ -79,7 +79,9 @@ async def secure_fit_async(
         scope: QueryScope, tracker: ParticipantTracker, log_release: Callable[[], None], peer_options: dict[str, Any]
     ) -> SumRun[StudyReport]:
         """Create the sequence of secure sums for the fit, with the history of the dataset in `scope`."""
-        sums = FitSums(StudyPlan((request,)), table, open_history(*scope), owners=min_peers, min_owners=MIN_OWNERS)
+        history = open_history(*scope)
+        stamped = history.with_stamps(table, columns)
+        sums = FitSums(StudyPlan((request,)), stamped, history, owners=min_peers, min_owners=MIN_OWNERS)
         return SequenceRun(sums, tracker, log_release, **peer_options)
 
     query = PeerQuery(str(request), tuple(columns), f"the {request}", len(frame), make_run, frame)

@@ -3,6 +3,7 @@
 import asyncio
 
 import numpy as np
+import pandas as pd
 import pytest
 
 from p2pfl.budget.gate import ReleaseGate
@@ -168,3 +169,47 @@ def test_mean_among_peers_follows_a_fit_on_clearly_fewer_rows(table):
     table.loc[:29, "age"] = np.nan
     assert among_peers(table, fit)[0].rows == 370
     assert among_peers(table, query_table)[0]["months"].sum == table["months"].sum()
+
+
+def without_rows(table, counts):
+    """Return the table without the first rows of each hospital, as an earlier export would have been."""
+    return pd.concat(part.iloc[count:] for part, count in zip(by_hospital(table), counts, strict=True))
+
+
+@pytest.mark.slow
+@pytest.mark.sampled(1)
+@pytest.mark.parametrize("first", [query_array, fit])
+@pytest.mark.parametrize("second", [query_array, query_table])
+def test_mean_among_peers_is_refused_after_one_row_was_added(table, first, second):
+    among_peers(without_rows(table, (1, 0, 0, 0)), first)
+    for error in among_peers(table, second):
+        assert isinstance(error, FitError)
+        assert mentions(error, "'months'", "changed")
+
+
+@pytest.mark.exhaustive
+@pytest.mark.parametrize("first", [query_array, fit])
+def test_fit_among_peers_hides_an_added_row(table, first):
+    among_peers(without_rows(table, (1, 0, 0, 0)), first)
+    assert among_peers(table, fit)[0].rows <= 389
+
+
+@pytest.mark.exhaustive
+def test_peers_repeat_their_answers_on_unchanged_rows(table):
+    for _ in range(2):
+        assert among_peers(table, fit)[0].rows == 400
+    assert among_peers(table[::-1], query_array)[0]["months"].count == 400
+
+
+@pytest.mark.exhaustive
+@pytest.mark.parametrize(
+    ("added", "is_hidden"),
+    [((1, 1, 1, 1), False), ((30, 30, 0, 0), False), ((30, 1, 1, 0), False), ((5, 5, 5, 0), True)],
+)
+def test_query_is_repeated_only_after_enough_changes_at_three_owners(table, added, is_hidden):
+    run_query(without_rows(table, added), "months", has_stamps=True)
+    if is_hidden:
+        assert run_query(table, "months", has_stamps=True).count == 400
+        table = without_rows(table, (0, 0, 0, 1))  # this differs enough from the first answer, but not from the second
+    with pytest.raises(FitError, match=naming("'months'", "changed")):
+        run_query(table, "months", has_stamps=True)

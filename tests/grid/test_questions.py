@@ -114,6 +114,7 @@ def test_query_without_columns_counts_rows() -> None:
         ((40, 15, 0, 9), (40, 24), (0, 1, 4)),
         ((9, 0, 0, 9), (18,), (0, 4)),
         ((40, 5, 4), (49,), (0, 3)),
+        ((12, 0, 0, 1, 0, 40), (12, 41), (0, 1, 6)),
     ],
 )
 def test_small_bins_are_merged(histogram: tuple[int, ...], counts: tuple[int, ...], edges: tuple[float, ...]) -> None:

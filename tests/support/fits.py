@@ -60,6 +60,9 @@ class MemoryHistory:
     def record(self, subsets):
         self.subsets = list(dict.fromkeys((*self.subsets, *subsets)))
 
+    def record_contents(self, contents):
+        pass
+
     def columns_of_earlier_releases(self):
         return set()
 

@@ -72,7 +72,14 @@ def assert_payloads_logged(payloads):
             and bool(entry.summed) == (kind in ("masked", "masked scales", "upload"))
         ]
         logged = sum(entry.count + entry.reserved for entry in covering)
-        assert logged >= (count if kind in ("model", "masked") else 1), (sender, to, kind, count, logged)
+        is_query = any(entry.what == "totals" for entry in covering)  # one entry covers all sums of a query
+        assert logged >= (count if kind in ("model", "masked") and not is_query else 1), (
+            sender,
+            to,
+            kind,
+            count,
+            logged,
+        )
         for run in {entry.run for entry in covering if entry.noise}:
             last = max(item["round"] for item in payloads if (item["sender"], item["kind"]) == (sender, kind))
             assert any(item.run == run and item.round >= last for item in ledger.releases), (sender, kind, last)

@@ -2,20 +2,22 @@
 
 networks/NAME.statistics/fits.json       the subsets of earlier answers, by dataset
 networks/NAME.statistics/fits.key.json   the secret that decides which rows are withheld
+networks/NAME.statistics/contents.json   this machine's part of each column that the owners have agreed on, by its stamp
 """
 
 import hashlib
 import math
 import secrets
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import cached_property
 
 import msgspec
 import numpy as np
 
-from p2pfl.fits.pooling.agreement import LocalTable
-from p2pfl.fits.pooling.columns import RANDOM_DRAW, TRAINED, LocalRows, Mask
+from p2pfl.fits.guards.changes import ColumnContent, hash_cells, summarize_content
+from p2pfl.fits.pooling.agreement import LocalTable, combine_content_hashes
+from p2pfl.fits.pooling.columns import RANDOM_DRAW, TRAINED, LocalRows, Mask, find_cells
 from p2pfl.fits.pooling.sums import Floats, Program, share_list
 from p2pfl.fits.requests.formula import Term, Variable, nonempty_test
 from p2pfl.fits.requests.plan import DerivedColumn, source_columns
@@ -173,6 +175,9 @@ class SubsetHistory:
             folder / "fits.json", dict[str, list[Subset]], lock=lock, deletion_warning=_DELETION_WARNING
         )
         self._key_file = JsonFile(folder / "fits.key.json", bytes, lock=lock, deletion_warning=_DELETION_WARNING)
+        self._contents_file = JsonFile(
+            folder / "contents.json", dict[str, list[ColumnContent]], lock=lock, deletion_warning=_DELETION_WARNING
+        )
         self._dataset = dataset
         self.subsets = (self._file.read() or {}).get(dataset, [])
 
@@ -214,12 +219,39 @@ class SubsetHistory:
 
     def draw(self, patients: Sequence[str]) -> Floats:
         """Return a secret random number from 0 to 1 for each patient ID, which is the same in every call."""
+        key = self._load_key()
+        digests = (hashlib.blake2b(id.encode(errors="replace"), digest_size=4, key=key).digest() for id in patients)
+        return np.array([int.from_bytes(digest) / 2**32 for digest in digests])
+
+    def with_stamps(self, table: LocalTable, columns: Iterable[str]) -> LocalTable:
+        """Return a peer's table with the stamps of some columns, by which later answers notice that they changed."""
+        key = self._load_key()
+        stamps = {}
+        for name in columns:
+            content = hash_cells(find_cells(table.frame, name)).astype("<u8").tobytes()
+            stamps[match_key(name)] = hashlib.blake2b(content, digest_size=8, key=key, person=b"stamp").hexdigest()
+        return replace(table, stamps=stamps)
+
+    def record_contents(self, contents: Mapping[str, ColumnContent]) -> None:
+        """Store this owner's part of some columns, by their joint stamps. The dataset's name plays no role."""
+        with self._contents_file.locked() as stored:
+            known = stored or {}
+            for stamp, content in contents.items():
+                known[stamp] = list(dict.fromkeys((*known.get(stamp, ()), content)))
+            self._contents_file.write(known)
+
+    def count_changed_rows(self, current: ColumnContent, stamps: Sequence[str]) -> list[int]:
+        """Count this owner's changes of a column since each joint stamp, or 0 if it has had no part in that one."""
+        known = self._contents_file.read() or {}
+        # Several owners can share a machine, and the nearest content is then this owner's.
+        return [min(map(current.count_changed_rows, known.get(stamp, ())), default=0) for stamp in stamps]
+
+    def _load_key(self) -> bytes:
         with self._key_file.locked() as key:
             if key is None:
                 key = secrets.token_bytes(32)
                 self._key_file.write(key)
-        digests = (hashlib.blake2b(id.encode(errors="replace"), digest_size=4, key=key).digest() for id in patients)
-        return np.array([int.from_bytes(digest) / 2**32 for digest in digests])
+        return key
 
 
 @dataclass(frozen=True)
@@ -267,7 +299,7 @@ class Answers:
 
     Attributes:
         subsets: These subsets in the order of their answers, which is the same at all owners.
-        version: The `LocalTable.version` of the current rows.
+        version: The `LocalTable.version` of the current rows, or among peers a hash of the requested columns.
     """
 
     def __init__(self, rows: LocalRows, earlier: Iterable[Subset], version: str) -> None:
@@ -369,7 +401,18 @@ class Answers:
 
 
 def load_answers(history: SubsetHistory, table: LocalTable, rows: LocalRows, keys: Collection[str]) -> Program[Answers]:
-    """Return all owners' earlier answers about some columns, given their `Subset.column_key`s."""
+    """Return all owners' earlier answers about some columns, given their `Subset.column_key`s.
+
+    The current contents of the agreed columns are stored, so that later queries can be compared with them.
+    """
+    stamps = {name: column.stamp for name, column in rows.columns.items() if column.stamp}
+    if stamps:
+        history.record_contents({stamp: own_content(table, name) for name, stamp in stamps.items()})
     own = [subset.in_current_format(table) for subset in history.subsets if subset.column_key in keys]
     earlier = yield from share_list(own, list[Subset])
-    return Answers(rows, earlier, table.version)
+    return Answers(rows, earlier, table.version or combine_content_hashes([*stamps.values()]))
+
+
+def own_content(table: LocalTable, column: str) -> ColumnContent:
+    """Return an owner's content of a column, which is empty if its table lacks the column."""
+    return summarize_content(find_cells(table.frame, column))

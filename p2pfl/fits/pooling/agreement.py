@@ -70,7 +70,7 @@ class LocalTable:
         declared: The owner's declarations of units and ranges, by column.
         version: In the grid, an identifier of the current rows of all participating owners.
         first_version: The identifier of the rows that the fits of earlier releases described.
-        stamps: In the grid, the `ColumnDescription.stamp` of each column, by `match_key`.
+        stamps: The `ColumnDescription.stamp` of each column, by `match_key`.
     """
 
     frame: pd.DataFrame
@@ -125,7 +125,7 @@ def agree_on_content_hashes(table: LocalTable, names: Sequence[str]) -> Program[
         raise FitError("the owners run releases of p2pfl that check this query differently. All owners must upgrade.")
     columns = {}
     for name in names:
-        joint_hash = _combine_content_hashes([hashes.get(name, "") for hashes in hashes_by_owner])
+        joint_hash = combine_content_hashes([hashes.get(name, "") for hashes in hashes_by_owner])
         columns[name] = ColumnDescription("number", stamp=joint_hash)
     return LocalRows(rows.frame, columns, missing_counts={}, patient_of_row=rows.patient_of_row)
 
@@ -135,7 +135,7 @@ def _run_same_protocol(revision_total: int, owners: int) -> bool:
     return revision_total == REVISION * owners
 
 
-def _combine_content_hashes(hashes: Sequence[str]) -> str:
+def combine_content_hashes(hashes: Sequence[str]) -> str:
     """Combine the owners' hashes of a column regardless of their order, or return "" if all are empty."""
     joined = "".join(sorted(hashes))
     return hashlib.blake2b(joined.encode(), digest_size=6).hexdigest() if joined else ""
@@ -427,7 +427,7 @@ def _combine_descriptions(name: str, descriptions: Sequence[ColumnDescription]) 
         kind = "category"
     elif kinds == {"binary"} and len(values) <= 2:
         kind = "binary"
-    joint_hash = _combine_content_hashes([each.stamp for each in descriptions])
+    joint_hash = combine_content_hashes([each.stamp for each in descriptions])
     return ColumnDescription(kind, values, stamp=joint_hash, ranks=_combine_ranks(values, known))
 
 

@@ -43,7 +43,7 @@ class ColumnDescription(msgspec.Struct, frozen=True, array_like=True):
             Empty for a numeric column, unless it is used as a category or has only a few whole numbers.
         coding: The spelling of "no" and "yes", if the column has no other value. Either value may be rare or absent.
         unit: The unit that the owner has declared.
-        stamp: In the grid, a keyed hash that changes when the owner amends the column.
+        stamp: A keyed hash that changes when the owner amends the column.
         problem: The reason why no fit can use the column, or an empty string.
         ranks: The position of each of the `values` in their declared order, or () if they have none.
     """

@@ -95,7 +95,8 @@ async def secure_statistics_async(
     Raises:
         UsageError: If the columns, bins or values are invalid, or there is no key for the network. Also raised if
             nearly the same peers were queried about a column before, since the two totals would reveal one peer's data.
-            So is a query about a column that earlier fits have described in only some of its rows.
+            So is a query about a column that earlier fits have described in only some of its rows, or in which only a
+            few rows have changed since an earlier answer.
         BudgetError: If the data has a privacy budget, which exact totals would bypass.
         RecipeError: If the other peers run a different query.
         NetworkError: If a peer disconnected during the query, or too few peers joined in time.
@@ -149,15 +150,16 @@ async def query_columns(
     names = tuple(question.columns)
     histograms = {name: name for name in names if question.columns[name] is not None}
     local = LocalQuery(question, question.encode(values), names, histograms, has_table=table is not None)
-    if table is None:  # the edges of a histogram are compared with earlier ones on these rows
-        table = LocalTable(pd.DataFrame({name: pd.Series(values[name]) for name in histograms}))
+    if table is None:
+        table = LocalTable(pd.DataFrame({name: pd.Series(values[name]) for name in names}))
 
     def make_run(
         scope: QueryScope, tracker: ParticipantTracker, log_release: Callable[[], None], peer_options: dict[str, Any]
     ) -> SumRun[Totals]:
         """Create the secure sums of the query, with the history of the dataset in `scope`."""
-        sums = QuerySums(local, table, open_history(*scope), owners=min_peers)
-        return sums.make_run(tracker, log_release, peer_options, always_check_history=False)
+        history = open_history(*scope)
+        sums = QuerySums(local, history.with_stamps(table, names), history, owners=min_peers)
+        return sums.make_run(tracker, log_release, peer_options, always_check_history=True)
 
     row_count = max(map(len, values.values()))
     query = PeerQuery(str(question), names, ", ".join(names), row_count, make_run, frame)

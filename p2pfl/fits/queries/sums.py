@@ -8,8 +8,9 @@ from dataclasses import dataclass, field, replace
 from itertools import chain
 from typing import Any
 
+from p2pfl.fits.guards.changes import MAX_CHANGES_PER_OWNER, MIN_HIDING_CHANGES
 from p2pfl.fits.guards.disclosure import DisclosureGuard, Selection
-from p2pfl.fits.guards.history import Answers, Subset, SubsetHistory, load_answers, query_subset
+from p2pfl.fits.guards.history import Answers, Subset, SubsetHistory, load_answers, own_content, query_subset
 from p2pfl.fits.guards.leverage import are_totals_revealing
 from p2pfl.fits.pooling.agreement import LocalTable, agree_on_content_hashes
 from p2pfl.fits.pooling.columns import RANDOM_DRAW, format_code
@@ -147,14 +148,27 @@ class QuerySums:
             selection = Selection(complete=(), criteria=query_subset(name, query.criteria).criteria)
             guard = DisclosureGuard(rows, selection, answers, min_owners=0, columns=[name])
             subset = guard.define_subset(name, is_query=True)
-            if not _is_repetition(subset, answers, is_amended=amending_owners > 0):
-                yield from self._check_total(subset, guard)
+            is_amended = (yield from self._has_small_change(name, answers)) or amending_owners > 0
+            if not _is_repetition(subset, answers, is_amended=is_amended):
+                yield from self._check_total(subset, guard, is_amended=is_amended)
+                new.append(subset)
+            elif not _is_repetition(subset, answers, is_amended=True):  # the next change is measured from these rows
                 new.append(subset)
             if name in query.histograms:
                 self._releasable_edges[name] = yield from _find_releasable_edges(name, self._bin_edges(name), guard)
         yield from self._share_categories()
         self._on_accepted()
         self._history.record(new)
+
+    def _has_small_change(self, column: str, answers: Answers) -> Program[bool]:
+        """Return whether a column differs from that of an earlier answer, in too few rows or owners to hide them."""
+        key = match_key(column)
+        stamps = sorted({stamp for each in answers.subsets_about([key]) for name, stamp in each.stamps if name == key})
+        if not stamps:
+            return False
+        own = self._history.count_changed_rows(own_content(self._table, column), stamps)
+        totals = yield from add_over_owners([min(count, MAX_CHANGES_PER_OWNER) for count in own])
+        return any(0 < total < MIN_HIDING_CHANGES for total in totals)
 
     def _share_categories(self) -> Program[None]:
         """Exchange the owners' declared categories, and recompute this owner's contribution if they differ.
@@ -175,14 +189,20 @@ class QuerySums:
         if self._query.recount and counted != self._query.categories:
             self._contribution = self._query.recount(counted)
 
-    def _check_total(self, subset: Subset, guard: DisclosureGuard) -> Program[None]:
+    def _check_total(self, subset: Subset, guard: DisclosureGuard, *, is_amended: bool) -> Program[None]:
         """Raise `FitError` if the total of a column could be compared with earlier answers to reveal a few rows."""
         name = subset.column
         earlier = [each for each in guard.answers.subsets_about([subset.column_key]) if each.is_total]
         if not earlier:
             return
         fix = f'Request a baseline fit with the formula "~ {quote(name)}" instead, which can withhold further rows.'
+        changed = (
+            f"the values of {name!r} or their owners may have changed since an earlier answer, and a comparison "
+            f"could reveal the changed rows. {fix}"
+        )
         if not self._query.has_table:
+            if is_amended:
+                raise FitError(changed)
             raise FitError(
                 f"an earlier fit has described {name!r} in only some rows, and without the other columns it is unknown "
                 f"whether a comparison would reveal a row. {fix}"
@@ -190,10 +210,7 @@ class QuerySums:
         is_near = yield from guard.find_near_earlier([subset])
         [is_revealing] = yield from are_totals_revealing(guard.answers, [[*earlier, subset]], guard.rows.patient_of_row)
         if is_revealing and any(guard.answers.spans_amendment([each, subset]) for each in earlier):
-            raise FitError(
-                f"the values of {name!r} or their owners may have changed since an earlier answer, and a comparison "
-                f"could reveal the changed rows. {fix}"
-            )
+            raise FitError(changed)
         if is_near or is_revealing:
             raise FitError(
                 f"the statistics of {name!r} in all rows and the earlier answers about it together single out fewer "

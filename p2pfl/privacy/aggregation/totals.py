@@ -183,13 +183,20 @@ class ColumnStatisticsQuery:
 def merge_small_bins(
     histogram: Sequence[int], edges: Sequence[float], withheld_edges: Collection[float] = ()
 ) -> tuple[tuple[int, ...], tuple[float, ...]]:
-    """Merge bins with fewer than `MIN_ROWS` rows, and those at withheld inner edges. Return counts and edges."""
-    counts = []
+    """Merge bins with fewer than `MIN_ROWS` rows, and those at withheld inner edges. Return counts and edges.
+
+    A small bin also takes the empty bins before it, which would otherwise show where its few rows lie.
+    """
+    counts: list[int] = []
     merged_edges = [edges[0]]
     pending_count = 0
     for count, end in zip(histogram, edges[1:], strict=True):
         pending_count += count
-        if end not in withheld_edges and not 0 < pending_count < MIN_ROWS:
+        if 0 < pending_count < MIN_ROWS:
+            while counts and not counts[-1]:
+                counts.pop()
+                merged_edges.pop()
+        elif end not in withheld_edges:
             counts.append(pending_count)
             merged_edges.append(end)
             pending_count = 0
