@@ -7,7 +7,7 @@ never sent, but never a transfer without an entry.
 
 import threading
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import asdict
 from datetime import UTC, datetime
 from typing import Protocol
@@ -112,6 +112,7 @@ class ReleaseGate:
         account: Account | None = None,
         wrapper: ReleaseAccount | None = None,
         policy: ReleasePolicy | None = None,
+        files: Collection[str] = (),
         members: Callable[[], Sequence[MemberRecord]] = tuple,
         provenance: ProvenanceTracker | None = None,
         warn: Callable[[str], None] = lambda text: None,
@@ -122,6 +123,7 @@ class ReleaseGate:
             account: The privacy account that is charged for the rounds of a differentially private run.
             wrapper: Custom checks that are called instead of the account.
             policy: The data owner's rules, if another peer requested the release.
+            files: The files that the run's samples come from. A budget that they get later applies to its models.
             members: A function that returns the other known peers, used to log their names and indirect recipients.
             provenance: The provenance of the weights that the run adopts. The gate adds the run itself.
             warn: Receives the reason why a private run's models state no epsilon, possibly several times.
@@ -133,6 +135,7 @@ class ReleaseGate:
         self._account = account
         self._budget = wrapper or account
         self._policy = policy
+        self._datasets = sorted({source.data, *files})
         self._members = members
         self._warn = warn
         self.provenance = provenance or ProvenanceTracker(threading.Lock())
@@ -181,7 +184,8 @@ class ReleaseGate:
 
     def mark_unaccounted(self, *, has_noise: bool) -> None:
         """Record that the run's weights contain training on the dataset that the ledger does not cover."""
-        record_unaccounted_run(UnaccountedRun(self.source.run, self.source.data, has_noise))
+        for data in self._datasets:
+            record_unaccounted_run(UnaccountedRun(self.source.run, data, has_noise))
         self._is_marked_unaccounted = True
         self._cost = None
 
@@ -407,11 +411,10 @@ class ReleaseGate:
         if self._account is not None:
             return ""
         self._ledger.refresh()
-        if self._ledger.limit(self.source.data) is None:
-            return ""
-        return (
-            f"{self.source.data} has a privacy budget, but this run trains without differential privacy. Set --epsilon."
-        )
+        for data in self._datasets:
+            if self._ledger.limit(data) is not None:
+                return f"{data} has a privacy budget, but this run trains without differential privacy. Set --epsilon."
+        return ""
 
     def _charge_recipients(self, entry: ReleaseLogEntry, last_release: Release | None) -> None:
         """Charge a stored model to its recipients, for every dataset that it has learned, or raise `BudgetError`."""

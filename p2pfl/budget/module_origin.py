@@ -6,7 +6,6 @@ weights that are copied into another module.
 
 from collections.abc import Collection, Iterable
 from contextlib import suppress
-from dataclasses import replace
 from pathlib import Path
 from typing import NamedTuple
 
@@ -15,13 +14,12 @@ from torch import nn
 
 from p2pfl.budget.ledger import Ledger
 from p2pfl.budget.model_cost import record_simulation
-from p2pfl.budget.model_files import file_provenance, is_trained_without_noise, resolve_model_source, save_model_source
+from p2pfl.budget.model_files import file_provenance, is_trained_without_noise, resolve_model_source
 from p2pfl.budget.refusals import provenance_refusal_reason
 from p2pfl.budget.shared_budgets import is_frame_dataset
 from p2pfl.budget.source import ReleaseSource
 from p2pfl.errors import UsageError
 from p2pfl.privacy.provenance import Provenance
-from p2pfl.storage.models.model_files import read_model_metadata
 from p2pfl.storage.models.model_metadata import ModelMetadata
 
 ORIGIN_ATTRIBUTE = "__p2pfl_origin__"
@@ -52,6 +50,13 @@ def read_origin(module: nn.Module) -> ModuleOrigin:
     return ModuleOrigin({run for runs, _ in notes for run in runs}, {name for _, names in notes for name in names})
 
 
+def join_origins(origins: Collection[ModuleOrigin]) -> ModuleOrigin:
+    """Return the origin of weights that derive from several others."""
+    runs = {run for origin in origins for run in origin.runs}
+    datasets = {name for origin in origins for name in origin.datasets}
+    return ModuleOrigin(runs - {""}, datasets - {""})
+
+
 def add_origin(module: nn.Module, origin: ModuleOrigin) -> None:
     """Add to the origin of a module. The note has only built-in types, so a pickled module needs no p2pfl."""
     note = tuple(tuple(sorted({*old, *new} - {""})) for old, new in zip(read_origin(module), origin, strict=True))
@@ -79,21 +84,14 @@ def record_training_data(datasets: Iterable[str]) -> Provenance:
     return record_simulation(names)
 
 
+def origin_provenance(origin: ModuleOrigin) -> Provenance:
+    """Return the runs that weights are known to come from. Raises `UsageError` if the ledger cannot be written."""
+    return Provenance(tuple(sorted({*origin.runs, *record_training_data(origin.datasets).runs})))
+
+
 def module_provenance(module: nn.Module) -> Provenance:
-    """Return the runs that a module is known to come from. Raises `UsageError` if the ledger cannot be written."""
-    runs, datasets = read_origin(module)
-    return Provenance(tuple(sorted({*runs, *record_training_data(datasets).runs})))
-
-
-def record_file_origins(files: Collection[Path], module: nn.Module) -> None:
-    """Record that files, which peers without a ledger have saved, have learned what a module has."""
-    if not files:
-        return
-    with suppress(UsageError):  # a run without a ledger must work without a home folder
-        provenance = module_provenance(module)
-        for file in files if provenance.runs else ():
-            source = resolve_model_source(file, read_model_metadata(file))
-            save_model_source(file, replace(source, provenance=provenance))
+    """Return the `origin_provenance` of a module."""
+    return origin_provenance(read_origin(module))
 
 
 def check_may_leave(provenance: Provenance) -> None:

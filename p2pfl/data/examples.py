@@ -55,11 +55,13 @@ class Examples(Dataset[tuple[torch.Tensor, torch.Tensor]]):
         given: The same samples as the user provided them, if they were converted. See `learning.step.model_data`.
         rows: The table rows that the samples were encoded from, if there are any.
         checksums: A checksum of each sample's image file (int64, [n]), or None if the samples are not files.
+        has_measured_columns: Whether the samples are encoded with scales and categories computed from their table.
     """
 
     given: "Examples | None" = None
     rows: SourceRows | None = None
     checksums: torch.Tensor | None = None
+    has_measured_columns: bool = False
 
     def __init__(
         self, inputs: torch.Tensor, targets: torch.Tensor, origin: str = "", held_by: torch.Tensor | None = None
@@ -124,12 +126,14 @@ class Examples(Dataset[tuple[torch.Tensor, torch.Tensor]]):
         part.given = None if self.given is None else self.given.subset(indices)
         part.rows = None if self.rows is None else self.rows.subset(indices.numpy())
         part.checksums = None if self.checksums is None else self.checksums[indices]
+        part.has_measured_columns = self.has_measured_columns
         return part
 
     def with_tensors(self, inputs: torch.Tensor, targets: torch.Tensor) -> "Examples":
         """Return the same samples in another encoding."""
         encoded = Examples(inputs, targets, self.origin, self.held_by)
         encoded.rows, encoded.checksums = self.rows, self.checksums
+        encoded.has_measured_columns = self.has_measured_columns
         return encoded
 
     def without_rows(self) -> "Examples":
@@ -151,6 +155,7 @@ class Examples(Dataset[tuple[torch.Tensor, torch.Tensor]]):
         pooled = Examples(inputs, targets, self.origin, held_by)
         pooled.rows = None if self.rows is None else self.rows.followed_by(other.rows)
         pooled.checksums = self._pooled_checksums(other)
+        pooled.has_measured_columns = self.has_measured_columns or other.has_measured_columns
         return pooled
 
     def _pooled_checksums(self, other: "Examples") -> torch.Tensor | None:

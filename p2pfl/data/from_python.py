@@ -82,18 +82,25 @@ def to_data(train: Data | Any, test: Any = None, name: str = "own", *, needs_cla
 
 
 def loaded_paths(*sources: object) -> frozenset[str]:
-    """Return the files and folders that `load_data` has read samples from, also inside a Subset or a DataLoader."""
-    paths: set[str] = set()
+    """Return the files and folders that `load_data` has read samples from. See `loaded_examples`."""
+    return frozenset(examples.origin for examples in loaded_examples(*sources))
+
+
+def loaded_examples(*sources: object) -> list[Examples]:
+    """Return the samples that `load_data` has read from files and folders, also inside a Subset or a DataLoader."""
+    found: list[Examples] = []
     for source in sources:
         if isinstance(source, Data):
-            paths |= loaded_paths(source.train)
-        elif isinstance(source, Examples):
-            paths.add(source.origin)
+            found += loaded_examples(source.train)
+        elif isinstance(source, Examples) and source.origin:
+            found.append(source)
+        elif isinstance(source, LazyExamples):
+            found += loaded_examples(source.samples)
         elif isinstance(source, Subset | DataLoader):
-            paths |= loaded_paths(source.dataset)
+            found += loaded_examples(source.dataset)
         elif isinstance(source, ConcatDataset):
-            paths |= loaded_paths(*source.datasets)
-    return frozenset(paths - {""})
+            found += loaded_examples(*source.datasets)
+    return found
 
 
 def to_zero_based_classes(data: Data) -> Data | None:

@@ -12,7 +12,7 @@ from torch import nn
 
 from p2pfl.averaging.shares.frozen_weights import complete_vector
 from p2pfl.budget.model_files import save_model_source
-from p2pfl.budget.module_origin import ModuleOrigin, add_origin, file_origin, trained_module
+from p2pfl.budget.module_origin import ModuleOrigin, add_origin, file_origin, join_origins, read_origin, trained_module
 from p2pfl.budget.source import ReleaseSource
 from p2pfl.errors import ModelError, UsageError
 from p2pfl.learning.learner import Evaluation
@@ -69,6 +69,14 @@ def _inherited_origin(run: RunState) -> ModuleOrigin:
     if run.gate is not None or earlier is None:
         return ModuleOrigin()
     return file_origin(earlier.file, earlier.metadata)
+
+
+def model_origin(run: RunState) -> ModuleOrigin:
+    """Return everything that the model of a run without a release gate has learned at this peer."""
+    origins = [_origin(run), _inherited_origin(run)]
+    if (module := trained_module(run.driver.learner)) is not None:
+        origins.append(read_origin(module))
+    return join_origins(origins)
 
 
 def _build_result(run: RunState, outcome: RunOutcome) -> Result:

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any
 from torch import nn
 
 from p2pfl.averaging.method import CustomComponent
-from p2pfl.budget.module_origin import add_origin, read_origin, record_file_origins
+from p2pfl.budget.module_origin import add_origin, join_origins, origin_provenance, read_origin
 from p2pfl.data.schema.compare import compare_scales
 from p2pfl.errors import RecipeError, SchemaMismatch, TopologyError, UsageError
 from p2pfl.events import INCOMPATIBLE, RunEvent, Sink, Started, Warned
@@ -28,6 +28,7 @@ from p2pfl.live.peer_arguments import (
 from p2pfl.live.result import Result, Results
 from p2pfl.network.discovery.candidates import MemoryDiscovery, MemoryLan
 from p2pfl.network.memory import MemoryNetwork
+from p2pfl.privacy.provenance import UNKNOWN_ORIGIN, Provenance
 from p2pfl.recipe.from_settings import build_network_recipe
 from p2pfl.recipe.topology_files import TopologyLike, load_schedule
 from p2pfl.runtime.run_sync import run_sync
@@ -98,6 +99,7 @@ class LocalNetwork:
         self._logged: set[str] = set()
         self._modules: list[object] = []
         self._results: dict[str, Result] = {}  # of the current run, even if it is interrupted
+        self._provenance: Provenance | None = None  # of the current run, once it has started
         self.peers: dict[str, Peer] = {}
 
     @PEER.entry_point
@@ -145,6 +147,7 @@ class LocalNetwork:
             progress=False,  # the network shows the progress of all peers together
             **options,
         )
+        peer.state_provenance(self._joint_provenance)
         self._modules.append(model)
         self.peers[name] = peer
         return peer
@@ -178,6 +181,7 @@ class LocalNetwork:
         self._warnings = {}
         self._logged = set()
         self._results = {}
+        self._provenance = None
         progress = shown_progress(self._progress)
         self._display = LocalProgress(progress, tuple(self.peers)) if progress is not None else None
         try:
@@ -192,15 +196,26 @@ class LocalNetwork:
             raise error from None
         finally:
             self._display = None
-            self._share_provenance()
+            self._share_origins()
         return Results({name: task.result() for name, task in tasks.items()})
 
-    def _share_provenance(self) -> None:
-        """Give all modules and saved files the provenance of all peers, because each has averaged with the others."""
+    def _joint_provenance(self) -> Provenance:
+        """Return the provenance that every saved file states, because each peer averages with the others."""
+        if self._provenance is not None:
+            return self._provenance
+        has_started = self._has_started  # before that, some peers may not have read their data
+        provenance = UNKNOWN_ORIGIN
+        with suppress(UsageError):  # a run without a ledger must work without a home folder
+            provenance |= origin_provenance(join_origins([peer.origin for peer in self.peers.values()]))
+        if has_started:
+            self._provenance = provenance
+        return provenance
+
+    def _share_origins(self) -> None:
+        """Give all modules the origin of all peers, because each has averaged with the others."""
         models = (model for result in self._results.values() for model in (result.model, result.personalized))
         all_models = nn.ModuleList(model for model in models if model is not None)
         add_origin(all_models, read_origin(all_models))
-        record_file_origins([file for peer in self.peers.values() for file in peer.saved_files], all_models)
 
     async def _run_peer(self, name: str, rounds: int | None) -> Result:
         try:

@@ -4,6 +4,7 @@ import asyncio
 import threading
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import nullcontext
+from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -13,6 +14,7 @@ from torch import nn
 from p2pfl.averaging.method import CustomComponent
 from p2pfl.budget.account import Account
 from p2pfl.budget.gate import ReleaseAccount, ReleasePolicy
+from p2pfl.budget.module_origin import ModuleOrigin
 from p2pfl.budget.source import random_id
 from p2pfl.data.examples import JSON, Data, Task
 from p2pfl.data.sources.frames import frame_as_file
@@ -34,6 +36,7 @@ from p2pfl.live.argument_groups import (
     TrainingArguments,
 )
 from p2pfl.live.driver.learner_setup import Build
+from p2pfl.live.final_model import model_origin
 from p2pfl.live.peer_setup import set_up_peer
 from p2pfl.live.result import Result
 from p2pfl.live.run import LivePeerRun, acquire_access
@@ -41,6 +44,7 @@ from p2pfl.live.state.releases import check_initial_model
 from p2pfl.network.http.in_process_shortcut import InProcessRegistry
 from p2pfl.network.paths.finder import paths_of
 from p2pfl.network.transport import Transport
+from p2pfl.privacy.provenance import Provenance
 from p2pfl.recipe.extensions import load_extensions
 from p2pfl.recipe.from_settings import RequestedSettings
 from p2pfl.recipe.topology_files import TopologyLike
@@ -203,8 +207,9 @@ class Peer:
             discovery: A factory for a custom discovery service to use instead of mDNS.
             facts: A function that returns the metadata to store in the model file, so that the model can be reused.
             dataset: The name of the training data in this machine's privacy ledger, which tracks the privacy budget
-                spent. Defaults to a name derived from the data's content. A dataset that has half of its rows from
-                another dataset continues with that dataset's budget. Peers that use HTTP keep a ledger.
+                spent. For your own Dataset or tensors, pass the path of their file. Defaults to a name derived from the
+                data. A dataset that has half of its rows from another dataset continues with that dataset's budget.
+                Peers that use HTTP keep a ledger.
             counted: Whether a peer that uses HTTP records training with differential privacy in the ledger. Simulated
                 data owners need no ledger.
             gate: Additional checks that each outgoing model must pass: a function that wraps the ledger's account (None
@@ -516,10 +521,13 @@ class Peer:
         return files.model_path if files is not None else None
 
     @property
-    def saved_files(self) -> list[Path]:
-        """The model files and checkpoints that this peer has written."""
-        files = self._config.output.files
-        return files.written if files is not None else []
+    def origin(self) -> ModuleOrigin:
+        """What the model has learned at this peer, without what it has received from the others."""
+        return ModuleOrigin() if self._run is None else model_origin(self._run.state)
+
+    def state_provenance(self, provenance: Callable[[], Provenance]) -> None:
+        """Make the saved files of a peer without a ledger state a provenance, as `LocalNetwork` does."""
+        self._config = replace(self._config, local_provenance=provenance)
 
     def _warn(self, text: str, reason: str = "") -> None:
         """Emit a warning, or queue it until the run starts. Safe to call from any thread."""

@@ -87,13 +87,6 @@ class RunBuilder:
         run.recipe, run.settings = recipe, dict(settings)
         self._report_notes(learner, has_agreed_schema=bool(effect.schema))
         if peer.release.uses_gate:
-            if recipe.secure and recipe.seed:
-                run.warn(
-                    "with secure aggregation, two runs with "
-                    "the same --seed"
-                    " reveal the model of a peer that takes part in only one of them. "
-                    "Remove --seed."
-                )
             policy = peer.release.gate
             run.provenance.is_fresh = isinstance(policy, ReleasePolicy) and policy.has_fresh_weights
             if self._has_custom_model(recipe.model):  # the user's code or a proposal may have loaded any weights

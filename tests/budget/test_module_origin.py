@@ -1,7 +1,7 @@
 """Tests that a module which has learned a budgeted table without noise cannot leave the machine."""
 
-import asyncio
 import copy
+import shutil
 
 import pytest
 import torch
@@ -13,9 +13,11 @@ from p2pfl.budget.ledger import Limit, set_limit
 from p2pfl.budget.log import open_release_log
 from p2pfl.budget.module_origin import check_may_leave, module_provenance
 from p2pfl.errors import UsageError
+from p2pfl.events import RoundFinished
 from p2pfl.grid.publication.publish import publish
 from p2pfl.grid.training.proposing import propose
 from p2pfl.live.access.discovery import no_discovery
+from p2pfl.storage.files.home import home
 from tests.support.patients import patients, write
 
 SETTINGS = {"model": "logistic", "target": "ill", "peers": 2, "rounds": 1}
@@ -158,23 +160,22 @@ def test_file_of_a_local_network_is_neither_published_nor_continued(file, tmp_pa
         publish("risk", saved)
 
 
-@pytest.mark.parametrize("is_interrupted", [False, pytest.param(True, marks=pytest.mark.slow)])
-def test_every_file_of_the_owners_neighbor_has_the_owners_provenance(file, tmp_path, is_interrupted):
-    async def train():
-        reached = asyncio.Event()
-        network = p2pfl.LocalNetwork(sinks=(lambda event: getattr(event, "round", 0) >= 2 and reached.set(),))
-        network.add("owner", "logistic", file, target="ill")
-        network.add("other", "logistic", other_file(tmp_path), target="ill", out=tmp_path / "other", keep="1,2")
-        task = asyncio.create_task(network.run_async(1000 if is_interrupted else 3))
-        if is_interrupted:
-            await reached.wait()
-            task.cancel()
-        await asyncio.wait([task])
+@pytest.mark.parametrize("is_killed", [False, True])
+def test_every_file_of_the_owners_neighbor_has_the_owners_provenance(file, tmp_path, monkeypatch, is_killed):
+    def copy_what_a_kill_would_leave(event):
+        if isinstance(event, RoundFinished) and event.round == 3 and not (tmp_path / "left").exists():
+            shutil.copytree(tmp_path / "other", tmp_path / "left", ignore=shutil.ignore_patterns(".*"))
+            shutil.copytree(home(), tmp_path / "left home", ignore=shutil.ignore_patterns(".*"))
 
-    asyncio.run(train())
+    network = p2pfl.LocalNetwork(sinks=(copy_what_a_kill_would_leave,) if is_killed else ())
+    network.add("owner", "logistic", file, target="ill")
+    network.add("other", "logistic", other_file(tmp_path), target="ill", out=tmp_path / "other", keep="1,2")
+    network.run(5)
+    if is_killed:
+        monkeypatch.setenv("P2PFL_HOME", str(tmp_path / "left home"))
     set_limit(file, Limit(4.0))
-    saved = [*(tmp_path / "other").rglob("*.safetensors")]
-    assert {"checkpoints", "models", "round-1"} <= {each.parent.name for each in saved}
+    saved = [*(tmp_path / ("left" if is_killed else "other")).rglob("*.safetensors")]
+    assert {"checkpoints", "round-1"} <= {each.parent.name for each in saved}
     for each in saved:
         with pytest.raises(UsageError, match="without noise"):
             check_may_leave(module_provenance(p2pfl.load_model(each)))

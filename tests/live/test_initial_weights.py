@@ -1,5 +1,6 @@
 """Tests that real peers start from one peer's weights file, and only send it with their owner's permission."""
 
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -14,6 +15,7 @@ from p2pfl.desk.shared.release_summary import describe_log_entry
 from p2pfl.errors import UsageError
 from p2pfl.learning.training.learner_builder import LearnerBuilder
 from tests.support.messages import naming
+from tests.support.nodes import ToyLearner
 
 DATA = torch.linspace(-1, 1, 32).reshape(8, 4), torch.arange(8) % 2
 SECURE = {"secure": True, "topology": "complete"}
@@ -166,3 +168,25 @@ def test_file_is_checked_against_model_of_network(tmp_path: Path) -> None:
     network.add("a", "logistic", DATA)
     network.add("b", LearnerBuilder(data=to_data(DATA, None)), None, init=tmp_path / "w.pt")
     assert network.run(1)["b"].round == 1
+
+
+@pytest.mark.exhaustive
+@pytest.mark.parametrize("start", ["trained", "permitted", "equal", "drawn"])
+def test_secure_run_does_not_send_the_trained_weights_of_a_custom_learner(start: str) -> None:
+    def build(name: str, recipe) -> ToyLearner:
+        learner = ToyLearner(0.0)
+        if start == "drawn":
+            learner.load(torch.rand(3))
+        elif name == "a" or start == "equal":
+            learner.load(torch.tensor([8.0, 16.0, 24.0]))
+        return learner
+
+    network = p2pfl.LocalNetwork(**SECURE)
+    for name in "abcd":
+        network.add(name, partial(build, name), None, share_init=start == "permitted" and name == "a")
+    if start == "trained":
+        with pytest.raises(UsageError, match="share_init"):
+            network.run(1)
+    else:
+        received = network.run(1)["d"].vector
+        assert start == "drawn" or received.tolist() == pytest.approx([4, 8, 12])

@@ -470,7 +470,9 @@ def _read_builtin(spec: str, root: Path) -> Data | None:
 
 def _with_origin(path: Path, data: Data) -> Data:
     """Record `path` as the origin of the training and test samples, and return the dataset."""
-    data.train.origin = data.test.origin = str(path.resolve())
+    for part in (data.train, data.test):
+        part.origin = str(path.resolve())
+        part.has_measured_columns = "columns" in data.measured
     return data
 
 

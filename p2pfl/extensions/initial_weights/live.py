@@ -1,11 +1,12 @@
 """Reads the weights of a peer's `--init` file or module, and loads them once the run has selected them."""
 
 import secrets
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from dataclasses import replace
 from pathlib import Path
 
 import torch
+from msgspec import structs
 from torch import nn
 
 from p2pfl.averaging.shares.frozen_weights import (
@@ -51,36 +52,59 @@ class InitialWeightsFile(LiveExtension):
             with device_lock(learner):
                 initial = read_initial_weights(setup.init, learner, prepared, self.run.warn, may_send=may_send)
             prepared = replace(prepared, initial=initial)
-        module = trained_module(learner)
-        if not is_private or module is None or not self._may_be_trained(learner, prepared, recipe):
+        if not is_private or not self._may_be_trained(learner, prepared, recipe):
             return prepared
         if prepared.initial is None:
             prepared = replace(prepared, initial=_module_weights(prepared, may_send=may_send))
-        return prepared if may_send else _with_substitute(prepared, learner, module, recipe)
+        module = trained_module(learner)
+        if may_send or module is None:  # only the layers of a module can draw new weights
+            return prepared
+        # Secure sums of two runs must not be comparable. A network in one process may repeat its run with a seed.
+        is_random = recipe.secure and (setup.has_real_data or not recipe.seed_for("init"))
+        seed = secrets.randbits(31) if is_random else recipe.seed_for("init")
+        return _with_substitute(prepared, learner, module, seed)
 
     def _may_be_trained(self, learner: Learner, prepared: Prepared, recipe: NetworkRecipe) -> bool:
         """Return whether the model's weights come from this peer's user, and not from a seed, a hub or a proposal."""
         if isinstance(self.run.config.release.gate, ReleasePolicy):
             return False  # every owner has received the weights with the proposal
+        assert prepared.vector is not None
+        own = learner.layout.views(prepared.vector)
+        if trained_module(learner) is None:
+            return not all(map(is_constant, own.values())) and _has_fixed_tensor(own, self._build_again(recipe))
         if not isinstance(learner, TorchLearner) or learner.build_module is None:
             return True
         if not is_function_reference(recipe.model):
             return False
         if prepared.frozen.digest:
             return True
-        assert prepared.vector is not None
         with DEFAULT_RNG_LOCK:
             second = learner.build_module(secrets.randbits(31)).state_dict()
-        for name, values in learner.layout.views(prepared.vector).items():
-            other = second.get(name)
-            if not is_constant(values) and (other is None or torch.equal(values, other.to(values))):
-                return True  # the function has not drawn this tensor from the seed
-        return False
+        return _has_fixed_tensor(own, second)
+
+    def _build_again(self, recipe: NetworkRecipe) -> Mapping[str, torch.Tensor]:
+        """Return the initial weights that the function of a custom learner creates for another seed."""
+        build = self.run.config.training.model
+        assert not isinstance(build, nn.Module)
+        with DEFAULT_RNG_LOCK:
+            learner = build(structs.replace(recipe, seed=1 + secrets.randbits(31), init_seed=-1))
+        vector = torch.empty(learner.layout.size, dtype=learner.layout.torch_dtype)
+        learner.parameters(vector)
+        return learner.layout.views(vector)
 
     def on_event(self, event: RunEvent) -> None:
         recipe = self.run.recipe if isinstance(event, Started) else None
         if recipe is not None and (warning := check_initial_model(self.run.config.training, recipe)[1]):
             self.run.warn(warning)
+
+
+def _has_fixed_tensor(weights: Mapping[str, torch.Tensor], second: Mapping[str, torch.Tensor]) -> bool:
+    """Return whether some tensor was not drawn from the seed, given the weights of a build with another seed."""
+    for name, values in weights.items():
+        other = second.get(name)
+        if not is_constant(values) and (other is None or torch.equal(values, other.to(values))):
+            return True
+    return False
 
 
 def _module_weights(prepared: Prepared, *, may_send: bool) -> InitialWeights:
@@ -90,15 +114,13 @@ def _module_weights(prepared: Prepared, *, may_send: bool) -> InitialWeights:
     return InitialWeights(prepared.init, frozen.digest, may_send, lambda _: vector, frozen.buffers, is_module=True)
 
 
-def _with_substitute(prepared: Prepared, learner: Learner, module: nn.Module, recipe: NetworkRecipe) -> Prepared:
+def _with_substitute(prepared: Prepared, learner: Learner, module: nn.Module, seed: int) -> Prepared:
     """Return the model with newly drawn weights. The module changes only if the run starts without its own."""
     initial, averaging = prepared.initial, prepared.averaging
     assert initial is not None
     assert averaging is not None
     assert prepared.vector is not None
     shared = averaging.shared
-    # Secure sums of two runs must not be comparable, unless the user has chosen a seed.
-    seed = recipe.seed_for("init") or (secrets.randbits(31) if recipe.secure else 0)
     names = {name for name, _ in shared.layout.tensors}
     new = redraw_weights(module, learner.layout, prepared.vector, names, seed)
     digest = vector_digest(shared.extract(new.vector))

@@ -64,6 +64,11 @@ class WeightSelection(ProtocolExtension):
         if initial.substitute is not None:
             _check_substitute(initial.substitute, members)
             return structs.replace(running, init_drawn=True, init_kept=initial.substitute.kept)
+        if initial.is_module:
+            raise UsageError(
+                "a run with noise or secure aggregation does not send the weights that this peer's learner starts "
+                f"with, and the other peers have different ones. {_MODULE_ADVICE}"
+            )
         if initial.digest == running.init:
             raise UsageError(ALREADY_LOADED_ERROR)
         return running

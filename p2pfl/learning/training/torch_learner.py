@@ -206,7 +206,7 @@ class TorchLearner:
             names = class_names or (train.labels if isinstance(train, Data) else datasets.labels)
             weighted = class_weighted_loss(loss, class_weight, self._train, names, is_private=privacy is not None)
             self._training_loss = BatchLoss(model, weighted, mixed_precision)
-        self._local_class_names = datasets.labels
+        self.local_class_names = datasets.labels
         self._buffer_mode = buffers
         self._modifies_frozen = False  # whether `try_first_batch` saw the model modify frozen parameters
         self._metrics = dict(metrics or {})
@@ -312,7 +312,7 @@ class TorchLearner:
             DataError: The targets do not match the outputs.
         """
         if self._may_run_on_samples:  # the model may come from another peer, and an error could reveal the samples
-            datasets, labels = (self._train, self._test), self._local_class_names
+            datasets, labels = (self._train, self._test), self.local_class_names
             result = try_first_batch(self._loss, *datasets, self._batch_size, buffers=self._buffer_mode, labels=labels)
             self._modifies_frozen = result.modifies_frozen
 

@@ -23,7 +23,7 @@ from p2pfl.averaging.shares.frozen_weights import (
 )
 from p2pfl.averaging.shares.shared_tensors import select_shared_tensors
 from p2pfl.data.examples import Examples
-from p2pfl.data.from_python import to_learner_datasets
+from p2pfl.data.from_python import loaded_examples, to_learner_datasets
 from p2pfl.data.lazy_examples import LazyExamples
 from p2pfl.data.scales import Scale
 from p2pfl.data.schema.schema import decode_agreed_schema, have_same_meaning
@@ -131,6 +131,20 @@ def _set_proximal_term(learner: Learner, recipe: NetworkRecipe) -> None:
         raise RecipeError(
             f"with reset_optimizer, prox is a term of the loss, which this peer's {type(learner).__name__} does not "
             "support. Use a TorchLearner without DP-SGD, or remove prox or reset_optimizer."
+        )
+
+
+def _check_public_encoding(learner: TorchLearner) -> None:
+    """Raise `RecipeError` if p2pfl has encoded a module's samples with what it has measured on the private ones."""
+    if any(part.has_measured_columns for part in loaded_examples(learner.own_examples, learner.training_examples)):
+        raise RecipeError(
+            "this run uses differential privacy, but load_data has computed the scales and categories of the table "
+            "from its rows, which epsilon does not cover. Declare them with load_data(…, preparation=FILE)."
+        )
+    if learner.local_class_names:
+        raise RecipeError(
+            "this run uses differential privacy, but the targets are strings, whose numbering would depend on the "
+            "classes that occur. Pass class indices as the targets."
         )
 
 
@@ -338,7 +352,7 @@ class LearnerSetup:
         recipe = build_network_recipe(settings)
         if recipe.steps and "epochs" in settings:
             raise RecipeError("the network's settings specify both epochs and steps. Set only one of the two.")
-        local_recipe = _with_random_seed(recipe) if self.has_real_data and recipe.secure and not recipe.seed else recipe
+        local_recipe = _with_random_seed(recipe) if self.has_real_data and recipe.secure else recipe
         if isinstance(self.model, nn.Module):
             train, test, validation_data = self._split_validation(recipe)
             learner: Learner = TorchLearner(
@@ -354,6 +368,8 @@ class LearnerSetup:
             _check_noise(learner, recipe, self.has_real_data)
         if isinstance(learner, TorchLearner):
             self._learners.add(learner)
+            if self.has_real_data and recipe.privacy is not None and not isinstance(self.model, HasSchema):
+                _check_public_encoding(learner)
         _set_proximal_term(learner, recipe)
         is_builtin = isinstance(self.model, HasSchema) and not is_function_reference(recipe.model)
         is_known_compatible = (

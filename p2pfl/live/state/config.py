@@ -16,6 +16,7 @@ from p2pfl.learning.training.earlier_model import EarlierModel
 from p2pfl.live.access.config import ConnectionConfig
 from p2pfl.live.driver.learner_setup import LearnerSetup
 from p2pfl.live.state.peer_files import PeerFiles
+from p2pfl.privacy.provenance import Provenance
 from p2pfl.recipe.recipe import NetworkRecipe
 from p2pfl.recipe.saved_rounds import SavedRounds
 from p2pfl.storage.models.model_files import CheckpointMetadata, ModelMetadata
@@ -59,6 +60,7 @@ class PeerConfig:
     share_cores: bool
     run_name: str = ""
     earlier: EarlierModel | None = None  # the checkpoint or initial model that the run continues from
+    local_provenance: Callable[[], Provenance] = Provenance  # what the weights of a peer without a gate have learned
 
     @property
     def checkpoint(self) -> CheckpointMetadata | None:
@@ -82,7 +84,8 @@ class PeerConfig:
         privacy = UNACCOUNTED if gate is None else gate.model_privacy
         has_noise = (recipe is not None and recipe.privacy is not None) or (gate is not None and gate.has_noise)
         facts = msgspec.structs.replace(self.output.facts(), privacy=privacy if has_noise else msgspec.UNSET)
-        facts = msgspec.structs.replace(facts, provenance=msgspec.UNSET if gate is None else gate.provenance.current)
+        provenance = self.local_provenance() if gate is None else gate.provenance.current
+        facts = msgspec.structs.replace(facts, provenance=provenance if gate or provenance.runs else msgspec.UNSET)
         if has_noise:
             facts = msgspec.structs.replace(facts, reading=msgspec.UNSET)
         split = "legacy" if self.earlier is not None and self.earlier.metadata.is_legacy else "current"

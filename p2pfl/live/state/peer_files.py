@@ -68,7 +68,6 @@ class PeerFiles:
         self.personalized_path = self._run_folder.model_file(file_stem(name), PERSONALIZED_DIR)
         self.generations = CheckpointFiles(self._run_folder.checkpoint_file(file_stem(name)), warn)
         self.record = TrainingRecord(warn)  # the rows that the saved models were trained on
-        self._written: set[Path] = set()
         self._versions = self._read_versions()
 
     @contextmanager
@@ -104,11 +103,6 @@ class PeerFiles:
             self._versions = self._read_versions()
             lock.release(remove=True)
 
-    @property
-    def written(self) -> list[Path]:
-        """The models and checkpoints that this object has saved, and that still exist."""
-        return sorted(filter(Path.is_file, self._written))
-
     def _read_versions(self) -> dict[Path, tuple[int, int]]:
         """Return the inode and modification time of the model file and the newest checkpoint, to detect overwrites."""
         versions = {}
@@ -138,7 +132,6 @@ class PeerFiles:
 
     def _save(self, path: Path, vector: Vector, layout: ModelLayout, facts: ModelMetadata) -> None:
         save_model(path, vector, layout, facts)
-        self._written.add(path)
         if path == self.model_path:
             with suppress(OSError):
                 self.personalized_path.unlink()  # it was derived from the replaced model
@@ -207,12 +200,7 @@ class PeerFiles:
         logs.
         """
         self._run_folder.sync_live_files()
-        is_saved = self.generations.save(saved, layout)
-        if is_saved:
-            if self.generations.path in self._written:  # that checkpoint has become the previous one
-                self._written.add(self.generations.previous)
-            self._written.add(self.generations.path)
-        return is_saved
+        return self.generations.save(saved, layout)
 
     def latest_checkpoint(self, network: str, run_name: str = "") -> CheckpointMetadata | None:
         """Return the newest checkpoint, or None if there is no run or it was killed before its first checkpoint.

@@ -1,11 +1,11 @@
 """Sets up the release gate for a live peer's run, and refuses to train if the privacy budget allows no release."""
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Collection, Sequence
 from dataclasses import replace
 
 from p2pfl.budget.account import Account
 from p2pfl.budget.gate import ReleaseGate, ReleasePolicy
-from p2pfl.budget.ledger import Ledger, counted, limits
+from p2pfl.budget.ledger import Ledger, counted, limits, name_of
 from p2pfl.budget.model_files import (
     file_provenance,
     initial_model_refusal,
@@ -16,6 +16,7 @@ from p2pfl.budget.model_files import (
 from p2pfl.budget.module_origin import check_may_leave, module_provenance, trained_module
 from p2pfl.budget.shared_budgets import is_frame_dataset
 from p2pfl.budget.source import ReleaseSource
+from p2pfl.data.from_python import loaded_paths
 from p2pfl.errors import UsageError
 from p2pfl.learning.learner import Learner
 from p2pfl.live.access.credentials import NetworkAccess
@@ -44,14 +45,18 @@ def open_release_gate(
         UsageError: If the data's privacy budget is spent, or the data has a budget and the run adds no noise.
     """
     release = peer.release
-    dataset_name = release.dataset or (f"data {learner.data[:12]}" if learner.data else f"data of {peer.name}")
     plan, examples = getattr(learner, "plan", None), getattr(learner, "own_examples", None)
+    files = set(loaded_paths(examples, getattr(learner, "training_examples", None)))
+    dataset_name = _name_dataset(peer, learner, files)
+    if release.dataset and name_of(release.dataset) != release.dataset:
+        files.add(name_of(release.dataset))
     has_noise = plan is not None and bool(plan.noise)
     is_frame = is_frame_dataset(dataset_name) or is_frame_dataset(getattr(examples, "origin", ""))
     if has_noise or counted() or is_frame:  # only a privacy budget needs the hashes, which import the table readers
         from p2pfl.budget.row_hashes import store_row_hashes
 
         store_row_hashes(dataset_name, () if examples is None else (examples,), spends=has_noise)
+    _check_budgets_apply(dataset_name, files)
     ledger = Ledger()
     for text in filter(None, (ledger.shared_budget_note(dataset_name), ledger.separate_budget_hint(dataset_name))):
         warn(text)
@@ -71,6 +76,7 @@ def open_release_gate(
         account=account,
         wrapper=release.gate(account) if callable(release.gate) else None,
         policy=release.gate if isinstance(release.gate, ReleasePolicy) else None,
+        files=files,
         members=members,
         provenance=provenance,
         warn=warn,
@@ -102,6 +108,32 @@ def open_release_gate(
     if repeat_warning := account.again(prepared.round):
         warn(repeat_warning)
     return replace(prepared, ledger=account.hash_chain_suffix), gate
+
+
+def _name_dataset(peer: PeerConfig, learner: Learner, files: Collection[str]) -> str:
+    """Return the name of a run's data in the privacy ledger, given the files that its samples were loaded from."""
+    if given := peer.release.dataset:
+        # A ledger can contain a relative path or reader options, and that name keeps the budget that it has spent.
+        return given if given in counted() else name_of(given)
+    if learner.data:
+        return f"data {learner.data[:12]}"
+    return next(iter(files)) if len(files) == 1 else f"data of {peer.name}"
+
+
+def _check_budgets_apply(dataset_name: str, files: Collection[str]) -> None:
+    """Raise `UsageError` if a run would bypass the privacy budget of one of the files that it trains on."""
+    if not counted():
+        return
+    from p2pfl.budget.row_hashes import store_row_hashes
+
+    for file in sorted(set(files) - {dataset_name}):
+        store_row_hashes(file, spends=False)
+        ledger = Ledger()
+        if ledger.limits_for(file).keys() - ledger.limits_for(dataset_name).keys():
+            raise UsageError(
+                f"{file} has a privacy budget, which a run on {dataset_name} would not count against. Pass "
+                f"dataset={file!r}."
+            )
 
 
 def check_initial_model(peer: PeerConfig, dataset_name: str) -> None:
