@@ -1,8 +1,11 @@
 """Tries each rule that protects a user's rows and results at every entrance to which it applies."""
 
 import json
+import multiprocessing.util
 import os
+import signal
 import stat
+import tempfile
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from dataclasses import dataclass
@@ -14,12 +17,14 @@ from safetensors.torch import load_file
 from torch import nn
 
 import p2pfl
+from p2pfl.cli import app
 from p2pfl.errors import UsageError
 from tests.support.commands import run_command
 from tests.support.entry_points import PREPARATION, SIZES, draw_patients, propose
-from tests.support.live import LOOPBACK, Live
+from tests.support.live import LOOPBACK, TIMEOUT_S, Live
 from tests.support.loops import Loops, Site, results
 from tests.support.loops import start as start_thread
+from tests.support.platforms import windows_lacks
 from tests.support.standby import StandbyLab
 
 MARK = "Jane Marked"  # in a column that no run uses
@@ -41,10 +46,14 @@ class Entrances:
 
     folder: Path
     monkeypatch: pytest.MonkeyPatch
-    capsys: pytest.CaptureFixture[str]
+    capsys: pytest.CaptureFixture[str] | None  # None in a process of its own
 
     def __post_init__(self):
-        self.table = draw_patients(60, 0.5, seed=0)[["age", "bmi", "ward", "ill"]].assign(name=MARK)
+        multiprocessing.util.get_temp_dir()  # the fork server's socket must outlive this test's folder
+        (self.folder / "temporary").mkdir(exist_ok=True)
+        self.monkeypatch.setenv("TMPDIR", str(self.folder / "temporary"))
+        self.monkeypatch.setattr(tempfile, "tempdir", str(self.folder / "temporary"))
+        self.table = draw_patients(150, 0.5, seed=0)[["age", "bmi", "ward", "ill"]].assign(name=MARK)
         self.file = self.folder / "patients.csv"
         self.table.to_csv(self.file, index=False)
         self.preparation = self.folder / "columns.toml"
@@ -53,10 +62,14 @@ class Entrances:
         self.loops = Loops()
 
     def command(self, *words):
+        if self.capsys is None:
+            self.monkeypatch.setattr("sys.argv", ["p2pfl", *map(str, words)])
+            return app.main()
         status, _, err = run_command(self.monkeypatch, self.capsys, *words)
         if status == 2:
             raise UsageError(err)
         assert status == 0, err
+        return None
 
     def start(self, out, rounds):
         data = ("--data", self.file, "--target", "ill", "--ignore", "name", "--model", "logistic", "--rounds", rounds)
@@ -91,15 +104,17 @@ class Entrances:
     def standby(self, out, rounds):
         out.mkdir(exist_ok=True)
         with StandbyLab(out, self.monkeypatch) as lab:
-            lab.add("a", max_peers=2)
-            lab.sweep(peers=2, rounds=rounds)
+            for name in "ab":
+                lab.add(name, data=str(self.file), read_settings={"target": "ill", "ignore": "name"})
+            lab.sweep(data="own", peers=2, rounds=rounds)
 
     def propose(self, out, rounds):
         """The owners keep their runs in their home folders, so `out` gets only the scientist's model."""
         for name, rows in SIZES.items():
-            draw_patients(rows, 0.2, rows).to_csv(self.folder / f"{name}.csv", index=False)
-        reading = ("--target", "ill", "--preparation", str(self.preparation))
-        propose(self.folder, reading, ("--model", "auto", "--rounds", str(rounds)), "train-clip", self.monkeypatch)
+            draw_patients(rows, 0.2, rows).assign(name=MARK).to_csv(self.folder / f"{name}.csv", index=False)
+        reading = ("--target", "ill", "--ignore", "name", "--preparation", str(self.preparation))
+        settings = ("--model", "auto", "--rounds", str(min(rounds, 50)))  # the policy's limit
+        propose(self.folder, reading, settings, "train-clip", self.monkeypatch)
         out.mkdir()
         (self.folder / "proposed.safetensors").rename(out / "proposed.safetensors")
 
@@ -119,8 +134,35 @@ def leaves_only_private_files_and_no_rows(entrances, name):
     assert written
     if os.name != "nt":
         assert [file for file in written if file.stat().st_mode & (stat.S_IRWXG | stat.S_IRWXO)] == []
-    everything = {*files_in(entrances.folder), *files_in(Path(os.environ["P2PFL_HOME"]))}
-    assert [file for file in everything if MARK.encode() in file.read_bytes()] == [entrances.file]
+    assert copies_of_marked_cell(entrances.folder) == []
+
+
+def copies_of_marked_cell(folder):
+    """Search the home, temporary and run folders for the marked cell, except in the user's own tables."""
+    tables = {folder / f"{name}.csv" for name in ("patients", *SIZES)}
+    everything = {*files_in(folder), *files_in(Path(os.environ["P2PFL_HOME"]))}
+    return [file for file in everything - tables if MARK.encode() in file.read_bytes()]
+
+
+def train_until_killed(arguments):
+    folder, name = arguments
+    os.setsid()  # so that the kill reaches the entrance's children too
+    getattr(Entrances(folder, pytest.MonkeyPatch(), None), name)(folder / "out", 50_000)
+
+
+def leaves_no_rows_after_a_kill(entrances, name):
+    def has_trained():
+        return any(any(entrances.folder.rglob(pattern)) for pattern in ("checkpoints/*.safetensors", "metrics.csv"))
+
+    with Live(entrances.folder / "machine", has_key=False) as live:
+        process = live.fork(name, train_until_killed, (entrances.folder, name))
+        try:
+            live.wait_until("the entrance has trained", lambda: process.ended or has_trained(), 3 * TIMEOUT_S)
+        finally:
+            with suppress(ProcessLookupError):
+                os.killpg(process.pid, signal.SIGKILL)
+        assert process.wait_for_exit() == -signal.SIGKILL, process.output_tail()
+    assert copies_of_marked_cell(entrances.folder) == []
 
 
 def keeps_the_earlier_run(entrances, name):
@@ -183,6 +225,7 @@ def sends_no_trained_weights(entrances, name):
 
 FAST, SLOW = pytest.mark.fast, pytest.mark.slow
 SYSTEM, EXHAUSTIVE = pytest.mark.system, pytest.mark.exhaustive
+NEEDS_KILL = windows_lacks("process groups")
 # A standby machine and the owners of a proposal choose their own folders, and are given neither modules nor frames.
 RULES = {
     sends_no_trained_weights: {"local_network": FAST, "peer": SLOW, "gossip": SLOW, "start": EXHAUSTIVE},
@@ -195,6 +238,12 @@ RULES = {
         "start": SYSTEM,
         "standby": SYSTEM,
         "propose": EXHAUSTIVE,
+    },
+    leaves_no_rows_after_a_kill: {
+        "peer": (SYSTEM, NEEDS_KILL),
+        **dict.fromkeys(
+            ("local_network", "simulate", "gossip", "sweep", "start", "standby", "propose"), (EXHAUSTIVE, NEEDS_KILL)
+        ),
     },
     keeps_the_earlier_run: {
         "local_network": FAST,
