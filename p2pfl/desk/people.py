@@ -140,30 +140,19 @@ class PeopleTab:
         return {"network": ring.name}
 
     def _ban(self, payload: Mapping[str, Any]) -> Mapping[str, Any]:
-        """Permanently ban the peer "id" from "network", and return messages about the consequences as "told"."""
+        """Permanently ban the machine of the peer "id" from "network", and return the consequences as "told"."""
         ring = _requested_key_ring(payload)
         peer = peer_to_ban(ring, _string_field(payload, "id"))
-        names = all_peer_names(ring.name)
-        name = printable(names.get(peer, peer[:8]))
         context = self._context
         key_change, updated_peers = asyncio.run(
             change_and_distribute_key(ring.name, lambda: change_key(ring, peer), context.interface, context.peers)
         )
         messages = [
-            f"{name} was banned from {ring.name}.",
+            f"{key_change.banned[peer]} was banned from {ring.name}.",
+            key_change.describe_linked_bans(peer),
             _describe_key_distribution(len(updated_peers - set(local_peer_ids(ring.name).values()))),
         ]
-        same_machine = {item.peer for item in load_admissions(ring.name) if item.way == "machine" and item.by == peer}
-        known_names = known_peer_names(ring.name)
-        same_machine_names = [
-            printable(known_names[item]) for item in sorted(same_machine & known_names.keys() - key_change.ring.banned)
-        ]
-        if same_machine_names:
-            messages.append(
-                f"The same machine also runs {' and '.join(same_machine_names)}. If that is the same person, ban "
-                "those peers too."
-            )
-        return {"told": messages}
+        return {"told": [message for message in messages if message]}
 
     def _invitation_state(self) -> Mapping[str, Any] | None:
         invitation = self._invitation

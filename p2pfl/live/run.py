@@ -264,7 +264,7 @@ class LivePeerRun:
                 access.watch_keys(lambda change: driver.handle(LocalKeyChange(change)), lambda: self.state.members)
             )
             if access.is_persistent:
-                peer_args = (connection.network, access.peer, peer.name)
+                peer_args = (connection.network, access.identity, peer.name)
                 group.create_task(
                     watch_admissions(*peer_args, lambda: core.admissions, driver.handle, driver.reporter.emit)
                 )

@@ -16,11 +16,14 @@ from p2pfl.cli.options.join_code import merge_code_arguments
 from p2pfl.cli.options.keys import read_token
 from p2pfl.errors import UsageError
 from p2pfl.live.access import key_changes
-from p2pfl.storage.keys.identities import lock_identity
+from p2pfl.live.access.credentials import require_key_ring
+from p2pfl.storage.keys.admissions import record_admission
+from p2pfl.storage.keys.identities import load_or_create_identity, lock_identity
 from p2pfl.storage.keys.known_peers import KnownPeer, store_known_peers
 from p2pfl.storage.keys.network_keys import create_network, load_key_ring, networks, store_ring
 from p2pfl.trust.identity import Identity
 from p2pfl.trust.network_key import KeyRing, NetworkKey
+from tests.support.bans import store_link
 from tests.support.commands import run_command
 from tests.support.messages import line_mentions, mentions, naming
 from tests.support.platforms import NO_SUCH_FOLDER, needs_permission_bits
@@ -344,6 +347,20 @@ def test_ban_discards_old_key_immediately(run: Run) -> None:
     updated_ring = load_key_ring("home")
     assert updated_ring is not None
     assert (updated_ring.epoch, updated_ring.banned) == (2, {ALICE, BOB})
+
+
+@pytest.mark.parametrize("named", ["sci", "sci-scientist"])
+def test_ban_includes_the_peers_that_are_linked_to_the_same_machine(named: str, run: Run) -> None:
+    create_network("home")
+    sci, scientist, standby, honest, clone = (Identity(bytes([number]) * 32) for number in range(10, 15))
+    store_link("home", ("sci", sci), ("sci-scientist", scientist))
+    store_link("home", ("sci-scientist", scientist), ("sci", standby))  # a standby peer has the machine's name
+    record_admission("home", honest.peer, "honest", inviter=sci, inviter_name="sci", way="machine")  # not confirmed
+    for copy in (("sci", sci), ("clone", clone)):  # both machines were copied from this one
+        store_link("home", ("own", load_or_create_identity("home", "own")), copy)
+    status, out, _ = run("network", "ban", "home", named)
+    assert (status, mentions(out, "sci", "same machine")) == (0, True)
+    assert require_key_ring("home").banned == {sci.peer, scientist.peer, standby.peer}
 
 
 @pytest.mark.parametrize("peer", ["bob", BOB, BOB[:6], BOB[:6].upper()])

@@ -14,6 +14,7 @@ from p2pfl.storage.keys.identities import lock_identity
 from p2pfl.storage.keys.known_peers import KnownPeer, store_known_peers
 from p2pfl.storage.keys.network_keys import create_network, load_key_ring
 from p2pfl.trust.identity import Identity
+from tests.support.bans import store_link
 from tests.support.messages import mentions, naming
 
 ANN, BOB, EVE = (Identity(bytes([number]) * 32) for number in (1, 2, 3))
@@ -59,7 +60,7 @@ def test_ban_is_permanent_and_rotates_network_key(people: PeopleTab, monkeypatch
     monkeypatch.setattr(key_distribution, "_DISCOVERY_TIMEOUT_S", 0.1)
     old_ring = create_network("lab")
     record_admission("lab", BOB.peer, "bob", inviter=ANN, inviter_name="ann")
-    record_admission("lab", EVE.peer, "bob-scientist", inviter=BOB, inviter_name="bob", way="machine")
+    store_link("lab", ("bob", BOB), ("bob-scientist", EVE))
     store_known_peers("lab", [KnownPeer(EVE.peer, "bob-scientist")])
     record_admission("lab", Identity(b"\x04" * 32).peer, "made up", inviter=BOB, inviter_name="bob")
     assert list(members_by_name(people)) == ["ann", "bob", "bob-scientist", "made up"]
@@ -72,14 +73,14 @@ def test_ban_is_permanent_and_rotates_network_key(people: PeopleTab, monkeypatch
             people.actions["shut_out"]({"network": "lab", "id": local_peer.identity.peer})
     assert len(messages) == 3
     assert mentions(messages[0], "bob", "banned", "lab")
-    assert mentions(messages[1], "No other member", "code")
-    assert mentions(messages[2], "same machine", "bob-scientist")
+    assert mentions(messages[2], "No other member", "code")
+    assert mentions(messages[1], "same machine", "bob-scientist")
     new_ring = load_key_ring("lab")
     assert new_ring is not None
-    assert (new_ring.banned, new_ring.former, new_ring.key == old_ring.key) == ({BOB.peer}, (), False)
+    assert (new_ring.banned, new_ring.former, new_ring.key == old_ring.key) == ({BOB.peer, EVE.peer}, (), False)
     assert {name: member["out"] for name, member in members_by_name(people).items()} == {
         "ann": False,
-        "bob-scientist": False,
+        "bob-scientist": True,
         "bob": True,
     }
     with pytest.raises(UsageError, match=naming("no longer a member", "elsewhere")):

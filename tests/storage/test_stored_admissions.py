@@ -3,17 +3,17 @@
 from datetime import UTC, datetime
 from pathlib import Path
 
-from p2pfl.protocol.membership.admissions import verify_admission
+from p2pfl.protocol.membership.admissions import find_machine_peers, verify_admission
 from p2pfl.storage.keys.admissions import (
     admissions_to_json,
     describe_admissions,
     group_by_admitted_peer,
+    link_local_peers,
     load_admissions,
     record_admission,
     store_admissions,
-    vouch_for_local_peer,
 )
-from p2pfl.storage.keys.identities import lock_identity
+from p2pfl.storage.keys.identities import load_or_create_identity
 from p2pfl.storage.keys.network_keys import create_network
 from p2pfl.trust.identity import Identity
 from tests.support.messages import mentions
@@ -57,14 +57,39 @@ def test_description_lists_inviters_without_control_characters() -> None:
 
 def test_admitted_peer_vouches_for_second_local_peer() -> None:
     create_network("lab")
-    with lock_identity("lab", "north") as north, lock_identity("lab", "north-scientist") as second:
-        vouch_for_local_peer("lab", second.identity.peer, "north-scientist")
-        assert load_admissions("lab") == ()  # no peer of this machine has been admitted yet
-        record_admission("lab", north.identity.peer, "north", inviter=ANN, inviter_name="ann")
-        for _ in range(2):
-            vouch_for_local_peer("lab", second.identity.peer, "north-scientist")
-        vouch_for_local_peer("lab", north.identity.peer, "north")
-    vouched, _ = load_admissions("lab")
-    verify_admission(vouched, "lab")
-    assert (vouched.peer, vouched.by, vouched.way) == (second.identity.peer, north.identity.peer, "machine")
-    assert mentions(describe_admissions([vouched]), "north", "same machine")
+    north, second = (load_or_create_identity("lab", name) for name in ("north", "north-scientist"))
+    admission = record_admission("lab", north.peer, "north", inviter=ANN, inviter_name="ann")
+    for identity, name in ((second, "north-scientist"), (second, "north-scientist"), (north, "north")):
+        link_local_peers("lab", identity, name)
+    records = load_admissions("lab")
+    assert len(records) == 3
+    for record in records:
+        verify_admission(record, "lab")
+    shown = group_by_admitted_peer(records)
+    assert shown[north.peer] == [admission]
+    assert mentions(describe_admissions(shown[second.peer]), "north", "same machine")
+    assert len(admissions_to_json(records)) == 2
+
+
+def test_all_peers_of_a_machine_are_linked_without_an_invitation() -> None:
+    create_network("lab")
+    first = load_or_create_identity("lab", "first")
+    elsewhere = [Identity(bytes([10 + number]) * 32) for number in range(6)]  # as with --identity FILE
+    for identity in elsewhere:
+        link_local_peers("lab", identity, "from a file")
+    last = load_or_create_identity("lab", "last")
+    link_local_peers("lab", last, "last")
+    peers = {identity.peer for identity in (first, *elsewhere, last)}
+    records = load_admissions("lab")
+    assert all(find_machine_peers(records, peer) == peers for peer in peers)
+    assert group_by_admitted_peer(records) == {}
+
+
+def test_one_sided_record_of_an_earlier_release_is_completed() -> None:
+    create_network("lab")
+    north, second = (load_or_create_identity("lab", name) for name in ("north", "north-scientist"))
+    old = record_admission("lab", second.peer, "north-scientist", inviter=north, inviter_name="north", way="machine")
+    assert find_machine_peers(load_admissions("lab"), north.peer) == {north.peer}
+    link_local_peers("lab", second, "north-scientist")
+    assert find_machine_peers(load_admissions("lab"), north.peer) == {north.peer, second.peer}
+    assert old in load_admissions("lab")

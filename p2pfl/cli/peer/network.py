@@ -299,7 +299,7 @@ def ban(
     peer: Annotated[str, typer.Argument(metavar="PEER", help="The peer's name, its ID, or a prefix of its ID.")],
     json: options.Json = False,
 ) -> None:
-    """Ban a peer by rejecting its ID and distributing a new key to all other members."""
+    """Ban a peer and the other peers of its machine, and distribute a new key to all other members."""
     from p2pfl.live.access.key_changes import peer_to_ban
 
     ring = require_key_ring(name)
@@ -406,11 +406,13 @@ def _rotate_key(ring: "KeyRing", banned: str | None, json: bool) -> None:
         fields: dict[str, Any] = {"name": ring.name, "epoch": changed.ring.epoch, "tag": key.tag, "file": str(path)}
         fields["former"] = len(changed.ring.former)
         fields["running"] = {name: name in changed.updated_peers for name in changed.local_peers}
-        print_json(fields if banned is None else {**fields, "banned": banned})
+        print_json(fields if banned is None else {**fields, "banned": banned, "all_banned": changed.banned})
         return
     console = printing.console(False)
     if banned is not None:
         print_line(console, f"Peer {banned} is now banned from network {ring.name!r}, regardless of which key it has.")
+        if linked_bans := changed.describe_linked_bans(banned):
+            print_line(console, linked_bans)
     print_line(console, f"Network {ring.name!r} has a new key (number {changed.ring.epoch}), which is stored in:")
     print_line(console, f"  {path}")
     for line in _key_distribution_lines(changed, banned is not None, len(notified)):
@@ -451,7 +453,7 @@ def _key_distribution_lines(changed: "KeyChangeResult", is_ban: bool, notified_c
         *lines,
         join_command,
         BAN_CAVEAT,
-        "The banned peer may have created a second identity before the ban. To check the members, run:  p2pfl peers",
+        "Its user may have copied the key to another machine. To check the members, run:  p2pfl peers",
     ]
 
 

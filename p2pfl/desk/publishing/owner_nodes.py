@@ -9,6 +9,7 @@ from p2pfl.desk.shared.console_tab import ConsoleContext
 from p2pfl.errors import UsageError
 from p2pfl.events import Listening, PeerGone, PeerJoined, RunEvent, Warned
 from p2pfl.grid.owner_services import default_owner_name, owner_services
+from p2pfl.live.monitors.lockout_monitor import LockoutDetector
 from p2pfl.printable import printable
 from p2pfl.storage.keys.identities import local_peer_ids, running_peers
 from p2pfl.storage.keys.network_keys import networks
@@ -31,9 +32,13 @@ class ConnectedMemberTracker:
         self.network = network
         self.address = ""  # the node's address, once it is listening
         self.warning = ""  # the most recent warning
+        self.is_banned = False
         self._connected: Mapping[PeerId, str] = {}
+        self._lockout = LockoutDetector(network, ())
 
     def __call__(self, event: RunEvent) -> None:
+        self._lockout.observe(event)
+        self.is_banned = self._lockout.is_banned
         match event:
             case Listening(addresses=addresses):
                 self.address = addresses[0]
@@ -85,6 +90,7 @@ class OwnerNodes:
             - "page": The address of the other process's web page, if "by" is "other".
             - "address": The node's address, for members that cannot discover it automatically.
             - "trouble": The node's latest error or warning, or "".
+            - "banned": Whether the members have banned this machine.
             - "keeps": Whether the node can be replaced with a system service by calling `install_service`.
         """
         return [self._network_state(network) for network in self._networks()]
@@ -184,6 +190,7 @@ class OwnerNodes:
             "by": served_by,
             "members": member_tracker.names if member_tracker is not None else [],
             "page": page,
+            "banned": member_tracker is not None and member_tracker.is_banned,
             "keeps": served_by == "page" and self._service_installer is not None,
             "address": member_tracker.address if member_tracker is not None else "",
             "trouble": printable(error_message or (member_tracker.warning if member_tracker is not None else "")),

@@ -25,7 +25,7 @@ export function Availability({ reach, act }) {
   return reach.map((status) => html`<${Network} key=${status.network} ...${status} act=${act} />`);
 }
 
-function Network({ network, by, members, page, address, trouble, keeps, act }) {
+function Network({ network, by, members, page, address, trouble, banned, keeps, act }) {
   const [commands, setCommands] = useState(null); // the commands that manage the installed service
   const { busy, error, run } = useActions(act);
   const clickHandler = (action) => () => run(action, { network });
@@ -33,6 +33,13 @@ function Network({ network, by, members, page, address, trouble, keeps, act }) {
     const result = await run("keep", { network });
     if (result) setCommands(result.commands);
   };
+  if (banned) {
+    return html`<div class="reach" data-open="false">
+      <p>This machine was banned from <bdi>${network}</bdi>, whose members can no longer reach your data.</p>
+      ${by === "page" &&
+      html`<div class="actions"><button type="button" onClick=${clickHandler("stop")}>Stop</button></div>`}
+    </div>`;
+  }
   const hasPageLink = /^https?:\/\//.test(page);
   return html`
     <div class="reach" data-open=${Boolean(by)}>

@@ -5,14 +5,15 @@ the duration of the change.
 """
 
 import asyncio
-import socket
 from collections.abc import Callable, Sequence
 from contextlib import AsyncExitStack
+from dataclasses import replace
 from functools import partial
 
-from p2pfl.grid.node.node import GridNode
+from p2pfl.grid.node.node import GridNode, default_scientist_name
 from p2pfl.live.access.entry_points import remote_members
 from p2pfl.live.access.key_changes import KeyChangeResult, change_key
+from p2pfl.storage.keys.admissions import store_admissions
 from p2pfl.storage.keys.identities import lock_identity, running_peers
 from p2pfl.trust.network_key import GRID_PURPOSE, KeyRing
 from p2pfl.types import PeerId
@@ -38,7 +39,7 @@ async def change_and_distribute_key(
     Raises:
         P2pflError: This machine cannot join the network, in which case nothing was changed, or `change` failed.
     """
-    name = f"{socket.gethostname().partition('.')[0] or 'a'}-scientist"[-64:]  # same name as in `p2pfl.connect`
+    name = default_scientist_name()
     with lock_identity(network, name) as identity_lock:
         nodes = [
             GridNode(
@@ -57,6 +58,8 @@ async def change_and_distribute_key(
                 await stack.enter_async_context(node)
             await asyncio.gather(*map(_wait_for_members, nodes))
             online_peers = [{member.peer for member in node.peers_and_forwarders} for node in nodes]
+            for node in nodes:  # a ban must include the peers that the members have just linked to the banned one
+                await asyncio.to_thread(store_admissions, network, node.admissions)
             result = await asyncio.to_thread(change)
             was_sent = await asyncio.gather(*(_wait_for_new_key(node, result) for node in nodes))
     notified = {peer for peers, done in zip(online_peers, was_sent, strict=True) if done for peer in peers}
@@ -72,7 +75,7 @@ def change_key_at_all_sites(ring: KeyRing, banned: PeerId | None) -> tuple[KeyCh
         return change_key(ring, banned), frozenset()
     running, change = tuple(peer.name for peer in running_peers(ring.name)), partial(change_key, ring, banned)
     result, notified = asyncio.run(change_and_distribute_key(ring.name, change, peers=addresses))
-    return KeyChangeResult(result.ring, running, result.updated_peers.intersection(running)), notified
+    return replace(result, local_peers=running, updated_peers=result.updated_peers.intersection(running)), notified
 
 
 async def _wait_for_members(node: GridNode) -> None:

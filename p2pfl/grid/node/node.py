@@ -11,7 +11,7 @@ import secrets
 import socket
 import time
 from collections import Counter
-from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Coroutine, Iterable
+from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Coroutine, Iterable, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from types import TracebackType
 from typing import Any, Self
@@ -37,7 +37,7 @@ from p2pfl.network.paths.dialing import dialable_addresses
 from p2pfl.network.paths.finder import paths_of
 from p2pfl.network.transport import Rejected, Transport, TransportHandlers
 from p2pfl.protocol.membership.table import DEPARTED_STATES
-from p2pfl.protocol.messages import KeyChange, MemberRecord
+from p2pfl.protocol.messages import AdmissionRecord, KeyChange, MemberRecord
 from p2pfl.protocol.participant import LocalKeyChange, PeerDiscovered
 from p2pfl.runtime.tasks import NamedTaskGroup
 from p2pfl.storage.keys.identities import LockedIdentity, lock_identity
@@ -153,6 +153,11 @@ class GridNode:
         return self._access.banned
 
     @property
+    def admissions(self) -> Sequence[AdmissionRecord]:
+        """The admission records that this node knows, including those that it has not stored yet."""
+        return self._connections.roster.admissions
+
+    @property
     def addresses(self) -> tuple[str, ...]:
         """The `host:port` addresses at which other nodes can reach this node."""
         return self._transport.addresses
@@ -201,6 +206,11 @@ class GridNode:
     def lockout_message(self) -> str:
         """The reason why the members reject this node, such as a ban, or an empty string."""
         return self._lockout.message
+
+    @property
+    def is_banned(self) -> bool:
+        """Whether the members report that they have banned this node."""
+        return self._lockout.is_banned
 
     def peer_name(self, peer: PeerId) -> str:
         """Return the name that a peer announced, or the first 8 characters of its ID if the peer is unknown."""
@@ -428,7 +438,7 @@ class GridNode:
             access.watch_keys(lambda change: connections.handle(LocalKeyChange(change)), self._active_members)
         )
         if access.is_persistent:
-            node_info = (self.network, self.id, self.name)
+            node_info = (self.network, self.identity, self.name)
             roster = connections.roster
             self._tasks.start(watch_admissions(*node_info, lambda: roster.admissions, connections.handle, self._report))
 

@@ -7,6 +7,8 @@ from dataclasses import dataclass
 
 from p2pfl.command_lines import command_line
 from p2pfl.errors import UsageError
+from p2pfl.printable import format_names, printable
+from p2pfl.protocol.membership.admissions import SIBLING, find_machine_peers
 from p2pfl.protocol.membership.key_rotation import MAX_BANNED
 from p2pfl.storage.keys.admissions import load_admissions
 from p2pfl.storage.keys.identities import RunningLocalPeer, local_peer_ids, running_peers
@@ -21,6 +23,7 @@ _MIN_ID_PREFIX = 4  # minimum length of an id prefix
 BAN_CAVEAT = "The banned peer keeps all data that it has already received."
 BAN_CONSEQUENCES = (
     "The banned peer can no longer take part, even with a valid key, and receives no new models or query results.",
+    "The ban includes all other names under which that machine is known to take part.",
     BAN_CAVEAT,
     "Members that are online receive a new key automatically. Members that are offline now must be invited again.",
     "This cannot be undone.",
@@ -34,39 +37,62 @@ class KeyChangeResult:
     Attributes:
         local_peers: The names of the peers that are running on this machine.
         updated_peers: The names of the running peers that already use the new key.
+        banned: The names of the peers that this change has banned, by ID.
     """
 
     ring: KeyRing
     local_peers: tuple[str, ...]
     updated_peers: frozenset[str]
+    banned: Mapping[PeerId, str]
+
+    def describe_linked_bans(self, peer: PeerId) -> str:
+        """Return a sentence that names the peers that were banned together with `peer`, or "" if there are none."""
+        names = [name for other, name in self.banned.items() if other != peer]
+        if not names:
+            return ""
+        return f"The ban includes {format_names(sorted(names), MAX_BANNED, conjunction='and')}, on the same machine."
 
 
 def change_key(ring: KeyRing, banned: PeerId | None = None) -> KeyChangeResult:
     """Generate and store a new network key, then wait a few seconds for running local peers to adopt it.
 
     Args:
-        banned: A peer to ban. All earlier keys are then rejected, because that peer has them.
+        banned: A peer to ban, together with the other peers of its machine. All earlier keys are then rejected,
+            because that machine has them.
 
     Raises:
         UsageError: If too many peers are banned, or the key folder is not writable.
     """
-    if len(ring.banned) >= MAX_BANNED:
+    new_bans = set() if banned is None else _machine_peers(ring.name, banned) - ring.banned
+    if len(ring.banned) + len(new_bans) > MAX_BANNED:
         raise UsageError(
-            f"network {ring.name!r} has reached the limit of {MAX_BANNED} banned peers. Create a new network instead."
+            f"network {ring.name!r} would exceed the limit of {MAX_BANNED} banned peers. Create a new network instead."
         )
-    new_ring = ring.rotated(NetworkKey(ring.name, secrets.token_bytes(KEY_BYTES)), () if banned is None else (banned,))
+    names = all_peer_names(ring.name)
+    new_ring = ring.rotated(NetworkKey(ring.name, secrets.token_bytes(KEY_BYTES)), new_bans)
     new_ring = store_ring(new_ring if banned is None else new_ring.without_former())
     local_peers = running_peers(ring.name)
     return KeyChangeResult(
-        new_ring, tuple(peer.name for peer in local_peers), frozenset(_wait_for_adoption(new_ring, local_peers))
+        new_ring,
+        tuple(peer.name for peer in local_peers),
+        frozenset(_wait_for_adoption(new_ring, local_peers)),
+        {peer: printable(names.get(peer, peer[:8])) for peer in new_bans},
     )
+
+
+def _machine_peers(network: str, peer: PeerId) -> set[PeerId]:
+    """Return a remote peer and the peers that are linked to it as being on its machine.
+
+    Links through this machine's own identities do not count, because every copy of its disk has these identities.
+    """
+    return find_machine_peers(load_admissions(network), peer, excluded=set(local_peer_ids(network).values()))
 
 
 def all_peer_names(network: str) -> Mapping[PeerId, str]:
     """Return the names of all peers of a network that this machine knows, including local peers, by peer id."""
     admissions = load_admissions(network)
     admitted_names = {admission.by: admission.by_name for admission in admissions} | {
-        admission.peer: admission.name for admission in admissions
+        admission.peer: admission.name for admission in admissions if admission.way != SIBLING
     }
     return (
         admitted_names
@@ -79,7 +105,7 @@ def peer_to_ban(ring: KeyRing, peer: str) -> PeerId:
     """Return the id of the peer to ban, given its full id, a prefix of a known id, or a known name.
 
     Raises:
-        UsageError: If no peer or several peers match, or the peer belongs to this machine or is already banned.
+        UsageError: If no peer or several machines match, or the peer belongs to this machine or is already banned.
     """
     names = all_peer_names(ring.name)
     is_full_id = len(peer) == 52 and all(letter in "abcdefghijklmnopqrstuvwxyz234567" for letter in peer)
@@ -91,10 +117,10 @@ def peer_to_ban(ring: KeyRing, peer: str) -> PeerId:
             f"no peer {peer!r} is known in network {ring.name!r}. Run  "
             f"{command_line('peers', '--network', ring.name, '--json')}  to find the peer's full id, and pass that id."
         )
-    if len(matches) > 1:
-        candidates = ", ".join(f"{peer_id[:12]} ({names[peer_id]})" for peer_id in sorted(matches))
+    peer_id = min(matches - ring.banned or matches)
+    if not matches <= _machine_peers(ring.name, peer_id):
+        candidates = ", ".join(f"{match[:12]} ({names[match]})" for match in sorted(matches))
         raise UsageError(f"{peer!r} matches several peers: {candidates}. Pass more characters of the peer id.")
-    (peer_id,) = matches
     if peer_id in local_peer_ids(ring.name).values():
         raise UsageError(
             f"cannot ban {peer!r}, because that peer belongs to this machine. Stop the peer or remove the network "

@@ -12,8 +12,8 @@ from p2pfl.printable import printable
 from p2pfl.protocol.messages import AdmissionRecord
 from p2pfl.protocol.participant import PeersAdmitted
 from p2pfl.storage.files.home import network_folder
-from p2pfl.storage.keys.admissions import load_admissions, store_admissions, vouch_for_local_peer
-from p2pfl.types import PeerId
+from p2pfl.storage.keys.admissions import link_local_peers, load_admissions, store_admissions
+from p2pfl.trust.identity import Identity
 
 _POLL_INTERVAL_S = 2.0  # interval between checks of the admissions file, which `p2pfl network invite` also writes
 _RECENT_ADMISSION_S = 3600.0  # only admissions more recent than this are reported
@@ -22,7 +22,7 @@ _MAX_LISTED_ADMISSIONS = 5  # maximum number of admissions listed at once, since
 
 async def watch_admissions(
     network: str,
-    peer: PeerId,
+    identity: Identity,
     name: str,
     get_admissions: Callable[[], Sequence[AdmissionRecord]],
     submit: Callable[[PeersAdmitted], None],
@@ -31,7 +31,7 @@ async def watch_admissions(
     """Synchronize admission records between a live peer and the admissions file, until canceled.
 
     Args:
-        peer: The id of the live peer.
+        identity: The identity of the live peer.
         name: The name of the live peer.
         get_admissions: Function that returns the admissions that the peer knows, from other members and from `submit`.
             It returns a different object if and only if they have changed.
@@ -39,7 +39,7 @@ async def watch_admissions(
         emit: Callback that receives an event for each newly admitted peer.
     """
     with suppress(UsageError):
-        await asyncio.to_thread(vouch_for_local_peer, network, peer, name)
+        await asyncio.to_thread(link_local_peers, network, identity, name)
     path = network_folder(network) / "admissions.json"
     current = get_admissions()
     saved: Sequence[AdmissionRecord] | None = None
@@ -51,7 +51,7 @@ async def watch_admissions(
             with suppress(UsageError):  # if the disk is full, other members resend the records in the next run
                 await asyncio.to_thread(store_admissions, network, current)
             for message in _admission_messages(set(current).difference(previous)):
-                emit(Told(peer=peer, text=message))
+                emit(Told(peer=identity.peer, text=message))
         version = await asyncio.to_thread(_file_version, path)
         if version != last_version:
             last_version = version

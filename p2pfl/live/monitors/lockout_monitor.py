@@ -2,14 +2,16 @@
 
 A rejection is not proof. The peer at a member's address may now belong to another network, and a member may falsely
 claim a ban. A rejection therefore only counts while no other peer is connected. It only ends a run if all participants
-report the ban.
+report the ban. A ban includes the other peers of this machine, so their connections do not contradict it.
 """
 
 import asyncio
 from collections.abc import Callable, Iterable
 
 from p2pfl.command_lines import command_line
+from p2pfl.errors import UsageError
 from p2pfl.events import PeerGone, PeerJoined, Refusal, RunEvent, Started
+from p2pfl.storage.keys.identities import local_peer_ids
 from p2pfl.storage.keys.network_keys import other_networks_hint
 from p2pfl.types import PeerId
 
@@ -66,17 +68,28 @@ class LockoutDetector:
         return False
 
     @property
+    def is_banned(self) -> bool:
+        """Whether a member has reported a ban of this peer, and no peer of another machine is connected."""
+        if not self._banned_by:
+            return False
+        try:
+            local_peers = set(local_peer_ids(self._network).values())
+        except UsageError:  # the commands that need the damaged file report it
+            local_peers = set()
+        return not any(map(self._is_relevant, self._connected - local_peers))
+
+    @property
     def is_banned_by_all(self) -> bool:
         """Whether the run must end because it has started and all other participants have banned this peer."""
-        return self._has_started and bool(self._banned_by) and not any(map(self._is_relevant, self._connected))
+        return self._has_started and self.is_banned
 
     @property
     def message(self) -> str:
         """The message that explains the lockout. Empty if another peer is connected or no member rejected this peer."""
+        if self.is_banned:
+            return f"this peer was banned from network {self._network!r} by one of its members"
         if any(map(self._is_relevant, self._connected)):
             return ""
-        if self._banned_by:
-            return f"this peer was banned from network {self._network!r} by one of its members"
         if self._has_key_mismatch:
             return (
                 f"former members of network {self._network!r} now use another key. The key was probably "

@@ -1,15 +1,16 @@
 """Signs, verifies and disseminates the records of which member admitted which peer to the network.
 
 An admission is a statement signed by the member that admitted a new peer. Every member stores the admissions that it
-has received, so a peer that joins later can get them from any member. Admissions are informational and do not control
-access. Any holder of the network key can admit a peer without a record, or claim to have admitted an existing member.
+has received, so a peer that joins later can get them from any member. Admissions do not grant access. Any holder
+of the network key can admit a peer without a record, or claim to have admitted an existing member. The same records
+link the peers of one machine, so that a ban can include all of them.
 
 A new connection carries a digest of each end's admissions. If the digests differ, each end sends a summary with one
 hash per bucket, and receives the admissions of the buckets that differ.
 """
 
-from collections import Counter
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections import Counter, defaultdict
+from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from functools import cached_property
 from hashlib import blake2b
 from typing import Annotated
@@ -35,6 +36,7 @@ MAX_ADMISSIONS_PER_MEMBER = 4096
 _MAX_LEGACY_ADMISSIONS = 512  # storage limit of the releases that do not read summaries
 MAX_CLAIMS_PER_PEER = 4  # maximum number of members that may claim to have admitted the same peer
 MAX_ADMISSIONS_PER_MESSAGE = 128  # maximum batch size; this many admissions of maximum length fit in one message
+SIBLING = "sibling"  # the `way` of a record that only states that two peers are on one machine
 _DOMAIN = "p2pfl admission 1"
 
 _decoder = msgspec.msgpack.Decoder(Annotated[tuple[AdmissionRecord, ...], Meta(max_length=MAX_ADMISSIONS_PER_MESSAGE)])
@@ -70,14 +72,16 @@ def merge_admissions(
             invented ones.
     """
     merged = {(admission.peer, admission.by): admission for admission in known}
-    count_by_member, claims = Counter(by for _, by in merged), Counter(peer for peer, _ in merged)
+    count_by_member = Counter(by for _, by in merged)
+    claims = Counter(admission.peer for admission in merged.values() if admission.way != SIBLING)
     evictable: Iterator[tuple[PeerId, PeerId]] | None = None
     for admission in incoming:
         key = (admission.peer, admission.by)
+        is_claim = admission.way != SIBLING
         if (
             key in merged
             or count_by_member[admission.by] >= MAX_ADMISSIONS_PER_MEMBER
-            or claims[admission.peer] >= MAX_CLAIMS_PER_PEER
+            or (is_claim and claims[admission.peer] >= MAX_CLAIMS_PER_PEER)
         ):
             continue
         if len(merged) >= MAX_ADMISSIONS:
@@ -87,13 +91,37 @@ def merge_admissions(
             evicted = next(evictable, None) if is_known_peer(admission.peer) else None
             if evicted is None:
                 continue
-            del merged[evicted]
+            if merged.pop(evicted).way != SIBLING:
+                claims[evicted[0]] -= 1
             count_by_member[evicted[1]] -= 1
-            claims[evicted[0]] -= 1
         merged[key] = admission
         count_by_member[admission.by] += 1
-        claims[admission.peer] += 1
+        if is_claim:
+            claims[admission.peer] += 1
     return tuple(merged.values())
+
+
+def find_machine_peers(
+    admissions: Iterable[AdmissionRecord], peer: PeerId, excluded: Collection[PeerId] = ()
+) -> set[PeerId]:
+    """Return a peer and all peers that are linked to it as being on one machine, directly or through each other.
+
+    A link needs a signed record from both of its ends, so that nobody can draw another member into its own ban.
+
+    Args:
+        excluded: Peers that are neither returned nor followed.
+    """
+    statements = {(record.by, record.peer) for record in admissions if record.way in ("machine", SIBLING)}
+    links: dict[PeerId, list[PeerId]] = defaultdict(list)
+    for signer, other in statements:
+        if (other, signer) in statements and other not in excluded:
+            links[signer].append(other)
+    found, pending = {peer}, [peer]
+    while pending:
+        new = [other for other in links[pending.pop()] if other not in found]
+        found.update(new)
+        pending += new
+    return found
 
 
 class _Hashes:

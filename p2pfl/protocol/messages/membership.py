@@ -100,7 +100,7 @@ class AdmissionRecord(msgspec.Struct, frozen=True):
         by_key: Public key of the admitting member. The member's ID is the hash of this key.
         at: Time of admission in seconds since the Unix epoch, according to the admitting member's clock.
         way: How the peer was admitted: "code" for an invitation code, or "machine" for another peer on the same
-            machine.
+            machine. A "sibling" record admits nobody, and only states that both peers are on one machine.
         signature: The admitting member's signature of the network name and all other fields.
     """
 

@@ -7,7 +7,7 @@ from typing import Literal, TypeAlias
 
 from p2pfl.errors import UsageError
 from p2pfl.printable import printable
-from p2pfl.protocol.membership.admissions import merge_admissions, sign_admission
+from p2pfl.protocol.membership.admissions import SIBLING, find_machine_peers, merge_admissions, sign_admission
 from p2pfl.protocol.messages import AdmissionRecord
 from p2pfl.storage.files.home import create_and_lock_folder, network_folder
 from p2pfl.storage.files.json_file import JsonFile
@@ -16,11 +16,10 @@ from p2pfl.storage.keys.known_peers import known_peer_names
 from p2pfl.trust.identity import Identity
 from p2pfl.types import PeerId
 
-AdmissionMethod: TypeAlias = Literal[
-    "code", "machine"
-]  # "machine": the peer runs on the same machine as an admitted peer
+AdmissionMethod: TypeAlias = Literal["code", "machine", "sibling"]  # see `AdmissionRecord.way`
 
 _MAX_NAME_LENGTH = 64
+_LINK_LOCK = ".links.lock"  # keeps peers that start together from forming separate groups
 
 
 def record_admission(
@@ -46,18 +45,30 @@ def record_admission(
     Raises:
         UsageError: The network's folder is not writable.
     """
+    admission = _sign(network, newcomer, newcomer_name, inviter, inviter_name, way, at)
+    _merge_and_store(network, (admission,), prefer_new=True)
+    return admission
+
+
+def _sign(
+    network: str,
+    peer: PeerId,
+    name: str,
+    signer: Identity,
+    signer_name: str,
+    way: AdmissionMethod,
+    at: float | None = None,
+) -> AdmissionRecord:
     admission = AdmissionRecord(
-        peer=newcomer,
-        name=printable(newcomer_name)[:_MAX_NAME_LENGTH] or "a peer",
-        by=inviter.peer,
-        by_name=printable(inviter_name)[:_MAX_NAME_LENGTH] or "a peer",
-        by_key=inviter.public,
+        peer=peer,
+        name=printable(name)[:_MAX_NAME_LENGTH] or "a peer",
+        by=signer.peer,
+        by_name=printable(signer_name)[:_MAX_NAME_LENGTH] or "a peer",
+        by_key=signer.public,
         at=int(time.time() if at is None else at),
         way=way,
     )
-    admission = sign_admission(admission, network, inviter)
-    _merge_and_store(network, (admission,), prefer_new=True)
-    return admission
+    return sign_admission(admission, network, signer)
 
 
 def store_admissions(network: str, records: Iterable[AdmissionRecord]) -> None:
@@ -68,7 +79,7 @@ def store_admissions(network: str, records: Iterable[AdmissionRecord]) -> None:
 def load_admissions(network: str) -> tuple[AdmissionRecord, ...]:
     """Load the records of which peers were admitted to a network.
 
-    The records are only informational, so a missing or damaged file gives an empty result.
+    Other members resend the records, so a missing or damaged file gives an empty result.
     """
     try:
         return _admissions_file(network).read() or ()
@@ -76,40 +87,54 @@ def load_admissions(network: str) -> tuple[AdmissionRecord, ...]:
         return ()
 
 
-def vouch_for_local_peer(network: str, peer: PeerId, name: str) -> None:
-    """Record that a local peer runs on the same machine as an already admitted peer, which signs the record.
+def link_local_peers(network: str, identity: Identity, name: str) -> None:
+    """Record that a starting peer and all stored peers are on one machine, so that a ban can include all of them.
 
-    This shows other members where a second peer name comes from, for example when `p2pfl serve` runs alongside `p2pfl
-    start`.
+    Each peer that lacks a link is linked to the latest peer that has one, and both sign a record. If that peer has been
+    admitted, its record also shows other members where the second name comes from, such as `NAME-scientist`.
 
     Raises:
-        UsageError: The identities cannot be read, or the record cannot be stored.
+        UsageError: The identities cannot be read, or the records cannot be stored.
     """
-    admitted = {admission.peer for admission in load_admissions(network)}
-    others = {id: other for other, id in local_peer_ids(network).items() if id != peer}
-    voucher = next((id for id in others if id in admitted), None)
-    if peer not in admitted and voucher is not None:
-        voucher_name = others[voucher]
-        record_admission(
-            network,
-            peer,
-            name,
-            inviter=load_or_create_identity(network, voucher_name),
-            inviter_name=voucher_name,
-            way="machine",
-        )
+    names = {peer: stem for stem, peer in local_peer_ids(network).items()}
+    signers = set(names)  # a later process cannot sign for a peer whose identity is stored elsewhere
+    names[identity.peer] = name
+    if len(names) == 1:
+        return
+
+    def load_identity(peer: PeerId) -> Identity:
+        return identity if peer == identity.peer else load_or_create_identity(network, names[peer])
+
+    with create_and_lock_folder(network_folder(network), _LINK_LOCK):
+        stored = load_admissions(network)
+        admitted = set(group_by_admitted_peer(stored))
+        by_time = sorted(stored, key=lambda record: record.at)
+        linkable = [record.peer for record in by_time if record.peer in signers]
+        anchor = linkable[-1] if linkable else min(signers)
+        records = []
+        for peer in sorted(names.keys() - find_machine_peers(stored, anchor)):
+            way: AdmissionMethod = "machine" if anchor in admitted and peer not in admitted else "sibling"
+            records.append(_sign(network, anchor, names[anchor], load_identity(peer), names[peer], "sibling"))
+            records.append(_sign(network, peer, names[peer], load_identity(anchor), names[anchor], way))
+        known = {(record.peer, record.by) for record in stored}
+        if new := [record for record in records if (record.peer, record.by) not in known]:
+            _merge_and_store(network, new, prefer_new=True)
 
 
 def group_by_admitted_peer(admissions: Iterable[AdmissionRecord]) -> Mapping[PeerId, Sequence[AdmissionRecord]]:
-    """Group admission records by the ID of the admitted peer, with each group sorted from oldest to newest."""
+    """Group admission records by the ID of the admitted peer, with each group sorted from oldest to newest.
+
+    Sibling records are left out, because they admit nobody.
+    """
     groups: dict[PeerId, list[AdmissionRecord]] = {}
     for admission in sorted(admissions, key=lambda admission: admission.at):
-        groups.setdefault(admission.peer, []).append(admission)
+        if admission.way != SIBLING:
+            groups.setdefault(admission.peer, []).append(admission)
     return groups
 
 
 def admissions_to_json(admissions: Iterable[AdmissionRecord]) -> list[dict[str, object]]:
-    """Convert admission records to JSON-serializable dictionaries, omitting keys and signatures."""
+    """Convert admission records to JSON-serializable dictionaries, omitting keys, signatures and sibling records."""
     return [
         {
             "id": admission.peer,
@@ -120,6 +145,7 @@ def admissions_to_json(admissions: Iterable[AdmissionRecord]) -> list[dict[str, 
             "way": admission.way,
         }
         for admission in admissions
+        if admission.way != SIBLING
     ]
 
 
