@@ -22,7 +22,7 @@ def approve_request(
 ) -> TrainingRequest | StudyRequest:
     """Approve a request, or raise `UsageError` if this machine would refuse to run it. See `RequestQueue.approve`."""
     if study := find_study(id):
-        if reason := totals_refusal_reason(get_published_dataset(study.dataset).ledger_name):
+        if not study.closed and (reason := totals_refusal_reason(get_published_dataset(study.dataset).ledger_name)):
             raise UsageError(f"plan {study.id[:8]} can no longer run: {reason}")
         return approve_study(study, now, expires)
     queue = RequestQueue()

@@ -119,6 +119,32 @@ def test_owner_question_approval_and_denial_reach_scientist(browser: "Browser", 
         assert (reply.standing.state, reply.standing.why) == ("denied", reason)
 
 
+def test_withdrawing_closes_a_waiting_request_on_both_sides(browser: "Browser", live: Live) -> None:
+    from playwright.sync_api import expect
+
+    data = publish_scans(live.folder)
+    live.command("ann", "serve", "--name", "ann", "--network", live.network, "--interface", LOOPBACK)
+    live.wait_until("the owner's page", lambda: bool(list_open_pages()))
+    sue = GridNode("sue", key=live.key.token, identity=Identity(b"s" * 32), observer=True, interface=LOOPBACK)
+    with Network(sue) as network, open_tab(browser) as page:
+        assert network.do(lambda: sue.wait_until(lambda: bool(sue.peers), TIMEOUT_S))
+        queued = queue_request(sue.id, "scans", 0, data)
+        page.goto(list_open_pages()[0].address)
+        expect(page.get_by_role("region", name="Waiting for your decision")).to_contain_text("scans")
+        page.get_by_role("link", name="Your data", exact=True).click()
+        page.get_by_role("button", name="Withdraw").click()
+        page.get_by_role("button", name="Withdraw scans").click()
+        expect(page.get_by_text("scans is withdrawn.")).to_be_visible()
+        publish_scans(live.folder)
+
+        run = network.do(lambda: refresh_run(sue, make_run_record(queued, sue.peers[0].peer)))
+        assert (run.state, run.answers[0].standing.why) == ("failed", "the owner has removed the dataset")
+        page.get_by_role("link", name="Requests").click()
+        page.get_by_role("region", name="Closed").get_by_role("link").click()
+        expect(page.locator(".standing")).to_contain_text("you withdrew the dataset")
+        expect(page.get_by_role("button", name="Approve …")).to_have_count(0)
+
+
 def test_requests_tab_warns_when_no_owner_node_runs(browser: "Browser") -> None:
     from playwright.sync_api import expect
 

@@ -1,4 +1,4 @@
-"""Tests that a ban reaches the child processes of data owners, which have keys and connections of their own."""
+"""Tests that a ban or a withdrawal reaches the child processes of data owners, which have their own connections."""
 
 import asyncio
 from collections.abc import Iterator
@@ -12,6 +12,7 @@ import p2pfl
 from p2pfl.grid.client import Network
 from p2pfl.grid.messages.questions import TakePartInStudy
 from p2pfl.grid.node.node import GridNode
+from p2pfl.grid.training.run_records import find_run, refresh_run
 from tests.support.bans import store_ban
 from tests.support.live import LOOPBACK, TIMEOUT_S, Live, LiveProcess
 
@@ -87,6 +88,22 @@ def test_training_continues_without_a_banned_owner_and_ends_without_its_proposer
     grid.scientist.wait_until("ben averages only with ann", lambda: rounds_without_eve() > before + 10)
     grid.ban_at_ann("sofia")
     grid.wait_for("the proposer is banned", "ann", "ben")
+
+
+@pytest.mark.waits(20)
+def test_withdrawing_the_dataset_ends_an_owners_training_and_its_wait_for_others(grid: Grid) -> None:
+    options = {"data": "#patients", "rounds": 2500, "batch_size": 16, "ranges": {"age": (0, 100)}}
+    running, waiting = (grid.network.propose("logistic", name=name, **options) for name in ("running", "waiting"))
+    for name, run in (("ann", running), ("ben", running), ("eve", running), ("ann", waiting)):
+        assert grid.machines[name].command(name, "requests", "approve", run.id).wait_for_exit() == 0
+    grid.wait_for("test accuracy", "ann")
+    grid.wait_for(f"request {waiting.id[:8]}: training starts once", "ann")
+    assert grid.machines["ann"].command("ann", "dataset", "remove", "patients").wait_for_exit() == 0
+    for run in (running, waiting):
+        grid.wait_for(f"request {run.id[:8]} has ended", "ann")
+        record = grid.network.do(partial(refresh_run, grid.network.node, find_run(run.id)))
+        (status,) = (answer.standing for answer in record.answers if answer.name == "ann")
+        assert (status.state, status.why) == ("failed", "the owner has removed the dataset")
 
 
 @pytest.mark.waits(10)

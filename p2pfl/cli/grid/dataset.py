@@ -267,7 +267,7 @@ def show(name: Name, json: options.Json = False) -> None:
 
 @app.command(epilog="Examples:\n\np2pfl dataset remove patients")
 def remove(name: Name, json: options.Json = False) -> None:
-    """Stop publishing a dataset. Its files are not deleted."""
+    """Stop publishing a dataset, and close its open requests. Its files are not deleted."""
     from p2pfl.grid.catalog.published_datasets import get_published_dataset, withdraw_dataset
 
     source = get_published_dataset(name).source.data
@@ -276,8 +276,8 @@ def remove(name: Name, json: options.Json = False) -> None:
         printing.print_json({"name": name, "data": source})
     else:
         message = (
-            f"{name} is no longer published, and {source} was not modified. Other members keep the models and "
-            "statistics that they have already received."
+            f"{name} is no longer published, and any open requests for it are closed. {source} was not modified. "
+            "Other members keep the models and statistics that they have already received."
         )
         printing.print_line(printing.console(False), printable(message))
 

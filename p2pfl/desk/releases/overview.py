@@ -18,7 +18,7 @@ from p2pfl.errors import UsageError
 from p2pfl.grid.catalog.published_datasets import PublishedDataset, read_published_datasets
 from p2pfl.grid.policy.explanations import explain_epsilon
 from p2pfl.grid.policy.policy import DatasetPolicy, parse_policy
-from p2pfl.grid.policy.queue import RequestQueue, RequestState, TrainingRequest
+from p2pfl.grid.policy.queue import RequestQueue, RequestState, TrainingRequest, explain_closing
 from p2pfl.grid.policy.release_counts import count_releases
 from p2pfl.grid.training.training_records import read_training
 from p2pfl.printable import printable
@@ -149,6 +149,7 @@ def _explain_no_release(request: TrainingRequest, stage: RequestStage, names: Di
         "denied": f"{'you' if request.denied is not None else 'your policy'} denied the request{reason_suffix}",
         "revoked": "you revoked your approval before training started",
         "expired": "your approval expired before training started",
+        "closed": f"the request is closed, because {explain_closing(request.closed)}",
         "done": "the training run has ended",
     }
     return f"{names.peer(request.proposer)} requested training on {printable(request.dataset)}: {explanations[stage]}"

@@ -3,7 +3,7 @@
 from datetime import timedelta
 
 from p2pfl.desk.requests.summary import OwnerDecision, OwnerRecords, RequestSummary
-from p2pfl.grid.policy.queue import approval_expiry
+from p2pfl.grid.policy.queue import approval_expiry, explain_closing
 from p2pfl.grid.policy.study_queue import StudyRequest
 from p2pfl.limits import MIN_ROWS
 from p2pfl.printable import pluralize, printable
@@ -36,6 +36,7 @@ def summarize_study(request: StudyRequest, records: OwnerRecords) -> RequestSumm
         "approved": f"You approved the plan. {who} can run it until {request.expires or records.now:%Y-%m-%d}.",
         "denied": f"You denied the plan: {request.denied.rstrip('.')}.",
         "expired": "Your approval has expired.",
+        "closed": f"The plan is closed, because {explain_closing(request.closed)}.",
     }
     return RequestSummary(
         id=request.id,

@@ -19,7 +19,14 @@ from p2pfl.desk.shared.refusals import explain_denial_to_owner
 from p2pfl.desk.shared.release_summary import DisplayNames, summarize_releases
 from p2pfl.grid.catalog.published_datasets import PublishedDataset, read_published_datasets
 from p2pfl.grid.policy.budgets import BudgetUsage, compute_budget_usage, epsilon_spent, pending_requests
-from p2pfl.grid.policy.queue import MAX_QUESTIONS, OwnerQuestion, RequestQueue, TrainingRequest, approval_expiry
+from p2pfl.grid.policy.queue import (
+    MAX_QUESTIONS,
+    OwnerQuestion,
+    RequestQueue,
+    TrainingRequest,
+    approval_expiry,
+    explain_closing,
+)
 from p2pfl.grid.policy.release_counts import count_releases
 from p2pfl.grid.policy.review import will_lack_epsilon
 from p2pfl.grid.training.training_records import TrainingRecord, display_reason, read_training
@@ -27,7 +34,9 @@ from p2pfl.printable import format_names, pluralize, printable
 from p2pfl.storage.keys.known_peers import known_peer_names
 from p2pfl.types import PeerId
 
-RequestStage: TypeAlias = Literal["waiting", "approved", "running", "done", "failed", "denied", "revoked", "expired"]
+RequestStage: TypeAlias = Literal[
+    "waiting", "approved", "running", "done", "failed", "denied", "revoked", "expired", "closed"
+]
 OwnerDecision: TypeAlias = Literal["approve", "deny", "ask", "revoke"]
 LabeledText: TypeAlias = tuple[str, str]  # (title, text)
 
@@ -162,6 +171,8 @@ def _compute_stage(
     request: TrainingRequest, log: Sequence[ReleaseLogEntry], now: datetime, training: TrainingRecord | None
 ) -> RequestStage:
     state = request.state(now, count_releases(log, request.id))
+    if state == "closed" and training is not None and training.state == "done":
+        return "done"
     return training.state if training is not None and training.has_started and state in ("approved", "done") else state
 
 
@@ -207,6 +218,8 @@ def _describe_stage(request: TrainingRequest, stage: RequestStage, training: Tra
             )
         case "revoked":
             return "You revoked your approval. Nothing more is released for this request."
+        case "closed":
+            return f"The request is closed, because {explain_closing(request.closed)}."
         case "expired" if approval is not None:
             return f"Your approval was valid{_expiry_suffix(request)}. Nothing more is released for this request."
         case "expired" if request.over:

@@ -8,7 +8,7 @@ const OPEN_STAGES = ["waiting", "approved", "running"];
 const LISTS = [
   { name: "Waiting for your decision", stages: ["waiting"] },
   { name: "Approved", stages: ["approved", "running"] },
-  { name: "Closed", stages: ["done", "failed", "denied", "revoked", "expired"] },
+  { name: "Closed", stages: ["done", "failed", "denied", "revoked", "expired", "closed"] },
 ];
 
 /** Displays the tab. `state` comes from RequestsTab.state, and `desk` holds the states of all tabs. */

@@ -212,7 +212,14 @@ def dataset_cards(owner: PeerId, owner_name: str = "") -> tuple[DatasetCard, ...
 
 
 def withdraw_dataset(name: str) -> None:
-    """Stop publishing a dataset, without deleting the data. Raises `UsageError` if it is not published."""
+    """Stop publishing a dataset and close its requests, without deleting the data.
+
+    Raises:
+        UsageError: If the dataset is not published.
+    """
+    from p2pfl.grid.policy.queue import DATASET_REMOVED, RequestQueue
+    from p2pfl.grid.policy.study_queue import close_study, read_study_requests
+
     folder = get_published_dataset(name).folder
     with catalog_lock():
         trash = folder.with_name(f".{name}.gone")
@@ -220,6 +227,13 @@ def withdraw_dataset(name: str) -> None:
             shutil.rmtree(trash, ignore_errors=True)
             replace_path(folder, trash)  # atomic, so that no reader sees a partially deleted folder
             shutil.rmtree(trash)
+    queue = RequestQueue()
+    for request in queue.all():
+        if request.dataset == name:
+            queue.close(request.id, DATASET_REMOVED)
+    for study in read_study_requests():
+        if study.dataset == name:
+            close_study(study, DATASET_REMOVED)
 
 
 class CatalogWatcher:

@@ -197,6 +197,7 @@ _STATE_DESCRIPTIONS = {
     "denied": "denied",
     "revoked": "no longer approved, because the owner revoked the approval",
     "expired": "no longer approved, because the approval has expired",
+    "closed": "closed, because the dataset was withdrawn or the proposer is banned",
 }
 
 

@@ -27,9 +27,14 @@ from p2pfl.storage.files import atomic_files
 from p2pfl.storage.files.home import create_and_lock_folder, explain_write_errors, home
 from p2pfl.storage.files.json_file import JsonFile, read_json_files
 from p2pfl.storage.files.permissions import PRIVATE_FILE_MODE
+from p2pfl.storage.keys.network_keys import banned_peers
 from p2pfl.types import PeerId
 
-RequestState: TypeAlias = Literal["waiting", "approved", "denied", "revoked", "expired", "done"]
+RequestState: TypeAlias = Literal["waiting", "approved", "denied", "revoked", "expired", "closed", "done"]
+
+# The reasons why a request is closed. They are stored, and the proposer's machine compares against their exact text.
+DATASET_REMOVED = "the owner has removed the dataset"
+PROPOSER_BANNED = "the proposer is banned from the network"
 
 MAX_OPEN_REQUESTS = 200  # waiting or approved requests of all proposers, each with weights on disk
 MAX_OPEN_PER_PROPOSER = 20
@@ -104,6 +109,7 @@ class TrainingRequest(msgspec.Struct, frozen=True, kw_only=True):
         denied: The owner's reason for denying the request, or None if the owner has not denied it.
         inquiries: The owner's questions to the proposer, oldest first. Only the last one can be unanswered.
         over: Whether the run ended early, or ended before this owner made a decision.
+        closed: Why the request can never run or continue (`DATASET_REMOVED` or `PROPOSER_BANNED`), or "".
         trouble: The reason why this machine could not run the approved request, or "" if it can.
     """
 
@@ -125,6 +131,7 @@ class TrainingRequest(msgspec.Struct, frozen=True, kw_only=True):
     denied: str | None = None
     inquiries: tuple[OwnerQuestion, ...] = ()
     over: bool = False
+    closed: str = ""
     trouble: str = ""
 
     def state(self, now: datetime, released: ReleaseCounts = NO_RELEASES) -> RequestState:
@@ -137,15 +144,25 @@ class TrainingRequest(msgspec.Struct, frozen=True, kw_only=True):
         if self.denied is not None or self.decision.verdict == "denied":
             return "denied"
         if self.approval is None:
+            if self.closed:
+                return "closed"
             return "expired" if self.over or approval_expiry(self.policy, now) <= now else "waiting"
         if released.rounds >= self.asked.rounds or released.models >= self.approval.releases:
             return "done"
         if self.approval.revoked:
             return "revoked"
+        if self.closed:
+            return "closed"
         # A board without a battery boots with its clock in 1970. Until the clock is set, assume that the approval has
         # expired.
         clock_is_valid = now >= self.approval.given - _MAX_CLOCK_CORRECTION
         return "approved" if clock_is_valid and now < self.approval.expires else "expired"
+
+    def close(self, reason: str) -> "TrainingRequest":
+        """Return the request closed for a reason, or unchanged if it has already ended or was denied."""
+        if self.over or self.denied is not None or self.decision.verdict == "denied":
+            return self
+        return msgspec.structs.replace(self, over=True, closed=reason)
 
     @property
     def reason(self) -> str:
@@ -159,7 +176,10 @@ class TrainingRequest(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class RequestQueue:
-    """The on-disk store of the training requests that this machine has received."""
+    """The on-disk store of the training requests that this machine has received.
+
+    A banned member's requests are returned as closed, whichever process has stored the ban.
+    """
 
     def __init__(self, folder: Path | None = None) -> None:
         """Open the request store in `folder`, which defaults to `requests` in `P2PFL_HOME`."""
@@ -167,7 +187,7 @@ class RequestQueue:
 
     @property
     def change_token(self) -> int:
-        """A hash of the request files' metadata that changes whenever a request changes."""
+        """A hash of the request files' metadata and the bans, which changes whenever a request changes."""
         file_stats = []
         try:
             for path in self._folder.glob("*.json"):
@@ -175,7 +195,7 @@ class RequestQueue:
                 file_stats.append((path.name, stat.st_ino, stat.st_mtime_ns))
         except OSError:  # a file is being replaced
             return -1
-        return hash(tuple(sorted(file_stats)))
+        return hash((tuple(sorted(file_stats)), banned_peers()))
 
     def put(self, request: TrainingRequest, weights: bytes) -> TrainingRequest:
         """Store a new request with its initial weights, or return the stored request if it already exists.
@@ -216,10 +236,8 @@ class RequestQueue:
 
     def all(self) -> list[TrainingRequest]:
         """Return all stored requests, oldest first, raising `UsageError` if they cannot be read."""
-        return sorted(
-            read_json_files(self._folder.glob("*.json"), TrainingRequest),
-            key=lambda request: (request.received, request.id),
-        )
+        requests = _apply_bans(read_json_files(self._folder.glob("*.json"), TrainingRequest))
+        return sorted(requests, key=lambda request: (request.received, request.id))
 
     def get(self, id: str) -> TrainingRequest:
         """Return the request with the given ID or ID prefix, raising `UsageError` unless exactly one matches."""
@@ -230,7 +248,7 @@ class RequestQueue:
         request = self._file(id.lower() if len(paths) > 1 else paths[0].stem).read() if paths else None
         if request is None:
             raise UsageError(f"no request has an ID starting with {id!r}. To list the requests, run: p2pfl requests")
-        return request
+        return _apply_bans([request])[0]
 
     def weights_path(self, id: str) -> Path:
         """Return the path of a request's initial weights file, which is deleted when the request is denied."""
@@ -247,7 +265,7 @@ class RequestQueue:
                 the expiry of the policy.
 
         Raises:
-            UsageError: If the request was denied or has already run, or the policy has expired.
+            UsageError: If the request was denied, is closed or has already run, or the policy has expired.
         """
 
         def with_approval(old: TrainingRequest) -> TrainingRequest:
@@ -265,6 +283,8 @@ class RequestQueue:
                     f"request {old.id[:8]} has already run, and an approval covers only one run. Ask the proposer to "
                     "submit a new proposal."
                 )
+            if old.closed:
+                raise UsageError(f"request {old.id[:8]} is closed, because {explain_closing(old.closed)}")
             if old.over:
                 raise UsageError(
                     f"the run of request {old.id[:8]} has already ended. Ask the proposer to submit a new proposal."
@@ -348,6 +368,10 @@ class RequestQueue:
         """Mark a request's run as ended or unable to start, raising `UsageError` if the update fails."""
         return self._update(id, lambda old: msgspec.structs.replace(old, over=True))
 
+    def close(self, id: str, reason: str) -> TrainingRequest:
+        """Close a request for good, so that it can be neither approved nor continued. Raises `UsageError`."""
+        return self._update(id, lambda old: old.close(reason))
+
     def record_failure(self, id: str, trouble: str) -> None:
         """Record why this machine cannot run an approved request, or clear the reason by passing "".
 
@@ -381,6 +405,16 @@ class RequestQueue:
 
     def _file(self, id: str) -> JsonFile[TrainingRequest]:
         return JsonFile(self._folder / f"{id}.json", TrainingRequest)
+
+
+def _apply_bans(requests: list[TrainingRequest]) -> list[TrainingRequest]:
+    banned = banned_peers()
+    return [request.close(PROPOSER_BANNED) if request.proposer in banned else request for request in requests]
+
+
+def explain_closing(reason: str) -> str:
+    """Return the reason why a request is closed, worded for the owner."""
+    return "you withdrew the dataset" if reason == DATASET_REMOVED else "its sender is banned from the network"
 
 
 def validate_note(text: str, label: str) -> str:

@@ -18,16 +18,14 @@ from p2pfl.grid.child.rendezvous import Rendezvous
 from p2pfl.grid.messages.training import Ask, Clarify, Hand, ProposalStatus, Propose
 from p2pfl.grid.node.node import GridNode
 from p2pfl.grid.policy.ledger_recovery import recover_releases
-from p2pfl.grid.policy.queue import RequestQueue, TrainingRequest
+from p2pfl.grid.policy.queue import DATASET_REMOVED, PROPOSER_BANNED, RequestQueue, TrainingRequest
 from p2pfl.grid.policy.review import check_limits
 from p2pfl.grid.questions.owner import register_query_handlers
 from p2pfl.grid.training.status import build_proposal_status
 from p2pfl.grid.training.training_records import (
-    DATASET_REMOVED,
     ENDED_BEFORE_JOINING,
     FINISHED_ELSEWHERE,
     OWNERS_BANNED,
-    PROPOSER_BANNED,
     TrainingRecord,
     display_reason,
     read_training,
@@ -151,9 +149,9 @@ class _TrainingService:
             request = None
         if request is None or request.proposer != peer:  # other peers must not learn that the request exists
             raise Denied("unknown request", "this owner never received your proposal, or it was withdrawn")
+        if request.dataset not in read_published_datasets():  # deleted by hand, or withdrawn during the check
+            request = self._queue.close(id, DATASET_REMOVED)
         proposal_status = build_proposal_status(request, read_training(id), datetime.now(UTC))
-        if proposal_status.state in ("waiting", "approved") and request.dataset not in read_published_datasets():
-            return msgspec.structs.replace(proposal_status, state="failed", why=DATASET_REMOVED, question="")
         if id in self._failed and proposal_status.state in ("approved", "running"):
             return msgspec.structs.replace(proposal_status, state="failed", why=explain_reason(self._failed[id]))
         return proposal_status
@@ -167,6 +165,8 @@ class _TrainingService:
                 if await asyncio.to_thread(self._catalog_watcher.has_changed):
                     self._failed, last_stamp = {}, None
                 if stamp != last_stamp:
+                    for request in await asyncio.to_thread(self._closed_trainings):
+                        await self.abort(request.id, request.closed)
                     due = [
                         candidate
                         for candidate in await asyncio.to_thread(self._runnable_requests)
@@ -204,7 +204,7 @@ class _TrainingService:
             self._node.start_task(self.abort(id, FINISHED_ELSEWHERE))
 
     async def abort(self, id: str, reason: str) -> None:
-        """Abort a training run permanently, because no other owners are left to train with, or because of a ban."""
+        """Abort a training run permanently, because it has too few owners or its request is closed."""
         if (task := self._running.get(id)) is None:
             await self._record_abort(id, reason)
         elif id not in self._aborting:
@@ -242,6 +242,15 @@ class _TrainingService:
         )
         with_records = ((request, read_training(request.id)) for request in approved)
         return [request for request, training in with_records if training is None or training.state == "running"]
+
+    def _closed_trainings(self) -> list[TrainingRequest]:
+        """Return the closed requests whose training has begun and not ended."""
+        with_records = ((request, read_training(request.id)) for request in self._queue.all() if request.closed)
+        return [
+            request
+            for request, training in with_records
+            if (request.id in self._running if training is None else training.state == "running")
+        ]
 
     async def _train(self, request: TrainingRequest) -> None:
         node, id = self._node, request.id

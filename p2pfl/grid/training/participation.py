@@ -2,8 +2,9 @@
 
 from collections.abc import Collection
 
+from p2pfl.grid.policy.queue import DATASET_REMOVED
 from p2pfl.grid.training.run_records import TRAINED_STATES, OwnerReply, RunRecord
-from p2pfl.grid.training.training_records import DATASET_REMOVED, ENDED_BEFORE_DECISION
+from p2pfl.grid.training.training_records import ENDED_BEFORE_DECISION
 from p2pfl.types import PeerId
 
 _MAX_LAG_ROUNDS = 2  # maximum number of rounds that an owner may lag behind and still count as finished

@@ -47,6 +47,8 @@ def build_proposal_status(request: TrainingRequest, training: TrainingRecord | N
             model_epsilon=model_epsilon,
             lacks_epsilon=lacks_epsilon,
         )
+        if state == "closed":
+            return msgspec.structs.replace(status, why=request.closed)
         if state == "expired" and approval is None:
             why = ENDED_BEFORE_DECISION if request.over else "the owner's policy has expired"
             return msgspec.structs.replace(status, why=why)
@@ -60,10 +62,7 @@ def build_proposal_status(request: TrainingRequest, training: TrainingRecord | N
     model = trained_model_file(request.id) if training.state == "done" and request.policy.model != "owners" else None
     return ProposalStatus(
         state=training.state,
-        # Other reasons are not disclosed, because they may contain file paths or other owners' results.
-        why=training.why
-        if training.why in ("", FINISHED_ELSEWHERE, ENDED_BEFORE_JOINING, OWNERS_BANNED)
-        else "the reason is only shown to the owner, in the output of p2pfl serve",
+        why=_disclosed_reason(request, training),
         round=training.round,
         rounds=rounds,
         members=training.members,
@@ -76,6 +75,15 @@ def build_proposal_status(request: TrainingRequest, training: TrainingRecord | N
         model_epsilon=model_epsilon,
         lacks_epsilon=lacks_epsilon,
     )
+
+
+def _disclosed_reason(request: TrainingRequest, training: TrainingRecord) -> str:
+    """Return why a training has ended, unless the reason may contain file paths or other owners' results."""
+    if request.closed and training.state == "failed":
+        return request.closed
+    if training.why in ("", FINISHED_ELSEWHERE, ENDED_BEFORE_JOINING, OWNERS_BANNED):
+        return training.why
+    return "the reason is only shown to the owner, in the output of p2pfl serve"
 
 
 def _lacks_epsilon(request: TrainingRequest, training: TrainingRecord | None) -> bool:

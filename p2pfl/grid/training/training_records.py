@@ -28,8 +28,6 @@ State: TypeAlias = Literal["running", "done", "failed"]
 FINISHED_ELSEWHERE = "the other owners finished it while this one was away"
 ENDED_BEFORE_JOINING = "it was over before this owner could take part"
 ENDED_BEFORE_DECISION = "it was over before the owner decided"
-DATASET_REMOVED = "the owner has removed the dataset"
-PROPOSER_BANNED = "the proposer is banned from the network"
 OWNERS_BANNED = "too few of the owners are left, because the others are banned from the network"
 _DISPLAY_REASONS = {
     FINISHED_ELSEWHERE: "the other owners finished the run while this owner was offline",

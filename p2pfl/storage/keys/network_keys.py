@@ -26,6 +26,7 @@ from p2pfl.storage.files.json_file import JsonFile
 from p2pfl.storage.files.permissions import PRIVATE_FILE_MODE
 from p2pfl.storage.keys.identities import running_peers
 from p2pfl.trust.network_key import KEY_BYTES, MAX_RETIRED_TAGS, KeyRing, NetworkKey
+from p2pfl.types import PeerId
 
 
 class _StoredKeyRing(msgspec.Struct, frozen=True):
@@ -55,6 +56,11 @@ def default_network() -> str | None:
     """Return the name of the only network on this machine, or None if there is not exactly one network."""
     rings = networks()
     return rings[0].name if len(rings) == 1 else None
+
+
+def banned_peers() -> frozenset[PeerId]:
+    """Return the IDs that are banned from any network of this machine. Raises UsageError if a key file is damaged."""
+    return frozenset(peer for ring in networks() for peer in ring.banned)
 
 
 def other_networks_hint(network: str) -> str:
