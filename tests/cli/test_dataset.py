@@ -163,6 +163,26 @@ def test_dataset_is_updated_listed_and_removed(run: Run) -> None:
 
 
 @pytest.mark.slow
+def test_update_publishes_a_private_column_only_if_it_is_named(run: Run) -> None:
+    def write_table(header: str) -> None:
+        rows = (",".join([str(row)] * header.count(",") + [str(row % 2)]) for row in range(40))
+        Path("ward.csv").write_text("\n".join([header, *rows]), encoding="utf-8")
+
+    def update(*flags: str) -> list[str]:
+        status, out, err = run("update", "ward", *flags, "--json")
+        assert status == 0, err
+        return [column["name"] for column in json.loads(out)["schema"]["columns"]]
+
+    write_table("age,income,debt,days,ill")
+    assert run("add", "ward", "ward.csv", "--target", "ill", "--ignore", "income,debt")[0] == 0
+    assert update("--ignore", "days", "--rename", "age=years") == ["years"]
+    assert update("--rename", "age=alter") == ["alter"]
+    write_table("age,income,debt,days,viral_load,ill")
+    assert mentions(run("update", "ward")[2], "viral_load", "private")
+    assert update("--column", "debt=0:50") == ["alter", "debt"]
+
+
+@pytest.mark.slow
 def test_reading_flags_reach_suggested_command_and_update(run: Run) -> None:
     text = text_output(run, "columns", "patients.csv", "--rename", "city=town", "--recode", "ill:no=well")
     schema = json_output(run, *split_command(text.partition("p2pfl dataset ")[2]))["schema"]

@@ -3,14 +3,15 @@
 import time
 from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
-from functools import cached_property
+from functools import cached_property, partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Literal, cast
 
 import msgspec
 
-from p2pfl.budget.ledger import EPSILON, Ledger, Limit, set_limit
+from p2pfl.budget.ledger import Ledger, Limit, set_limit
 from p2pfl.budget.log import open_release_log
+from p2pfl.desk.publishing.editing import fits_form, list_changes, published_choices, with_settings_outside_form
 from p2pfl.desk.publishing.folders import browse
 from p2pfl.desk.publishing.owner_nodes import ConnectedMemberTracker, OwnerNodes, ServiceInstaller
 from p2pfl.desk.publishing.preview import preview_dataset, unique_dataset_name
@@ -24,6 +25,7 @@ from p2pfl.grid.catalog.published_datasets import (
     read_published_datasets,
     withdraw_dataset,
 )
+from p2pfl.grid.catalog.schemas import DATES
 from p2pfl.grid.policy.blockers import find_blockers, uses_privacy_budget
 from p2pfl.grid.policy.explanations import explain_epsilon, list_presets
 from p2pfl.grid.policy.policy import read_policy
@@ -92,7 +94,6 @@ class PublishTab:
               and "plain" is whether the console can show and edit all settings of the dataset.
             - "policies": The presets (see `explanations.PolicyPreset`), each with "budget": whether training under the
               preset spends a privacy budget.
-            - "budgets": {usual, choices}, the default epsilon and the selectable values with their explanations.
             - "missing": The strategies for empty cells, as [value, text] pairs.
             - "reach": The result of `OwnerNodes.state`.
         """
@@ -108,16 +109,11 @@ class PublishTab:
 
     @cached_property
     def _form_options(self) -> Mapping[str, Any]:
-        """The fixed options of the publishing form: policy presets, privacy budgets and strategies for empty cells."""
+        """The fixed options of the publishing form: policy presets and strategies for empty cells."""
         policies = [
             {**preset._asdict(), "budget": uses_privacy_budget(read_policy(preset.name))} for preset in list_presets()
         ]
-        budgets = [(epsilon, f"{_capitalize_first(explain_epsilon(epsilon))}.") for epsilon in _EPSILON_OPTIONS]
-        return {
-            "policies": policies,
-            "budgets": {"usual": EPSILON, "choices": budgets},
-            "missing": MISSING_VALUE_OPTIONS,
-        }
+        return {"policies": policies, "missing": MISSING_VALUE_OPTIONS}
 
     def close(self) -> None:
         """Stop the owner nodes that this tab started, and stop polling the network."""
@@ -135,8 +131,7 @@ class PublishTab:
             "samples": dataset.samples,
             "changed": has_changed,
             "trouble": printable(read_error),
-            "plain": dataset.policy_name in PRESETS
-            and not (dataset.mocked or dataset.source.part or (dataset.source.reading or {}).keys() - {"group"}),
+            "plain": dataset.policy_name in PRESETS and fits_form(dataset),
         }
 
     def _browse(self, payload: Mapping[str, Any]) -> Mapping[str, Any]:
@@ -144,7 +139,21 @@ class PublishTab:
         return browse(str(payload.get("path") or ""))
 
     def _preview_dataset(self, payload: Mapping[str, Any]) -> Mapping[str, Any]:
-        return preview_dataset(str(payload.get("data") or ""), read_published_datasets(), self._remote_datasets)
+        """Return `preview_dataset` for the payload's "data", with two more keys.
+
+        "budgets" is {current, choices}: the data's epsilon, and the selectable values with their explanations.
+        "published" is `published_choices` of the dataset that the payload "replaces", if it is read from this data.
+        """
+        data, datasets = str(payload.get("data") or ""), read_published_datasets()
+        previous = datasets.get(str(payload.get("replaces")))
+        published = published_choices(previous) if previous and previous.source.data == data else None
+        preview = preview_dataset(data, datasets, tuple if published else self._remote_datasets)
+        current = _current_limit(data).epsilon
+        choices = [
+            (epsilon, f"{_capitalize_first(explain_epsilon(epsilon))}.")
+            for epsilon in sorted({*_EPSILON_OPTIONS, current})
+        ]
+        return {**preview, "published": published, "budgets": {"current": current, "choices": choices}}
 
     def _connect(self) -> None:
         """Connect to the network, ignoring the error if no network is reachable."""
@@ -163,20 +172,26 @@ class PublishTab:
     def _preview_publication(self, payload: Mapping[str, Any]) -> Mapping[str, Any]:
         """Return the public description ("told") of a draft, and its policy warnings and reading notes ("advice").
 
-        The description omits the dataset's name and free text. If it would reveal the names of classes with few rows,
-        only those classes ("rare") and the list of all "classes" are returned.
+        The description omits the dataset's name and free text. "changes" is `list_changes` if the draft replaces a
+        dataset. If the draft would reveal the names of classes with few rows, only those classes ("rare") and the list
+        of all "classes" are returned.
         """
         from p2pfl.grid.catalog.schema_inference import RareClassesError
 
         draft = msgspec.convert(payload, PublicationDraft)
         notes: list[str] = []
         try:
-            dataset = _dry_run_publish(draft, notes.append)
+            dataset = draft.publish(notes.append, dry_run=True)
         except RareClassesError as error:
             return {"rare": error.rare, "classes": error.classes}
         lines = public_summary(dataset, draft.policy, with_free_text=False)
         advice = [*find_blockers(read_policy(draft.policy), dataset.samples), *map(printable, notes)]
-        return {"told": _printable_lines(lines), "advice": advice}
+        changes = []
+        if draft.replaces is not None:
+            previous = get_published_dataset(draft.replaces)
+            budgets = _current_limit(previous.ledger_name).epsilon, draft.budget or _current_limit(draft.data).epsilon
+            changes = list_changes(previous, dataset, draft.policy, budgets)
+        return {"told": _printable_lines(lines), "advice": advice, "changes": changes}
 
     def _publish(self, payload: Mapping[str, Any]) -> Mapping[str, Any]:
         """Publish a dataset, and start serving it if this machine belongs to exactly one network.
@@ -185,20 +200,14 @@ class PublishTab:
             The dataset's "name", "notes" about its privacy budget, and "trouble", the error if the node failed to
             start.
         """
-        from p2pfl.grid.catalog.dataset_publication import publish_dataset
-
         draft = msgspec.convert(payload, PublicationDraft)
         source = draft.source()
         if draft.budget is not None:  # set the budget before any request can arrive
-            limit = Ledger().limit(source.data) or Limit()
+            limit = _current_limit(source.data)
             if not 0 < draft.budget <= 100:
                 raise UsageError(f"the privacy budget must be greater than 0 and at most 100, but got {draft.budget:g}")
             set_limit(source.data, msgspec.structs.replace(limit, epsilon=draft.budget))
-        name = unique_dataset_name(draft.name)
-        if draft.replaces is not None:
-            _dry_run_publish(draft)  # validate the draft before withdrawing the old dataset
-            withdraw_dataset(draft.replaces)
-        dataset = publish_dataset(name, source, description=draft.about.strip(), policy=draft.policy)
+        dataset = draft.publish()
         error_message = ""
         try:
             self._nodes.start_if_single_network()
@@ -209,15 +218,16 @@ class PublishTab:
             ledger.shared_budget_note(dataset.ledger_name, released_datasets),
             ledger.separate_budget_hint(dataset.ledger_name, released_datasets),
         )
-        return {"name": name, "notes": [printable(note) for note in notes if note], "trouble": error_message}
+        return {"name": dataset.name, "notes": [printable(note) for note in notes if note], "trouble": error_message}
 
     def _update_dataset(self, payload: Mapping[str, Any]) -> Mapping[str, Any]:
-        """Reload a published dataset from its files, and optionally change its policy."""
+        """Reload a published dataset from its files, and optionally change its policy. Returns any "notes"."""
         from p2pfl.grid.catalog.dataset_publication import update_dataset
 
         arguments = msgspec.convert(payload, _DatasetPayload)
-        update_dataset(arguments.name, policy=arguments.policy)
-        return {}
+        notes: list[str] = []
+        update_dataset(arguments.name, policy=arguments.policy, on_note=notes.append)
+        return {"notes": [printable(note) for note in notes]}
 
     def _withdraw(self, payload: Mapping[str, Any]) -> Mapping[str, Any]:
         withdraw_dataset(get_published_dataset(msgspec.convert(payload, _DatasetPayload).name).name)
@@ -232,14 +242,8 @@ class PublishTab:
         return {}
 
 
-def _dry_run_publish(draft: "PublicationDraft", on_note: Callable[[str], None] | None = None) -> PublishedDataset:
-    """Return the dataset that a draft would publish without publishing it, or raise `UsageError` if invalid."""
-    from p2pfl.grid.catalog.dataset_publication import publish_dataset
-
-    name = unique_dataset_name(draft.name)
-    if name == draft.replaces:
-        name = unique_dataset_name(name, read_published_datasets())
-    return publish_dataset(name, draft.source(), policy=draft.policy, on_note=on_note, dry_run=True)
+def _current_limit(data: str) -> Limit:
+    return Ledger().limit(data) or Limit()
 
 
 def _capitalize_first(text: str) -> str:
@@ -282,6 +286,20 @@ class PublicationDraft(msgspec.Struct, frozen=True, kw_only=True):
     budget: float | None = None
     replaces: str | None = None
 
+    def publish(self, on_note: Callable[[str], None] | None = None, *, dry_run: bool = False) -> PublishedDataset:
+        """Publish the dataset, or only return it if `dry_run` is set. Raises `UsageError` if the draft is invalid."""
+        from p2pfl.grid.catalog.dataset_publication import publish_dataset, replace_dataset
+
+        name = self.name if self.name == self.replaces else unique_dataset_name(self.name)
+        source = self.source()
+        publish: Callable[..., PublishedDataset] = publish_dataset
+        if self.replaces is not None:
+            source = with_settings_outside_form(source, get_published_dataset(self.replaces).source)
+            publish = partial(replace_dataset, self.replaces)
+        return publish(
+            name, source, description=self.about.strip(), policy=self.policy, on_note=on_note, dry_run=dry_run
+        )
+
     def source(self) -> "DatasetSource":
         """Return the dataset's location and parsing options. Raises `UsageError` for invalid ranges or categories."""
         from p2pfl.grid.catalog.dataset_publication import make_dataset_source
@@ -292,7 +310,7 @@ class PublicationDraft(msgspec.Struct, frozen=True, kw_only=True):
                     f"column {name!r} has the invalid range {low:g} to {high:g}. Enter the lower number first."
                 )
         for name, values in self.values.items():
-            if len(set(values)) < 2 and name != self.target:
+            if len(set(values)) < 2 and name != self.target and values != DATES:
                 raise UsageError(
                     f"column {name!r} has only one value, so a model cannot learn from it. Add more values, or "
                     "exclude the column."

@@ -81,10 +81,11 @@ function DataSet({
     setPrompt("rules");
   };
   const clickHandler = (action, payload, text) => async () => {
-    if (await run(action, { name, ...payload })) {
+    const answer = await run(action, { name, ...payload });
+    if (answer) {
       previousPrompt.current = ""; // the status message takes the focus, whichever of the two effects runs last
       setPrompt("");
-      setNotice({ text });
+      setNotice({ ...answer, text });
     }
   };
   return html`
@@ -112,8 +113,8 @@ function DataSet({
       ${
         prompt === "withdraw" &&
         html`<p class="sure" role="alert" tabindex="-1">
-          Other members will no longer be able to find or request this dataset. They keep what they already received.
-          Your file is not changed.
+          Other members will no longer be able to find or request this dataset. Its open requests are closed, and
+          training on it stops. Members keep what they already received. Your file is not changed.
         </p>`
       }
       <${ErrorMessage} text=${error} />

@@ -8,27 +8,44 @@ const USABLE_KINDS = new Set(["number", "category", "yes-no"]);
 /**
  * Returns the initial column selection for a file that was just read.
  *
- * If another owner publishes a similar table, its selection is used so that one model fits both tables. Otherwise, the
- * suggested columns are selected.
+ * A published table starts with its published choices. If another owner publishes a similar table, its selection is
+ * used so that one model fits both tables. Otherwise, the suggested columns are selected.
  */
 export function defaultSelection(reading, missing) {
   if (reading.kind !== "table") return {};
-  const { alike } = reading;
+  const { alike, published } = reading;
+  const isUsed = ({ name, proposed }) => {
+    if (published) return Object.hasOwn(published.columns, name);
+    return alike ? alike.columns.includes(name) : proposed;
+  };
   const columns = Object.fromEntries(
     reading.columns.map((column) => {
-      const { name, low, high } = column;
-      const used = alike ? alike.columns.includes(name) : column.proposed;
+      const { name } = column;
+      const { low, high } = publishedColumn(reading, name) ?? column;
+      const used = isUsed(column);
       const values = joinValues(suggestedValues(reading, column));
       return [name, { used, low: String(low ?? ""), high: String(high ?? ""), values }];
     }),
   );
+  if (published) {
+    const target = Object.hasOwn(columns, published.target) ? published.target : "";
+    const strategy = published.missing === "refuse" ? missing : published.missing;
+    return { columns, target, amount: published.amount, missing: strategy };
+  }
   const target = alike?.target ?? reading.target;
   const amount = alike?.amount ?? isRegression(reading, target);
   return { columns, target, amount, missing: alike?.missing ?? missing };
 }
 
-/** Returns the suggested categories of a column. */
-const suggestedValues = ({ alike }, { name, values }) => alike?.values[name] ?? values;
+/** Returns the {low, high, values} with which a column is already published, or undefined. */
+const publishedColumn = ({ published }, name) =>
+  published && Object.hasOwn(published.columns, name) ? published.columns[name] : undefined;
+
+/** Returns the published or suggested categories of a column. */
+function suggestedValues(reading, { name, values }) {
+  if (name === reading.published?.target) return values;
+  return publishedColumn(reading, name)?.values ?? reading.alike?.values[name] ?? values;
+}
 const joinValues = (values) => values.join(values.some((value) => value.includes(",")) ? "; " : ", ");
 
 const isRegression = (reading, name) => reading.columns.find((column) => column.name === name)?.amount ?? false;
@@ -41,14 +58,17 @@ export function columnSettings(reading, { columns, target, amount, missing }) {
     const { name } = column;
     const { used, low, high, values: typed } = columns[name];
     const proposed = suggestedValues(reading, column); // these may contain the separator characters
+    const listed = typed === joinValues(proposed) ? proposed : parseValues(typed);
     if (!used && name !== target) ignore.push(name);
-    else if (typed.trim()) values[name] = typed === joinValues(proposed) ? proposed : parseValues(typed);
+    else if (typed.trim() && name !== target) values[name] = listed;
     else if (low !== "" && high !== "") ranges[name] = [parseNumber(low), parseNumber(high)];
   }
   const { kind, empty } = reading.columns.find(({ name }) => name === target);
   const hasEmptyCells = reading.columns.some((column) => column.empty > 0 && columns[column.name].used);
-  const task = kind === "number" ? (amount ? "regression" : "classification") : null;
-  const strategy = empty ? "drop" : hasEmptyCells || reading.alike ? missing : "refuse";
+  const hasTask = kind === "number" || target === reading.published?.target;
+  const task = hasTask ? (amount ? "regression" : "classification") : null;
+  const hasStrategy = reading.alike || (reading.published && reading.published.missing !== "refuse");
+  const strategy = empty ? "drop" : hasEmptyCells || hasStrategy ? missing : "refuse";
   return { target, task, ranges, values, ignore, missing: strategy };
 }
 
@@ -70,7 +90,8 @@ export function selectionError(reading, { columns, target }) {
   if (!used.length) return "Choose at least one input column.";
   for (const { name, kind } of reading.columns.filter(({ name }) => name === target || columns[name].used)) {
     const { low, high, values } = columns[name];
-    if (kind === "category" && name !== target && parseValues(values).length < 2) {
+    const staysWithoutValues = !values.trim() && publishedColumn(reading, name)?.values.length === 0;
+    if (kind === "category" && name !== target && parseValues(values).length < 2 && !staysWithoutValues) {
       return `Enter at least two values for ${name}.`;
     }
     if ((low === "") !== (high === "")) return `Enter both bounds of the range of ${name}, or neither.`;
@@ -100,8 +121,12 @@ export function Columns({ reading, choice, choose, missing }) {
   const empty = reading.columns.filter(
     ({ name, empty }) => empty > 0 && (name === choice.target || choice.columns[name].used),
   );
-  const suggested = others.filter((column) => column.proposed);
-  const excluded = others.filter((column) => !column.proposed);
+  const isListed = ({ name, proposed }) => proposed || publishedColumn(reading, name);
+  const suggested = others.filter(isListed);
+  const excluded = others.filter((column) => !isListed(column));
+  const columnItem = (column) =>
+    html`<${Column} key=${column.name} column=${column} ...${choice.columns[column.name]} set=${set}
+      published=${publishedColumn(reading, column.name)} />`;
   return html`
     <${TablePreview} ...${reading} />
     <${DuplicateWarning} already=${reading.already} />
@@ -121,7 +146,7 @@ export function Columns({ reading, choice, choose, missing }) {
             choose({ target: value, amount: isRegression(reading, value), classes: [] })}
         >
           ${reading.columns
-            .filter(({ kind }) => USABLE_KINDS.has(kind))
+            .filter(({ name, kind }) => USABLE_KINDS.has(kind) || name === choice.target)
             .map(({ name }) => html`<option value=${name}>${name}</option>`)}
         </select>
         <span class="help">For example, whether a patient is ill. Statistics queries can use any selected column.</span>
@@ -146,12 +171,7 @@ export function Columns({ reading, choice, choose, missing }) {
         Other members see the names, ranges and values shown here, but no rows. Enter only information that is already
         public.
       </p>
-      <ul>
-        ${suggested.map(
-          (column) =>
-            html`<${Column} key=${column.name} column=${column} ...${choice.columns[column.name]} set=${set} />`,
-        )}
-      </ul>
+      <ul>${suggested.map(columnItem)}</ul>
     </fieldset>
     ${
       excluded.length > 0 &&
@@ -160,12 +180,7 @@ export function Columns({ reading, choice, choose, missing }) {
         <p class="soft">
           Other members do not even see the names of these columns. p2pfl excludes columns that can identify a person.
         </p>
-        <ul>
-          ${excluded.map(
-            (column) =>
-              html`<${Column} key=${column.name} column=${column} ...${choice.columns[column.name]} set=${set} />`,
-          )}
-        </ul>
+        <ul>${excluded.map(columnItem)}</ul>
       </fieldset>`
     }
     ${
@@ -202,9 +217,10 @@ export function RadioOption({ name, now, value, choose, children }) {
   `;
 }
 
-function Column({ column, used, low, high, values, set }) {
+function Column({ column, used, low, high, values, set, published }) {
   const { name, kind, why } = column;
-  const isUsable = USABLE_KINDS.has(kind);
+  const isUsable = USABLE_KINDS.has(kind) || Boolean(published);
+  const hasValues = column.values?.length > 0 || published?.values.length > 0;
   return html`
     <li>
       <label class="choice">
@@ -216,10 +232,11 @@ function Column({ column, used, low, high, values, set }) {
         />
         <span><bdi>${name}</bdi> <span class="soft">${why}</span></span>
       </label>
-      ${used && kind === "number" && html`<${Range} column=${column} low=${low} high=${high} set=${set} />`}
+      ${used && kind === "number" && !hasValues &&
+      html`<${Range} column=${column} low=${low} high=${high} set=${set} />`}
       ${
         used &&
-        column.values?.length > 0 &&
+        hasValues &&
         html`<label class="values">
           Others see these values
           <input

@@ -3,13 +3,13 @@
 import { html } from "../lib/preact.js";
 import { RadioOption } from "./publish_columns.js";
 
-/** Displays the policy step. `policies` and `budgets` come from the tab's state, and `set` updates the `draft`. */
-export function Policies({ policies, budgets, draft, set }) {
+/** Displays the policy step. `policies` comes from the tab's state, and `set` updates the `draft`. */
+export function Policies({ policies, draft, set }) {
   const chosen = policies.find(({ name }) => name === draft.policy);
   return html`
     <${PolicyCards} policies=${policies} now=${draft.policy} choose=${(policy) => set({ policy })} />
     ${chosen?.budget &&
-    html`<${Budget} budgets=${budgets} now=${draft.budget} choose=${(budget) => set({ budget })} />`}
+    html`<${Budget} budgets=${draft.reading.budgets} now=${draft.budget} choose=${(budget) => set({ budget })} />`}
   `;
 }
 
@@ -38,10 +38,10 @@ export function PolicyCards({ policies, now, choose, name = "policy" }) {
   `;
 }
 
-/** Displays a slider for the privacy budget. `now` is the selected epsilon, or null for the default. */
-function Budget({ budgets: { usual, choices }, now, choose }) {
-  const index = choices.findIndex(([epsilon]) => epsilon === (now ?? usual));
-  const [epsilon, meaning] = choices[Math.max(0, index)];
+/** Displays a slider for the privacy budget. `now` is the selected epsilon, or null to keep the current one. */
+function Budget({ budgets: { current, choices }, now, choose }) {
+  const index = choices.findIndex(([epsilon]) => epsilon === (now ?? current));
+  const [epsilon, meaning] = choices[index];
   return html`
     <details class="fields">
       <summary>Limit how much all training runs combined may reveal</summary>

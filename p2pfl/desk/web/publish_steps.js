@@ -33,14 +33,15 @@ export function PublishWizard({ state, act, end }) {
     end(answer);
   };
   const read = async (data) => {
-    const reading = await run("read", { data });
+    const reading = await run("read", { data, replaces: draft.former?.name });
     if (!reading) return;
     const recommended = (state.policies.find((policy) => policy.recommended) ?? state.policies[0]).name;
     const choice = defaultSelection(reading, state.missing[0][0]);
-    const { name, about } = draft.former ?? { name: reading.name, about: "" };
-    const policy = draft.former?.policy ?? recommended;
+    const former = draft.former && { ...draft.former, ...reading.published }; // the list may be a second old
+    const { name, about, policy } = former ?? { name: reading.name, about: "", policy: recommended };
     reading.already = reading.already.filter((other) => other !== draft.former?.name);
-    set({ step: 1, reading, name, about, policy, budget: null, classes: [], rare: null, ...choice });
+    const classes = reading.published?.classes ?? [];
+    set({ step: 1, former, reading, name, about, policy, budget: null, classes, rare: null, ...choice });
   };
   useEffect(() => {
     if (draft.former && !draft.reading) read(draft.former.data);
@@ -74,7 +75,7 @@ export function PublishWizard({ state, act, end }) {
       html`<${Columns} reading=${draft.reading} choice=${draft} choose=${set} missing=${state.missing} />`
     }
     ${draft.step === 2 &&
-    html`<${Policies} policies=${state.policies} budgets=${state.budgets} draft=${draft} set=${set} />`}
+    html`<${Policies} policies=${state.policies} draft=${draft} set=${set} />`}
     ${draft.step === 2 && draft.rare &&
     html`<${RareClassesPrompt} ...${draft.rare} disclose=${(classes) => preview({ classes })} />`}
     ${draft.step === 3 && html`<${Review} draft=${draft} set=${set} />`}
@@ -133,8 +134,41 @@ function RareClassesPrompt({ rare, classes, disclose }) {
   `;
 }
 
+/** Displays how the draft differs from the published dataset that it replaces. */
+function Changes({ former, name, about, reading, seen }) {
+  const edited = [
+    ["name", former.name, name],
+    ["description", former.about, about.trim()],
+  ];
+  const changes = [...edited.filter(([, before, after]) => before !== after), ...seen.changes];
+  const describe = (title, text) => text || (title.startsWith(" ") ? "private" : "none");
+  const row = ([title, before, after]) => html`
+    <tr>
+      <th scope="row"><bdi>${title.trim()}</bdi></th>
+      <td><bdi>${describe(title, before)}</bdi></td>
+      <td><bdi>${describe(title, after)}</bdi></td>
+    </tr>
+  `;
+  return html`
+    <h4 id="changes">What changes</h4>
+    ${
+      changes.length
+        ? html`<table class="changes" aria-labelledby="changes">
+            <thead>
+              <tr><th scope="col">Setting</th><th scope="col">Before</th><th scope="col">After</th></tr>
+            </thead>
+            <tbody>${changes.map(row)}</tbody>
+          </table>`
+        : html`<p>Nothing changes.</p>`
+    }
+    ${(name !== former.name || reading.data !== former.data) &&
+    html`<p class="advice">This withdraws <bdi>${former.name}</bdi>, and closes its open requests.</p>`}
+  `;
+}
+
 /** Displays everything that other members will see, with editable fields for the name and the description. */
-function Review({ draft: { name, about, seen }, set }) {
+function Review({ draft, set }) {
+  const { name, about, seen, former } = draft;
   return html`
     <div class="fields">
       <label>
@@ -154,6 +188,7 @@ function Review({ draft: { name, about, seen }, set }) {
         <span class="help">An optional one-sentence description for other members.</span>
       </label>
     </div>
+    ${former && html`<${Changes} ...${draft} />`}
     <h4>Other members will also see the following, and nothing else</h4>
     <${DatasetDescription} lines=${seen.told} />
     ${seen.advice.map((line) => html`<p class="advice">${line}</p>`)}

@@ -2,6 +2,7 @@
 
 import re
 from collections.abc import Callable, Iterable, Mapping
+from functools import partial
 from pathlib import Path
 from typing import Unpack
 
@@ -27,11 +28,12 @@ from p2pfl.grid.catalog.published_datasets import (
     catalog_lock,
     get_published_dataset,
     read_published_datasets,
+    withdraw_dataset,
 )
 from p2pfl.grid.catalog.published_models import check_catalog_size, read_published_models
 from p2pfl.grid.catalog.schema_inference import infer_schema, infer_schema_without_target
 from p2pfl.grid.catalog.source import DatasetSource
-from p2pfl.grid.catalog.source_options import with_options
+from p2pfl.grid.catalog.source_options import keep_columns_private, with_options
 from p2pfl.grid.catalog.table_rows import with_row_version
 from p2pfl.grid.policy.policy import DatasetPolicy, parse_policy, policy_text
 from p2pfl.printable import pluralize
@@ -96,11 +98,7 @@ def publish_dataset(
     Raises:
         UsageError: If the name is already in use or an argument is invalid.
     """
-    if name in read_published_datasets():
-        raise UsageError(
-            f"a dataset named {name!r} is already published. Change it with '{command_line('dataset update', name)}', "
-            "or choose another name."
-        )
+    _check_name_is_free(name)
     return _validate_and_save(name, source, normalize_tags(tags, name), description, policy, mock, on_note, dry_run)
 
 
@@ -119,6 +117,8 @@ def update_dataset(
 ) -> PublishedDataset:
     """Reload a published dataset and update its description with the arguments that are not None.
 
+    A column that is not published yet stays private, unless the arguments declare it or make it the target.
+
     Args:
         options: The reading options to replace, see `load_data`.
 
@@ -126,15 +126,53 @@ def update_dataset(
         UsageError: If the data or an argument is invalid. The published dataset is then unchanged.
     """
     previous = get_published_dataset(name)
+    source = with_options(previous.source, options, columns or {}, classes, image_shape)
+    if previous.schema.columns:
+        chosen = [*(columns or {}), *filter(None, [options.get("target")])]
+        source = keep_columns_private(source, previous, chosen, on_note)
     return _validate_and_save(
         name,
-        with_options(previous.source, options, columns or {}, classes, image_shape),
+        source,
         previous.tags if tags is None else normalize_tags(tags, name),
         previous.description if description is None else description,
         policy,
         mock,
         on_note,
     )
+
+
+def replace_dataset(
+    old_name: str,
+    name: str,
+    source: DatasetSource,
+    *,
+    description: str,
+    policy: str,
+    on_note: Callable[[str], None] | None = None,
+    dry_run: bool = False,
+) -> PublishedDataset:
+    """Publish a dataset in place of another one, with the same tags. The arguments are those of `publish_dataset`.
+
+    The old dataset is only withdrawn, which closes its requests, if the name or the file changes.
+    """
+    previous = get_published_dataset(old_name)
+    has_default_tags = previous.tags == normalize_tags(None, old_name)
+    tags = normalize_tags(None, name) if has_default_tags else previous.tags
+    if name != old_name:
+        _check_name_is_free(name)
+    save = partial(_validate_and_save, name, source, tags, description, policy, "auto", on_note)
+    if not dry_run and (name, source.data) != (old_name, previous.source.data):
+        save(dry_run=True)  # an invalid replacement leaves the old dataset published
+        withdraw_dataset(old_name)
+    return save(dry_run=dry_run)
+
+
+def _check_name_is_free(name: str) -> None:
+    if name in read_published_datasets():
+        raise UsageError(
+            f"a dataset named {name!r} is already published. Change it with '{command_line('dataset update', name)}', "
+            "or choose another name."
+        )
 
 
 def _validate_and_save(

@@ -4,6 +4,7 @@ from collections.abc import Iterable
 from functools import cache
 
 from p2pfl.grid.catalog.published_datasets import PublishedDataset
+from p2pfl.grid.catalog.schemas import ColumnSchema
 from p2pfl.grid.policy.explanations import find_preset
 
 
@@ -23,9 +24,10 @@ def public_summary(
     if with_free_text:
         rows += [("tags", format_tags(dataset.tags)), ("about", dataset.description)]
     rows.append(("data", str(schema)))
-    rows += [(f"  {column.name}", str(column)) for column in schema.columns]
+    rows += [(f"  {column.name}", _describe_column(column)) for column in schema.columns]
     if schema.target:
-        rows.append((f"  {schema.target}", "the target to predict"))
+        bounds = ", from {:.12g} to {:.12g}".format(*schema.target_range) if schema.target_range else ""
+        rows.append((f"  {schema.target}", f"the target to predict{bounds}"))
     rows += [
         ("classes", ", ".join(schema.labels)),
         (
@@ -38,6 +40,11 @@ def public_summary(
         ("policy", _describe_policy(policy or dataset.policy_name)),
     ]
     return [(title, text) for title, text in rows if text]
+
+
+def _describe_column(column: ColumnSchema) -> str:
+    """Describe a column with all of its categories, because each of them is public."""
+    return f"one of {', '.join(column.values)}" if column.values else str(column)
 
 
 def format_tags(tags: Iterable[str]) -> str:

@@ -1,6 +1,7 @@
 """Applies an owner's flags and preparation file to the record of a dataset."""
 
-from collections.abc import Mapping
+from collections.abc import Callable, Iterable, Mapping
+from pathlib import Path
 from typing import Any
 
 import msgspec
@@ -10,7 +11,10 @@ from p2pfl.data.images.loading import declared_shape, has_shape
 from p2pfl.data.tables.declarations.column import ColumnDeclaration
 from p2pfl.data.tables.declarations.declared_preprocessing import declared_classes, resolve_preparation
 from p2pfl.data.tables.declarations.schema_file import column_options, decode_table_schema
+from p2pfl.data.tables.interpreting.reading import read_with_schema
+from p2pfl.grid.catalog.published_datasets import PublishedDataset
 from p2pfl.grid.catalog.source import DatasetSource
+from p2pfl.printable import format_names
 from p2pfl.recipe.read_options import READ_SETTINGS, ReadOptions, read_options
 from p2pfl.specs import split_names
 from p2pfl.specs.matching import find_name
@@ -46,6 +50,37 @@ def with_options(
         classes=source.classes if classes is None else classes,
         declared_shape=image_shape or source.declared_shape,
     )
+
+
+def keep_columns_private(
+    source: DatasetSource, previous: PublishedDataset, chosen: Iterable[str], on_note: Callable[[str], None] | None
+) -> DatasetSource:
+    """Return the updated record of a table such that it publishes only the earlier columns and the `chosen` ones."""
+    chosen = list(chosen)
+    ignore: list[str] = []
+    for entry in source.ignore:
+        names = split_names(entry)
+        if any(find_name(name, chosen) for name in (entry, *names)):
+            ignore += [name for name in names if not find_name(name, chosen) and not find_name(entry, chosen)]
+        else:
+            ignore.append(entry)
+    source = replace(source, ignore=tuple(ignore))
+    allowed = [*chosen, *source.ranges, *source.values, previous.schema.target]
+    allowed += [column.name for column in previous.schema.columns]
+    renames = [option for option in column_options(previous.source.options) if option.flag == "--rename"]
+    allowed += [option.column for option in renames if find_name(option.changes["name"], allowed)]
+    table = read_with_schema(Path(source.data), source.options, legacy=source.reading is None)
+    unpublished = [
+        column.file_name
+        for column in table.schema.columns
+        if column.role == "input" and not (find_name(column.name, allowed) or find_name(column.file_name, allowed))
+    ]
+    if unpublished and on_note is not None:
+        on_note(
+            f"{format_names(unpublished, conjunction='and')} stayed private. To publish a further column, declare its "
+            "range or values."
+        )
+    return replace(source, ignore=(*source.ignore, *unpublished))
 
 
 def _with_declarations(
