@@ -42,6 +42,10 @@ def digest(tmp_path):
     return compute_digest
 
 
+def test_digest_is_the_same_in_every_python_version(digest):
+    assert digest() == "887f69260ed98ede475c212ccf93dc94"
+
+
 @pytest.mark.slow
 def test_digest_ignores_comments_formatting_and_unused_code(digest):
     original = digest()
@@ -130,7 +134,7 @@ def test_package_functions_have_no_digest_because_versions_differ():
 
 
 def test_too_deeply_nested_source_has_no_digest(digest):
-    assert digest(f"def mine():\n    return {'+'.join(['1'] * 900)}\n") == ""
+    assert digest(f"def mine():\n    return {'+'.join(['1'] * 1500)}\n") == ""
 
 
 @pytest.mark.slow

@@ -8,7 +8,7 @@ import ast
 import hashlib
 import inspect
 import linecache
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -16,6 +16,8 @@ from p2pfl.specs import plugins
 
 _ALL_NAMES = "*"  # matches every name in a module
 MAX_STATEMENTS = 5000  # maximum number of user statements to hash
+_SPELLING_FIELDS = ("ctx", "kind", "type_comment")  # the keys of stored sweeps include all other fields
+_UNSHARED_FIELDS = (*_SPELLING_FIELDS, "is_lazy")  # every import has the last one in Python 3.15, but not in 3.14
 _FUNCTION_NODES = (ast.FunctionDef, ast.AsyncFunctionDef, ast.Lambda)
 _SCOPE_NODES = (*_FUNCTION_NODES, ast.ClassDef, ast.ListComp, ast.SetComp, ast.DictComp, ast.GeneratorExp)
 _NAMED_NODES = (ast.FunctionDef, ast.AsyncFunctionDef, ast.ClassDef, ast.ExceptHandler)
@@ -50,7 +52,7 @@ def hash_function_source(function: Callable[..., Any]) -> str:
     if not file or not name.isidentifier() or plugins.is_library_file(file):
         return ""
     try:
-        statements = [canonical_form(statement) for _, statement in dependency_statements(file, name)]
+        statements = [canonical_form(each, _UNSHARED_FIELDS) for _, each in dependency_statements(file, name)]
     except RecursionError:  # for example, a sum with hundreds of terms
         return ""
     return hashlib.blake2b("\n".join(sorted(statements)).encode(), digest_size=16).hexdigest() if statements else ""
@@ -206,15 +208,18 @@ def _search_folders(file: Path, level: int) -> list[Path]:
     return [*dict.fromkeys((file.parent, top))]
 
 
-def canonical_form(node: object) -> str:
-    """Serialize an AST node to a canonical string that is the same in every Python version."""
+def canonical_form(node: object, ignored_fields: Collection[str] = _SPELLING_FIELDS) -> str:
+    """Serialize an AST node to a string that omits docstrings, empty fields and `ignored_fields`."""
     if isinstance(node, list | tuple):
-        return "".join(canonical_form(child) for child in node if not _is_bare_constant(child))
+        return "".join(canonical_form(child, ignored_fields) for child in node if not _is_bare_constant(child))
     if not isinstance(node, ast.AST):
         return f"{node!a};"  # the characters that `repr` escapes vary between versions
-    fields = [(name, value) for name, value in ast.iter_fields(node) if name not in ("ctx", "kind", "type_comment")]
-    parts = "".join(f"{name}={canonical_form(value)}" for name, value in fields if value is not None and value != [])
-    return f"{type(node).__name__}({parts})"
+    fields = [(name, value) for name, value in ast.iter_fields(node) if name not in ignored_fields]
+    parts = []
+    for name, value in fields:
+        if value is not None and value != []:
+            parts.append(f"{name}={canonical_form(value, ignored_fields)}")
+    return f"{type(node).__name__}({''.join(parts)})"
 
 
 def _is_bare_constant(node: object) -> bool:
