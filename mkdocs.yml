@@ -198,7 +198,6 @@ nav:
           - reference/exit_statuses.md
           - reference/home_folder.md
           - reference/shared_machines.md
-          - reference/compatibility.md
   - Glossary: glossary.md
   - Benchmarks: benchmarks.md
   - For implementers:
@@ -211,7 +210,6 @@ nav:
           - implementers/protocol.md
           - implementers/large_networks.md
           - implementers/keys.md
-          - implementers/releases.md
       - Training:
           - implementers/data_heuristics.md
           - implementers/local_training.md

@@ -26,13 +26,13 @@ import importlib
 import random
 from typing import TYPE_CHECKING
 
-from p2pfl.old_names import install_import_hook, lazy_getattr
+from p2pfl.lazy_exports import lazy_getattr
 
 if TYPE_CHECKING:
     from p2pfl.analysis.curve_table import load_curves
     from p2pfl.analysis.diagnosis import Diagnosis, diagnose
     from p2pfl.analysis.loading.run import Run, load_run
-    from p2pfl.averaging.algorithms.algorithm import Algorithm, Local, LocalResult, Steering, StepCorrection
+    from p2pfl.averaging.algorithms.algorithm import Algorithm, LocalResult, StepCorrection
     from p2pfl.averaging.compression.compressor import Compressor
     from p2pfl.averaging.robust.rule import Rule
     from p2pfl.budget.ledger import Ledger
@@ -79,7 +79,6 @@ _HOMES = {
     "StudyResult": "p2pfl.fits.study.result",
     "Learner": "p2pfl.learning.learner",
     "Ledger": "p2pfl.budget.ledger",
-    "Local": "p2pfl.averaging.algorithms.algorithm",
     "LocalNetwork": "p2pfl.live.local",
     "LocalResult": "p2pfl.averaging.algorithms.algorithm",
     "LoopPeer": "p2pfl.loop.peer",
@@ -92,7 +91,6 @@ _HOMES = {
     "Schedule": "p2pfl.graphs.schedule",
     "SimulatedRun": "p2pfl.simulation.results.simulated_run",
     "Statistics": "p2pfl.fits.queries.secure_statistics",
-    "Steering": "p2pfl.averaging.algorithms.algorithm",
     "StepCorrection": "p2pfl.averaging.algorithms.algorithm",
     "Topology": "p2pfl.graphs.topology",
     "TorchLearner": "p2pfl.learning.training.torch_learner",
@@ -135,7 +133,6 @@ __all__ = [
     "FitResult",
     "Learner",
     "Ledger",
-    "Local",
     "LocalNetwork",
     "LocalResult",
     "LoopPeer",
@@ -149,7 +146,6 @@ __all__ = [
     "Schedule",
     "SimulatedRun",
     "Statistics",
-    "Steering",
     "StepCorrection",
     "StudyResult",
     "Topology",
@@ -184,7 +180,6 @@ importlib.import_module("rich.style")
 random.setstate(_random_state)
 del importlib, random, _random_state
 
-install_import_hook()
 __getattr__ = lazy_getattr(__name__, _HOMES | {name: f"{__name__}.{name}" for name in _MODULES + _CALLBACK_MODULES})
 
 

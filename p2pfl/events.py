@@ -25,7 +25,6 @@ CHECKPOINTS_RESUMED = "checkpoints again"
 LOCAL_MODEL_DIVERGED = "own model exploded"
 INCOMPATIBLE = "incompatible"  # waiting peers cannot train together
 GPU_UNUSABLE = "gpu unusable"  # the peer trains on the CPU instead
-EARLIER_RELEASE = "earlier release"  # a member's release miscalculates the recipe
 FELL_SHORT = "fell short"  # a member has taken part much less than planned
 CHECK_DATA = "check data"  # a note about the data, or a suspicious difference from that of other peers
 
@@ -340,7 +339,6 @@ class Warned(_Event, frozen=True):
             "checkpoint lost" (a checkpoint could not be written), "checkpoints again" (checkpointing has recovered),
             "own model exploded" (the local model has diverged), "incompatible" (waiting peers cannot train together),
             "gpu unusable" (the GPU cannot run, so the peer trains on the CPU),
-            "earlier release" (a member's release miscalculates the recipe),
             "fell short" (a member has taken part much less than planned) or
             "check data" (a note about the data, or a suspicious difference between peers). Empty for other warnings.
         member: The name of the member whose data is "incompatible". Empty for other warnings.

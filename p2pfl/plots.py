@@ -1,21 +1,19 @@
 """Exports the plotting functions: training curves, report figures and their common style."""
 
-from p2pfl.analysis.plots.curves import against, consensus, one_run, plot_curves, plot_peer_accuracy
+from p2pfl.analysis.plots.curves import consensus, plot_curves, plot_peer_accuracy
 from p2pfl.analysis.plots.labels import legend_below
 from p2pfl.analysis.plots.style import (
     COLORS,
     COLUMN,
     PAGE,
-    drawn,
     figure,
     line_styles,
-    looks,
     panels,
     save,
     width,
     with_style,
 )
-from p2pfl.analysis.report.figures import of_run, of_study, plot_run, plot_study
+from p2pfl.analysis.report.figures import plot_run, plot_study
 from p2pfl.analysis.report.sweep_overview import SweepOverview, compare
 
 __all__ = [
@@ -23,17 +21,11 @@ __all__ = [
     "COLUMN",
     "PAGE",
     "SweepOverview",
-    "against",
     "compare",
     "consensus",
-    "drawn",
     "figure",
     "legend_below",
     "line_styles",
-    "looks",
-    "of_run",
-    "of_study",
-    "one_run",
     "panels",
     "plot_curves",
     "plot_peer_accuracy",

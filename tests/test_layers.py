@@ -21,7 +21,8 @@ LAYERS = {
     "events": 0,
     "lazy_torch": 0,
     "limits": 0,
-    "old_names": 0,
+    "lazy_exports": 0,
+    "migrations": 0,  # but see `SWEEP_MIGRATIONS`
     "printable": 0,
     "private_names": 0,
     "reasons": 0,
@@ -94,6 +95,7 @@ EXTENSION_LAYERS = {
 }  # by the module's name
 # The other modules of these packages belong to the protocol's layer.
 PURE_EXTENSIONS = ("p2pfl.extensions.agreement.", "p2pfl.extensions.loops.means.")
+SWEEP_MIGRATIONS = "p2pfl.migrations.sweeps"  # in the layer of `sweeps`, which calls them
 SIBLINGS = {"live", "simulation"}
 MAX_PURE_LAYER = 2  # layers up to this one do no I/O, and receive time and randomness as arguments
 IMPURE_MODULES = {
@@ -141,6 +143,8 @@ def layer_of(module: str) -> int | None:
     if top_level_name(module) == "extensions":
         default = LAYERS["protocol" if module.startswith(PURE_EXTENSIONS) else "extensions"]
         return EXTENSION_LAYERS.get(module.rpartition(".")[2], default)
+    if module.startswith(SWEEP_MIGRATIONS):
+        return LAYERS["sweeps"]
     return LAYERS.get(top_level_name(module))
 
 
@@ -253,6 +257,8 @@ def test_modules_have_no_import_cycle() -> None:
 
 def folder_of(module: str, depth: int) -> str:
     """Return the folder that contains a module, truncated to `depth` levels below the package."""
+    if module.startswith(SWEEP_MIGRATIONS):
+        return SWEEP_MIGRATIONS
     is_folder = any(other.startswith(f"{module}.") for other in modules())
     return ".".join((module if is_folder else module.rpartition(".")[0]).split(".")[: 1 + depth])
 

@@ -20,7 +20,7 @@ LIMITS = {
         "docs/concepts/large_networks.md": "up to {:,} members",
         "README.md": "at most [{:,} members]",
     },
-    "protocol.messages.fields:MAX_LEGACY_MEMBERS": {
+    "protocol.messages.fields:MAX_MEMBERS_WITHOUT_GOSSIP": {
         "docs/reference/grid.md": "limits a run to {} members",
         "docs/implementers/wire_protocol.md": "rejected above {} members",
     },

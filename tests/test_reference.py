@@ -68,7 +68,7 @@ def test_generated_pages_are_current() -> None:
 def test_every_public_name_is_documented() -> None:
     modules = [p2pfl, *(getattr(p2pfl, name) for name in p2pfl._MODULES)]
     names = {name for module in modules for name in public_names(module)}
-    assert {"Peer", "run_sync", "Steering", "plot_curves", "fit_rate"} <= names
+    assert {"Peer", "run_sync", "StepCorrection", "plot_curves", "fit_rate"} <= names
     text = read_reference("python_api/*.md", "settings.md")  # the attributes of `Recipe` are the settings
     assert names - words_in_code_spans(text) == set(), UPDATE_HINT
 

@@ -8,13 +8,13 @@ The functions and submodules in `__all__` are public and are imported on first u
 
 from typing import TYPE_CHECKING
 
-from p2pfl.old_names import lazy_getattr
+from p2pfl.lazy_exports import lazy_getattr
 
 if TYPE_CHECKING:
     from p2pfl.analysis import consensus, measures, overview, rates, statistics, study, tables
-    from p2pfl.analysis.measures import cost_to_target, curves, settled, steady_state_mean, to_target
+    from p2pfl.analysis.measures import cost_to_target, curves, steady_state_mean
     from p2pfl.analysis.statistics import spearman
-    from p2pfl.simulation.setup.data_split import part_counts, partition_class_counts
+    from p2pfl.simulation.setup.data_split import partition_class_counts
 
 __all__ = [
     "consensus",
@@ -22,23 +22,18 @@ __all__ = [
     "curves",
     "measures",
     "overview",
-    "part_counts",
     "partition_class_counts",
     "rates",
-    "settled",
     "spearman",
     "statistics",
     "steady_state_mean",
     "study",
     "tables",
-    "to_target",
 ]
 
 _SOURCE_MODULES = {
-    **dict.fromkeys(
-        ("cost_to_target", "curves", "settled", "steady_state_mean", "to_target"), "p2pfl.analysis.measures"
-    ),
-    **dict.fromkeys(("part_counts", "partition_class_counts"), "p2pfl.simulation.setup.data_split"),
+    **dict.fromkeys(("cost_to_target", "curves", "steady_state_mean"), "p2pfl.analysis.measures"),
+    "partition_class_counts": "p2pfl.simulation.setup.data_split",
     "spearman": "p2pfl.analysis.statistics",
 }
 __getattr__ = lazy_getattr(__name__, {name: _SOURCE_MODULES.get(name, f"{__name__}.{name}") for name in __all__})

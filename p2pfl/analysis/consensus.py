@@ -11,7 +11,6 @@ from p2pfl.analysis.loading.mixing import has_constant_members, is_plain_averagi
 from p2pfl.graphs.mixing import mixing_matrix
 from p2pfl.graphs.schedule import Schedule
 from p2pfl.lazy_torch import on_cpu
-from p2pfl.old_names import renamed_getattr
 
 if TYPE_CHECKING:
     import pandas as pd
@@ -172,11 +171,3 @@ def _expected_neighbor_distance(matrix: Floats, covariance: Floats) -> float:
     if not with_sources.any():
         return 0.0
     return float(((squared * linked).sum(axis=1)[with_sources] / degrees[with_sources]).mean())
-
-
-most_kept = max_contraction  # name in release 0.1.0
-predicted_for = predicted_distance_for_run  # name in release 0.1.0
-
-
-if not TYPE_CHECKING:
-    __getattr__ = renamed_getattr(__name__)

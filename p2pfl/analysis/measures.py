@@ -456,11 +456,3 @@ def custom_metric_curves(run: Measured) -> "pd.DataFrame":
         of_network = [name for name in names if name in table and name not in {*ROUNDS_COLUMNS, *custom_metrics}]
         custom_metrics = custom_metrics.join(table[of_network])
     return custom_metrics
-
-
-agree = models_are_identical  # name in release 0.1.0
-settled = steady_state_mean  # name in release 0.1.0
-to_target = cost_to_target  # name in release 0.1.0
-references = baseline_accuracies  # name in release 0.1.0
-own_curves = custom_metric_curves  # name in release 0.1.0
-number_bytes = bytes_per_parameter  # name in release 0.1.0

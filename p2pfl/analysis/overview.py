@@ -286,7 +286,3 @@ def _busiest_edge(by_edge: "pd.DataFrame") -> dict[str, Any] | None:
         return None
     row = by_edge.iloc[int(by_edge["bytes"].to_numpy().argmax())]
     return {"from": str(row["from"]), "to": str(row["to"]), "bytes": int(row["bytes"])}
-
-
-of_run = summarize_run  # name in release 0.1.0
-readable = format_summary  # name in release 0.1.0

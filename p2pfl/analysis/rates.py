@@ -279,9 +279,3 @@ def _fit_line(x: npt.NDArray[np.float64], y: npt.NDArray[np.float64]) -> tuple[f
     """Fit a line by least squares, and return its slope and the residual sum of squares."""
     slope, offset = np.polyfit(x, y, 1)
     return float(slope), float(np.square(y - slope * x - offset).sum())
-
-
-rate_of = fit_rate  # name in release 0.1.0
-to_optimum = convergence_rate  # name in release 0.1.0
-beside_theory = compare_with_theory  # name in release 0.1.0
-objective_of = global_objective  # name in release 0.1.0

@@ -6,7 +6,7 @@ from collections.abc import Hashable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import cached_property
 from itertools import combinations
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from p2pfl.analysis import measures
 from p2pfl.analysis.baselines import IRRELEVANT_TO_BASELINES, Baselines, find_baselines, have_same_settings
@@ -37,7 +37,6 @@ from p2pfl.analysis.settings.swept_baselines import (
 from p2pfl.analysis.settings.varying import arrange_runs, display_names, requested_settings
 from p2pfl.analysis.statistics import Paired, RankCorrelation, holm, paired, spearman
 from p2pfl.errors import DataError
-from p2pfl.old_names import renamed_getattr
 from p2pfl.printable import format_names, pluralize, printable
 from p2pfl.telemetry.run_folder.quantities import LOCAL_LOSS, QUANTITIES, Quantity
 from p2pfl.telemetry.run_folder.roster import Roster
@@ -398,12 +397,6 @@ class Study:
             )
         return results
 
-    references_of = group_baselines  # name in release 0.1.0
-    references = block_baselines  # name in release 0.1.0
-    figure = property(lambda self: self.ranking_metric, doc=ranking_metric.__doc__)  # name in release 0.1.0
-
-    beside = property(lambda self: self.reference_runs)  # name in release 0.1.0
-
 
 def study(
     runs: Sequence[Measured],
@@ -542,7 +535,3 @@ def study(
 
 def _block_sort_key(values: tuple[Any, ...]) -> tuple[tuple[int, float, str], ...]:
     return tuple((0, float(v), "") if isinstance(v, int | float) else (1, 0.0, str(v)) for v in values)
-
-
-if not TYPE_CHECKING:
-    __getattr__ = renamed_getattr(__name__)

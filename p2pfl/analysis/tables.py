@@ -16,7 +16,6 @@ from p2pfl.analysis.loading.interface import Measured, is_on_lan, is_simulated
 from p2pfl.analysis.settings.display_labels import RELEASED_HEADINGS
 from p2pfl.analysis.statistics import mean_std
 from p2pfl.errors import DataError
-from p2pfl.old_names import renamed_getattr
 from p2pfl.printable import format_percent, to_percent
 from p2pfl.storage.files import atomic_files
 from p2pfl.telemetry.run_folder.quantities import LOCAL_LOSS, QUANTITIES, quantity_of
@@ -450,13 +449,3 @@ def _format_value(value: object) -> str:
 
 def _none_to_nan(value: float | None) -> float:
     return math.nan if value is None else value
-
-
-run_figures = final_metrics  # name in release 0.1.0
-readable = format_comparison  # name in release 0.1.0
-without_repeated = drop_constant_columns  # name in release 0.1.0
-references_line = format_baselines  # name in release 0.1.0
-
-
-if not TYPE_CHECKING:
-    __getattr__ = renamed_getattr(__name__)

@@ -5,7 +5,7 @@
 
 from typing import TYPE_CHECKING
 
-from p2pfl.old_names import lazy_getattr
+from p2pfl.lazy_exports import lazy_getattr
 
 if TYPE_CHECKING:
     from p2pfl.audit import audit

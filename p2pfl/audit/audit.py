@@ -68,8 +68,6 @@ class TimeBudget:
 
         return is_expired
 
-    turn = start_attack  # name in release 0.1.0
-
 
 @single_threaded()  # samples are processed one at a time, so more threads would only add overhead
 def audit(

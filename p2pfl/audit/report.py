@@ -120,6 +120,3 @@ class Report:
     def correct_label_count(self) -> int:
         """The number of attacked samples whose class label was inferred correctly."""
         return sum(canary.guess == canary.label for canary in self.canaries)
-
-    drawable = has_images  # name in release 0.1.0
-    hits = correct_label_count  # name in release 0.1.0

@@ -237,5 +237,3 @@ class Account:
 
     def _cost_of_rounds(self, rounds: int) -> Spend:
         return self._make_release(0, self._plan.steps * rounds, ()).spend
-
-    trail = hash_chain_suffix  # name in release 0.1.0

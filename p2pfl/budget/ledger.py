@@ -30,7 +30,6 @@ from p2pfl.budget.shared_budgets import (
     strip_reader_options,
 )
 from p2pfl.command_lines import command_line
-from p2pfl.old_names import renamed_getattr
 from p2pfl.privacy.accounting import check_privacy_parameters, compute_epsilon
 from p2pfl.privacy.release_chain import HashChainSuffix, Release, release_spends
 from p2pfl.protocol.messages import MAX_LEDGER_DIGESTS
@@ -43,8 +42,6 @@ from p2pfl.types import PeerId
 EPSILON = 10.0  # default privacy budget of a dataset (a larger value reveals more about each sample)
 DELTA = 1e-5
 SHOWN = "shown.json"
-
-__getattr__ = renamed_getattr(__name__)
 
 
 class Limit(msgspec.Struct, frozen=True):
@@ -249,15 +246,6 @@ class Ledger:
     def epsilon(self, data: str, delta: float) -> float:
         """Return the total epsilon that all runs have spent on dataset `data`, computed at the given `delta`."""
         return compute_epsilon(release_spends(self.releases_for(data)), delta)
-
-    of = releases_for  # name in release 0.1.0
-    same = budget_names  # name in release 0.1.0
-    lacking = missing_releases_error  # name in release 0.1.0
-    separable = separate_budget_hint  # name in release 0.1.0
-    trail = hash_chain_suffix  # name in release 0.1.0
-    limited_by = limiting_dataset  # name in release 0.1.0
-    shared_with = shared_budget_note  # name in release 0.1.0
-    limits_of = limits_for  # name in release 0.1.0
 
 
 def describe_outdated_ledger(path: Path, missing: str) -> str:

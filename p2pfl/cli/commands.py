@@ -9,7 +9,7 @@ from typing import Any
 import typer
 
 from p2pfl.cli.output.help import CommandApp
-from p2pfl.cli.output.main_help import LEGACY_ALIASES, TopicGroup, help_settings
+from p2pfl.cli.output.main_help import TopicGroup, help_settings
 
 # The values are modules in `p2pfl.cli`. A module defines either `command` and `EXAMPLES`, or the group `app`.
 _MODULES: Mapping[str, str] = {
@@ -34,11 +34,6 @@ _MODULES: Mapping[str, str] = {
     "sweep": "experiments.sweep",
     "audit": "privacy.audit",
     "log": "grid.log",
-    "approve": "grid.requests",
-    "deny": "grid.requests",
-    "revoke": "grid.requests",
-    "run": "grid.runs",
-    "chaos": "bench.chaos",
     "network": "peer.network",
     "recipe": "experiments.recipe",
     "bench": "bench.command",
@@ -62,7 +57,6 @@ _GROUP_MEMBERS: Mapping[str, Mapping[str, str]] = {
     },
     "bench": {"chaos": "bench.chaos"},
 }
-_ALIAS_FUNCTIONS = {"run": "show", "chaos": "command"}  # the other aliases have the name of their function
 
 
 def _import(module: str) -> ModuleType:
@@ -74,10 +68,7 @@ def _load_command(name: str) -> Any:  # the type of a command varies between Typ
     """Import a subcommand and build its parser."""
     module, settings = _import(_MODULES[name]), help_settings(name)
     parent = CommandApp(pretty_exceptions_enable=False, rich_markup_mode="rich")
-    if name in LEGACY_ALIASES:
-        epilog = f"This command has been renamed to: p2pfl {LEGACY_ALIASES[name]}"
-        parent.command(name, epilog=epilog, **settings)(getattr(module, _ALIAS_FUNCTIONS.get(name, name)))
-    elif hasattr(module, "app"):
+    if hasattr(module, "app"):
         for member_name, path in _GROUP_MEMBERS.get(name, {}).items():
             module.app.command(member_name, epilog=_import(path).EXAMPLES)(_import(path).command)
         if name == "privacy":

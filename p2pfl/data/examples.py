@@ -291,9 +291,6 @@ class Data:
             encoding_version=self.encoding_version if self.encoding_version > 1 else msgspec.UNSET,
         )
 
-    of_holder = for_owner  # name in release 0.1.0
-    facts = model_metadata  # name in release 0.1.0
-
 
 def is_sequences(targets: torch.Tensor) -> bool:
     """Return whether the targets contain one class index per sequence position."""

@@ -1,7 +1,7 @@
 """Compares each member's collaboratively trained model with its local-only model on test data."""
 
 from collections.abc import Callable, Mapping
-from typing import TYPE_CHECKING, Any, Literal, TypeAlias
+from typing import Any, Literal, TypeAlias
 
 import msgspec
 import numpy as np
@@ -10,7 +10,6 @@ import torch
 from p2pfl.data.examples import NO_CLASS, Data, Examples
 from p2pfl.learning.inference.binary_metrics import compute_binary_metrics
 from p2pfl.learning.verdict.difference import sample_groups
-from p2pfl.old_names import renamed_getattr
 
 Verdict: TypeAlias = Literal["gains", "loses", "no clear difference"]
 Outputs: TypeAlias = Callable[[Examples], torch.Tensor]  # maps a batch of samples to a model's outputs
@@ -104,7 +103,3 @@ def _compare_outputs(
 def _is_correct(outputs: torch.Tensor, targets: torch.Tensor) -> torch.Tensor:
     """Return a boolean tensor that marks the correct predictions, skipping targets equal to `NO_CLASS`."""
     return (outputs.argmax(1) == targets)[targets != NO_CLASS]
-
-
-if not TYPE_CHECKING:
-    __getattr__ = renamed_getattr(__name__)

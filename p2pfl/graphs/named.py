@@ -10,7 +10,7 @@ from collections.abc import Callable, Iterator, Mapping
 from dataclasses import replace
 from difflib import get_close_matches
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from p2pfl.command_lines import command_line
 from p2pfl.errors import RecipeError, TopologyError
@@ -18,7 +18,6 @@ from p2pfl.graphs import builders, expander, random_graphs, schedules
 from p2pfl.graphs.designed import stl_fw
 from p2pfl.graphs.schedule import Schedule, cache_schedules
 from p2pfl.graphs.topology import Topology, check_node_limit
-from p2pfl.old_names import renamed_getattr
 from p2pfl.specs import convert_options, create_from_spec, parse, parse_name, plugins, spec_has_name
 from p2pfl.specs.calling import seeded
 
@@ -320,7 +319,3 @@ def _builder_options(name: str) -> dict[str, inspect.Parameter]:
     if name not in builders:
         raise unknown_topology_error(name, tuple(builders))
     return dict(list(inspect.signature(builders[name]).parameters.items())[1:])  # skip `nodes` or `label_counts`
-
-
-if not TYPE_CHECKING:
-    __getattr__ = renamed_getattr(__name__)

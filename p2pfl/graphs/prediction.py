@@ -10,7 +10,6 @@ from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass
 from functools import cached_property
 from itertools import islice
-from typing import TYPE_CHECKING
 
 import numpy as np
 from scipy.sparse import csr_array
@@ -54,7 +53,6 @@ from p2pfl.graphs.spectra import (
     spectrum_if_tractable,
 )
 from p2pfl.graphs.topology import Topology
-from p2pfl.old_names import renamed_getattr
 
 GAMMAS = (0.9, 0.99)  # values of γ for which the effective number of neighbors is reported
 MIXING_THRESHOLD = 1e-3  # fraction of the initial distance to consensus that remains after the mixing time
@@ -400,8 +398,6 @@ class Prediction:
             return 1.0
         return None if self._period_product is None else compute_gap(self._period_product, period or 1)
 
-    how = estimation_method  # name in release 0.1.0
-
 
 def predict(schedules: Iterable[Schedule], seed: int = 0) -> list[Prediction]:
     """Return a `Prediction` for each topology schedule, sorted by noise floor from lowest (best) to highest.
@@ -428,7 +424,3 @@ def exact_rounds(schedule: Schedule) -> int | None:
 
 def _noise_floor_sort_key(prediction: Prediction) -> float:
     return math.inf if prediction.noise_floor is None else prediction.noise_floor.value
-
-
-if not TYPE_CHECKING:
-    __getattr__ = renamed_getattr(__name__)

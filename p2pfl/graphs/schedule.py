@@ -3,14 +3,12 @@
 from collections.abc import Callable
 from dataclasses import dataclass, field, replace
 from functools import lru_cache
-from typing import TYPE_CHECKING
 
 import numpy as np
 
 from p2pfl.errors import TopologyError
 from p2pfl.graphs.mixing import mixing_csr, mixing_values
 from p2pfl.graphs.topology import Topology
-from p2pfl.old_names import renamed_getattr
 from p2pfl.types import Seat
 
 _RANDOM_ROUND_CACHE_SIZE = 8  # cache size for resampled topologies, since peers can be a few rounds apart
@@ -135,9 +133,6 @@ class Schedule:
                 )  # otherwise convergence is only asymptotic
         return None
 
-    of = from_topology  # name in release 0.1.0
-    settled = with_exact_consensus_rounds  # name in release 0.1.0
-
 
 def cache_per_topology[Result](schedule: Schedule, make: Callable[[Topology], Result]) -> Callable[[int], Result]:
     """Return a function that maps a round index to the cached result of `make` for that round's topology.
@@ -146,7 +141,3 @@ def cache_per_topology[Result](schedule: Schedule, make: Callable[[Topology], Re
     """
     cached = lru_cache(schedule.period or 1)(lambda round: make(schedule.at(round)))
     return lambda round: cached(round % schedule.period if schedule.period else round)
-
-
-if not TYPE_CHECKING:
-    __getattr__ = renamed_getattr(__name__)

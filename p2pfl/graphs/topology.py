@@ -486,9 +486,6 @@ class Topology:
         mask = off_diagonal | (values != 0)  # drop zero self-weights, so that equivalent topologies compare equal
         return _make_read_only(indices[mask]), _make_read_only(values[mask])
 
-    of_links = from_weighted_edges  # name in release 0.1.0
-    weights_on = incoming_weights  # name in release 0.1.0
-
 
 def _make_read_only[Array: (Ints, Floats)](array: Array) -> Array:
     array.setflags(write=False)

@@ -11,7 +11,6 @@ from torch import nn
 from torch.utils.data import DataLoader, Dataset
 
 from p2pfl.data.examples import NO_CLASS, Data
-from p2pfl.old_names import lazy_getattr
 from p2pfl.runtime.random_state import DEFAULT_RNG_LOCK as DEFAULT_RNG_LOCK
 from p2pfl.seeds import derive_round_digests, derive_seed
 from p2pfl.vectors.layout import ModelLayout, Vector
@@ -207,10 +206,3 @@ def compute_accuracy(output: torch.Tensor, classes: torch.Tensor) -> float:
     """Return the fraction of predictions whose argmax equals the target class, ignoring positions without a target."""
     correct = output.argmax(1) == classes
     return int(correct.sum()) / max(1, int((classes != NO_CLASS).sum()))
-
-
-__getattr__ = lazy_getattr(
-    __name__,
-    {"TorchLearner": "p2pfl.learning.training.torch_learner", "choose_device": "p2pfl.learning.devices"},
-    deprecated=True,
-)

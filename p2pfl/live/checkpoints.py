@@ -4,6 +4,8 @@ from collections import deque
 from collections.abc import Callable
 from functools import partial
 
+from msgspec import structs
+
 from p2pfl.live.driver.computation import device_lock
 from p2pfl.live.extension import RunState
 from p2pfl.live.state.peer_files import other_member_addresses
@@ -28,6 +30,7 @@ class RunCheckpoints:
         files, learner = peer.output.files, run.driver.learner
         assert files is not None
         assert learner is not None
+        assert run.recipe is not None
         layout, peer_id = learner.layout, run.access.peer
         me = next((member for member in run.members if member.peer == peer_id), None)
         checkpoint = CheckpointMetadata(
@@ -38,6 +41,7 @@ class RunCheckpoints:
             incarnation=me.incarnation if me else 0,
             round=round,
             settings=dict(run.settings),
+            recipe=structs.asdict(run.recipe),
             run=peer.release.run_name,
             members=other_member_addresses(run.members, peer_id),
             given=tuple(sorted(run.access.origins.user_provided)),

@@ -58,8 +58,6 @@ from p2pfl.telemetry.trackers.tracker import Tracker
 from p2pfl.trust.identity import Identity
 from p2pfl.trust.network_key import KeyRing, NetworkKey
 from p2pfl.types import Missing, PeerId, RunOrder, RunStatus, Setting
-from p2pfl.vectors.layout import Vector
-from p2pfl.vectors.state import State
 
 if TYPE_CHECKING:
     import pandas as pd
@@ -467,23 +465,6 @@ class Peer:
         if self._is_running and self._run is not None:
             self._run.change_key(ring)
 
-    def capture_checkpoint(
-        self, round: int, vector: Vector, state: State | None, algorithm: State | None
-    ) -> Callable[[], object]:
-        """Capture a checkpoint for the start of a round, and return a function that writes it.
-
-        This method exists for compatibility with programs written for release 0.1.0.
-
-        Args:
-            round: The round that a resumed run would start with.
-            vector: The model parameters as a flat vector.
-            state: The learner's state, or None.
-            algorithm: The averaging algorithm's state, or None.
-        """
-        if self._run is None:
-            raise UsageError("cannot create a checkpoint before the peer has started. Call run() first.")
-        return self._run.checkpoints.take(round, vector, state, algorithm)
-
     @property
     def resumed_from(self) -> tuple[Path, int] | None:
         """The path of the checkpoint to resume from and the round to resume at, or None if the peer is not resuming."""
@@ -535,7 +516,3 @@ class Peer:
             self._run.driver.warn_from_thread(text, reason)
         else:
             self._pending_warnings.append((text, reason))
-
-    ask = request_settings  # name in release 0.1.0
-    take = capture_checkpoint  # name in release 0.1.0
-    finished = completed_model_path  # name in release 0.1.0

@@ -290,7 +290,7 @@ class LivePeerRun:
         member = replace(
             access.member_config(me, self._instance),
             network=f"{access.network}/{peer.run_name}".removesuffix("/"),
-            # Earlier releases would reject `common_model`, which therefore travels in `ModelReady`.
+            # The agreement compares `common_model`, which travels in `ModelReady`.
             requested_settings={k: v for k, v in self.state.proposed_settings.items() if k != "common_model"},
             max_body=_MAX_BODY_BYTES,
             started_ms=max(0, time.time_ns() // 1_000_000),

@@ -73,7 +73,6 @@ class RunBuilder:
             effect.schema,
             include_frozen=effect.include_frozen,
             peers=effect.peers,
-            others_layout=effect.others_layout,
         )
         if prepared.request_fingerprint and prepared.effective_settings:
             settings, self._is_auto = prepared.effective_settings, self._is_auto or is_auto(settings.get("model"))

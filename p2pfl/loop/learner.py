@@ -18,8 +18,6 @@ from typing import Literal
 
 from torch import nn
 
-from p2pfl.averaging.shares.shared_tensors import select_shared_tensors
-from p2pfl.errors import RecipeError
 from p2pfl.learning.learner import Evaluation, Training, TrainingFinished
 from p2pfl.loop.drift import DriftMeter, parameter_count
 from p2pfl.loop.final_scores import held_out_names
@@ -54,13 +52,8 @@ class LoopLearner:
     weights: LoopWeights  # likewise
     drift: DriftMeter  # set at the start of the first round
 
-    def __init__(
-        self, model: nn.Module, wrapper_names: Mapping[str, str], defaults: Settings, optimizers: OptimizerWatcher
-    ) -> None:
+    def __init__(self, model: nn.Module, defaults: Settings, optimizers: OptimizerWatcher) -> None:
         self.loop_module = model
-        self._wrapper_names = wrapper_names
-        self.others_layout = ""
-        self.wrapped_layouts: set[str] = set()
         self._defaults = defaults
         self._optimizers = optimizers
         self._requests: SimpleQueue[Callable[[], None] | Literal["train", "ended"]] = SimpleQueue()  # to the loop
@@ -96,20 +89,7 @@ class LoopLearner:
         return self
 
     def _build_weights(self) -> None:
-        def wrapper_name(name: str) -> str:
-            return self._wrapper_names.get(name, name)
-
-        recipe = self.recipe
-        weights = self.weights = LoopWeights(self.loop_module, recipe.buffers)
-        self.wrapped_layouts = set()
-        if weights.trained.renamed(wrapper_name) == weights.sent_layout:
-            return
-        with suppress(RecipeError):  # `share` may match only the plain names
-            for layout in (weights.trained, weights.complete):
-                shared = select_shared_tensors(layout.renamed(wrapper_name), recipe.share, recipe.buffers)
-                self.wrapped_layouts.add(shared.layout.digest)
-        if self.others_layout in self.wrapped_layouts:
-            weights.rename(wrapper_name)
+        self.weights = LoopWeights(self.loop_module, self.recipe.buffers)
 
     @property
     def layout(self) -> ModelLayout:

@@ -1,6 +1,6 @@
 """Copies weights out of and into the model of a user's loop, and leaves its tensors and devices as they are."""
 
-from collections.abc import Callable, Collection, Iterable, Iterator
+from collections.abc import Collection, Iterable, Iterator
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from copy import deepcopy
 from dataclasses import replace
@@ -61,20 +61,6 @@ def as_module(model: nn.Module | Iterable[nn.Module]) -> nn.Module:
     return model if inner is None else as_module(inner)
 
 
-def find_wrapper_names(model: nn.Module | Iterable[nn.Module]) -> dict[str, str]:
-    """Return the name that format 6 and earlier send for each tensor of `as_module(model)`. It shows most wrappers."""
-    names = {id(tensor): name for name, tensor in _named_tensors(_without_outer_wrappers(model))}
-    return {name: names.get(id(tensor), name) for name, tensor in _named_tensors(as_module(model))}
-
-
-def _without_outer_wrappers(model: nn.Module | Iterable[nn.Module]) -> nn.Module:
-    if not isinstance(model, nn.Module):
-        return nn.ModuleList(map(_without_outer_wrappers, model))
-    is_parallel = isinstance(model, nn.DataParallel | nn.parallel.DistributedDataParallel)
-    inner = getattr(model, "module" if is_parallel else "_orig_mod", None)
-    return model if inner is None else _without_outer_wrappers(inner)
-
-
 def _named_tensors(model: nn.Module) -> Iterator[tuple[str, torch.Tensor]]:
     return chain(model.named_buffers(), model.named_parameters())
 
@@ -107,16 +93,13 @@ class LoopWeights:
         frozen = {name: value if is_thread_safe(value.device) else value.cpu() for name, value in layout.frozen.items()}
         self.trained = replace(_without(layout, local), rest=frozen, whole=layout.whole and self.complete)
         self.layout = self.trained
-        self.rename(partial(plain_name, paths=wrapped_paths(model)))
-        self._snapshot: UnsharedTensorSnapshot | None = None
-        self._loans: WeakSet[Loan] = WeakSet()
-
-    def rename(self, sent_name: Callable[[str], str]) -> None:
-        """Set the tensor names that other peers see. By default, these do not show any wrapper."""
+        sent_name = partial(plain_name, paths=wrapped_paths(model))  # other peers see no wrappers
         self._sent_complete = self.complete.renamed(sent_name)
         self._sent_trained = self.trained.renamed(sent_name)
-        quantized = {sent_name(name): tensor for name, tensor in quantized_state(self._model).items()}
+        quantized = {sent_name(name): tensor for name, tensor in quantized_state(model).items()}
         self.quantized_digest = frozen_parameters_digest(quantized)
+        self._snapshot: UnsharedTensorSnapshot | None = None
+        self._loans: WeakSet[Loan] = WeakSet()
 
     @property
     def sent_layout(self) -> ModelLayout:

@@ -2,7 +2,7 @@
 
 Frozen parameters are omitted if all members train the same parameters. Their digest is then compared once, and a peer
 with different values receives the network's values with its first model. They are included if a member trains different
-parameters, may unfreeze them later, or runs release 0.1.0, which does not distinguish frozen parameters.
+parameters, or may unfreeze them later.
 
 Quantized weights and the buffers of frozen layers are never sent, so a peer with other values cannot take part.
 """
@@ -27,20 +27,17 @@ class FrozenWeights:
     buffers: str = ""  # digest of the buffers of frozen layers, as "names:values"
     revision: str = ""  # the hub's `repository@commit` from which the weights were loaded, if it is known
 
-    def must_be_sent(self, ready_messages: Iterable[ModelReady], *, has_old_release: bool) -> bool:
+    def must_be_sent(self, ready_messages: Iterable[ModelReady]) -> bool:
         """Return whether frozen parameters must be sent with every model in a run with the given peers.
 
         Args:
             ready_messages: The `ModelReady` messages of the other peers.
-            has_old_release: Whether any of these peers runs release 0.1.0.
         """
         if not self.complete:
             return False
         layouts = {(other.complete or other.layout, other.trained or other.layout) for other in ready_messages}
-        return (
-            has_old_release
-            or self.trained == self.complete
-            or any(complete == self.complete and trained != self.trained for complete, trained in layouts)
+        return self.trained == self.complete or any(
+            complete == self.complete and trained != self.trained for complete, trained in layouts
         )
 
     def matches_run(self, running: RunDescriptor) -> bool:
@@ -57,7 +54,7 @@ class FrozenWeights:
         if running.buffers:  # peers that freeze different layers have digests that cannot be compared
             has_same_names = self.buffers.partition(":")[0] == running.buffers.partition(":")[0]
             differs = has_same_names and self.buffers != running.buffers
-        else:  # earlier releases send no digest, but other frozen parameters reveal another revision
+        else:  # the starter has frozen no layer with buffers, but other frozen parameters reveal another revision
             differs = bool(self.buffers and self.revision) and not running.init_from and self.digest != running.frozen
         if not differs:
             return ""
@@ -76,11 +73,3 @@ FROZEN_MISMATCH_WARNING = (  # warning for a peer whose frozen parameters differ
     "same pretrained model as the other peers, in the same dtype. To keep the local values instead, set 'share' to a "
     "pattern for the trained tensors, such as 'head.*'."
 )
-
-
-def old_release_warning(name: str) -> str:
-    """Return the warning that a peer with release 0.1.0 cannot join a run that omits frozen parameters."""
-    return (
-        f"{name} cannot join because it runs release 0.1.0, which needs the frozen parameters that this run does not "
-        "send. Update p2pfl on that machine, or restart the run with that peer present."
-    )

@@ -71,7 +71,7 @@ class LoopNotice(msgspec.Struct, frozen=True, omit_defaults=True):
         shared: The number of the run's rounds up to the last one to which the finished loop has contributed.
         diverged_round: The latest round whose average lacks the loop's training because it has diverged, or 0.
         first_round: The index of the round in which the loop has entered the run.
-        may_prepare: Whether the loop may still publish `epoch`. Earlier releases never do.
+        may_prepare: Whether the loop may still publish `epoch`.
         epoch: The loop's epoch, or None if it does not adapt to the other loops' epochs.
         rate: The learning rate that the loop's script has set, as a fraction of its peak.
         rate_round: The position at which the loop had that rate, or 0 if it has published none.
@@ -142,7 +142,7 @@ class LoopRoster:
         mean_request: The loop's latest call of `mean`.
         wake_loop: Called when `others` has changed, or `mean_request` has its answer.
         wake_peer: Makes the protocol read `own`. It may be called from any thread.
-        others: The notices of the current round's other present members, by seat. Earlier releases publish none.
+        others: The notices of the current round's other present members, by seat.
         has_all_notices: Whether `others` has a notice of each of those members.
         is_complete: Whether the latest round has averaged with all members.
         has_switched: Whether the current round has the complete topology instead of the recipe's.

@@ -357,7 +357,6 @@ class Prepare:
     is_final: bool = False  # whether the settings are decided; otherwise the driver may reply with `PrepareDeferred`
     peers: int = 0  # number of peers for which `auto` chooses the topology, or 0 for `min_peers`
     part: tuple[int, int] | None = None  # the partition that was dealt to this peer, and the number of partitions
-    others_layout: str = ""  # digest of a layout that other members use; see `Prepared.wrapped_layouts`
 
 
 @dataclass(frozen=True)

@@ -69,7 +69,6 @@ class ProtocolRules:
         waits_for_all: Whether rounds have no deadline, and no peer takes fewer steps for the others.
         announces_delays: Whether a waiting peer tells its neighbors. Off only in simulations of earlier releases.
         uses_complete: Returns whether the given members replace the topology of a round by the complete graph.
-        earlier_faults: What releases up to format 4 miscalculate in the recipe, or an empty string.
     """
 
     topology: Callable[[int, int], Topology]
@@ -101,7 +100,6 @@ class ProtocolRules:
     waits_for_all: bool = False
     announces_delays: bool = True
     uses_complete: Callable[[Collection[PeerId], int], bool] = lambda members, round: False
-    earlier_faults: str = ""
     _cached_call: Callable[..., Any] = field(init=False, repr=False, compare=False)
 
     def __post_init__(self) -> None:
@@ -195,8 +193,6 @@ class Prepared:
     request_fingerprint: str = ""  # fingerprint of `settings`, if `auto` was resolved
     suits_peers: Callable[[int], bool] = lambda count: True  # whether the choices suit a number of peers
     count_examples: Callable[[], int] | None = None  # replaces `examples` in a user's loop, which learns it later
-    # The digests that a loop's layout has with the names of the model's wrappers, which format 6 and earlier send.
-    wrapped_layouts: frozenset[str] = frozenset()
 
     @property
     def sample_count(self) -> int:
@@ -207,10 +203,6 @@ class Prepared:
     def lobby_fingerprint(self) -> str:
         """The fingerprint by which waiting peers recognize that they have built a model for the same settings."""
         return self.request_fingerprint or self.fingerprint
-
-    def needs_other_names(self, others_layout: str) -> bool:
-        """Return whether only one of this layout and that of other members has the names of the model's wrappers."""
-        return bool(others_layout) and (others_layout in self.wrapped_layouts) != (self.layout in self.wrapped_layouts)
 
     def has_start_of(self, running: RunDescriptor) -> bool:
         """Return whether this is the model that a run starts from. For a resumed run, only frozen parameters tell."""

@@ -166,7 +166,7 @@ def _check_optimizer(settings: NetworkSettings, method: Method) -> None:
 def _check_ignored_settings(settings: NetworkSettings, method: Method) -> None:
     """Raise `RecipeError` if the algorithm would ignore a setting that the user changed."""
     exchange = method.algorithm.exchange
-    if exchange != "average" and settings.mixing != SETTINGS["mixing"].default:
+    if exchange != "average" and settings.mixing != SETTINGS["mixing"].neutral:
         raise setting_error(
             "mixing",
             f"algorithm {settings.algorithm} computes its own mixing weights. Remove the mixing setting.",
@@ -174,7 +174,7 @@ def _check_ignored_settings(settings: NetworkSettings, method: Method) -> None:
         )
     if settings.algorithm in NON_AVERAGING_ALGORITHMS:
         for key in NEIGHBOR_SETTINGS:
-            if getattr(settings, key) != SETTINGS[key].default:
+            if getattr(settings, key) != SETTINGS[key].neutral:
                 raise setting_error(
                     key,
                     f"this setting has no effect, because algorithm {settings.algorithm} does not average models. "
@@ -310,7 +310,7 @@ def check_component(key: str, spec: str) -> None:
         "lr_schedule": make_lr_schedule,
         "loss": named_loss,
     }
-    if key in factories and spec != SETTINGS[key].default:
+    if key in factories and spec != SETTINGS[key].neutral:
         factories[key](spec)
 
 

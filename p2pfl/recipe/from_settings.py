@@ -28,7 +28,7 @@ from p2pfl.recipe.folds import parse_fold
 from p2pfl.recipe.read_options import option_entries
 from p2pfl.recipe.recipe import AVERAGING_SETTINGS, NetworkRecipe, Recipe
 from p2pfl.recipe.saved_rounds import parse_keep_setting
-from p2pfl.recipe.settings import ATTACK, SETTINGS, drop_new_defaults, settings_in_group
+from p2pfl.recipe.settings import ATTACK, SETTINGS, settings_in_group
 from p2pfl.recipe.topology_writing import portable_topology
 from p2pfl.recipe.user_code.loading import PLUGIN_SETTINGS, register_custom_functions
 from p2pfl.specs import did_you_mean_suffix, is_function_reference, join_names, plugins
@@ -106,12 +106,7 @@ class RequestedSettings:
             raise RecipeError(problem)
         check_topology(recipe.topology)
         check_mixing(recipe.mixing)
-        # With `auto`, an explicit default prevents a choice. Earlier releases cannot take part in such a run anyway.
-        # An explicit `common_model` overrides a checkpoint. It is not sent with the other settings.
-        kept = {name: value for name, value in requested.items() if is_auto(recipe.model) or name == "common_model"}
-        return RequestedSettings(drop_new_defaults(requested) | kept)
-
-    of = from_arguments  # name in release 0.1.0
+        return RequestedSettings(requested)
 
 
 def build_network_recipe(settings: Mapping[str, Any]) -> NetworkRecipe:
@@ -126,13 +121,30 @@ def build_network_recipe(settings: Mapping[str, Any]) -> NetworkRecipe:
 def effective_settings(settings: Mapping[str, Setting]) -> dict[str, Setting]:
     """Return the effective settings of a running network, including defaults.
 
-    Defaults that have no effect are omitted: `min_peers`, and whichever of `epochs` and `steps` is unused.
+    Defaults that have no effect are omitted: `min_peers`, `classes`, and whichever of `epochs` and `steps` is unused.
     """
     recipe = build_network_recipe(settings)
     unused = "epochs" if recipe.steps else "steps"
-    omitted = {key for key in ("min_peers", unused) if key not in settings}
+    omitted = {key for key in ("min_peers", "classes", unused) if key not in settings}
     all_settings = {name: getattr(recipe, name) for name in NetworkRecipe.__struct_fields__ if name not in omitted}
-    return drop_new_defaults({**all_settings, **settings})
+    return {**all_settings, **settings}
+
+
+def restore_settings(requested: Mapping[str, Setting], stored: Mapping[str, Setting]) -> dict[str, Setting]:
+    """Return the settings that a stored run requested, and those that the current defaults would change.
+
+    Args:
+        stored: All settings of that run.
+    """
+    current = convert_types(requested, NetworkRecipe)
+    restored = dict(requested)
+    for name, value in stored.items():
+        if name not in requested and getattr(current, name) != value:
+            restored[name] = value
+    is_topology_implied = "topology" not in requested and restored.get("topology") == SETTINGS["topology"].neutral
+    if is_topology_implied and convert_types(restored, NetworkRecipe).method.algorithm.topology:
+        del restored["topology"]  # the algorithm requires its own
+    return restored
 
 
 def resolve_auto(

@@ -9,7 +9,6 @@ from p2pfl.averaging.peer_averaging import PeerAverager
 from p2pfl.averaging.shares.shared_tensors import select_shared_tensors
 from p2pfl.graphs import slicing
 from p2pfl.protocol.prepared import ProtocolRules
-from p2pfl.recipe.earlier_faults import find_update_faults
 from p2pfl.recipe.recipe import NetworkRecipe
 from p2pfl.types import Seat
 from p2pfl.vectors.layout import ModelLayout
@@ -42,7 +41,6 @@ def build_protocol_rules(recipe: NetworkRecipe) -> ProtocolRules:
         common_model=recipe.common_model,
         is_robust=recipe.method.rule is not None,
         warns_about_links=True,
-        earlier_faults=" and ".join(map(str, find_update_faults(recipe))),
     )
 
 

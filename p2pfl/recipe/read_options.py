@@ -43,11 +43,11 @@ def encoding_version(options: ReadOptions) -> int:
 
 
 def read_options(settings: Mapping[str, Any]) -> ReadOptions:
-    """Return the `load_data` arguments for the settings, in recipe or Python form, that differ from their defaults."""
+    """Return the `load_data` arguments for the settings, in recipe or Python form, that ask for something."""
     options = {
         name: option_entries(value) if SETTINGS[name].about.listed else value
         for name, value in settings.items()
-        if name in READ_SETTINGS and value not in (None, (), [], SETTINGS[name].default)
+        if name in READ_SETTINGS and value not in (None, (), [], SETTINGS[name].neutral)
     }
     if "encoding_version" in options:
         options["auto_encoding"] = True

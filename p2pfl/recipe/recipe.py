@@ -13,14 +13,14 @@ from p2pfl.graphs.sample_weighting import fedavg_weights, sample_weighted_row
 from p2pfl.graphs.schedule import Schedule
 from p2pfl.graphs.topology import Topology
 from p2pfl.graphs.weighting import apply_mixing_method
-from p2pfl.old_names import renamed_getattr
+from p2pfl.migrations.settings import without_implied_settings
 from p2pfl.optimization.losses import NamedLoss, named_loss
 from p2pfl.optimization.named import make_lr_schedule, make_optimizer
 from p2pfl.optimization.optimizer import OptimizerConfig
 from p2pfl.printable import html_table, pluralize
 from p2pfl.privacy.differential import PrivacySettings
 from p2pfl.recipe.checks import ALL_REDUCE, NON_AVERAGING_ALGORITHMS
-from p2pfl.recipe.settings import SETTINGS, NetworkSettings, RunSettings, drop_new_defaults
+from p2pfl.recipe.settings import SETTINGS, NetworkSettings, RunSettings
 from p2pfl.specs import plugins
 from p2pfl.types import Buffers
 
@@ -97,7 +97,7 @@ class NetworkRecipe(NetworkSettings, frozen=True, kw_only=True, forbid_unknown_f
     @property
     def fingerprint(self) -> str:
         """A hash of all settings, which is identical on every machine and in every release that supports them."""
-        settings = drop_new_defaults(msgspec.structs.asdict(self))
+        settings = without_implied_settings(msgspec.structs.asdict(self))
         return hashlib.blake2b(msgspec.json.encode(settings, order="sorted"), digest_size=16).hexdigest()
 
     @property
@@ -141,10 +141,9 @@ class NetworkRecipe(NetworkSettings, frozen=True, kw_only=True, forbid_unknown_f
             arguments["max_grad_norm"] = self.max_grad_norm
         if self.class_weight:
             arguments["class_weight"] = self.class_weight
-        is_default_optimizer = all(
-            getattr(self, name) == SETTINGS[name].default for name in ("optimizer", "lr_schedule")
-        )
-        return arguments if is_default_optimizer else {**arguments, "stepping": self.optimizer_config}
+        if self.optimizer != "sgd" or self.lr_schedule != "constant":
+            arguments["stepping"] = self.optimizer_config
+        return arguments
 
     @property
     def optimizer_config(self) -> OptimizerConfig:
@@ -291,19 +290,6 @@ class NetworkRecipe(NetworkSettings, frozen=True, kw_only=True, forbid_unknown_f
         """Build the weighted topology that `nodes` peers use in the given round."""
         return self.schedule(nodes).at(round)
 
-    lineage = resume_fingerprint  # name in release 0.1.0
-    steps_told = optimizer_summary  # name in release 0.1.0
-    seed_of = seed_for  # name in release 0.1.0
-    layout_of = model_layout  # name in release 0.1.0
-    stepping = optimizer_config  # name in release 0.1.0
-    weigh = sample_weight_fn  # name in release 0.1.0
-    unweighted = unweighted_schedule  # name in release 0.1.0
-    pace = adjustable_defaults  # name in release 0.1.0
-    training = learner_kwargs  # name in release 0.1.0
-    averaging = averaging_summary  # name in release 0.1.0
-    averages = averages_models  # name in release 0.1.0
-    plain = is_plain_dpsgd  # name in release 0.1.0
-
 
 @plugins.cache_per_revision(16)
 def _schedule(topology: str, nodes: int, seed: int, mixing: str) -> Schedule:
@@ -334,8 +320,8 @@ class Recipe(NetworkRecipe, RunSettings, frozen=True, kw_only=True, forbid_unkno
         return self.has_server or self.algorithm == ALL_REDUCE
 
     def changed_settings(self, names: Iterable[str]) -> list[str]:
-        """Return those of the named settings that differ from their defaults."""
-        return [name for name in names if getattr(self, name) != SETTINGS[name].default]
+        """Return those of the named settings that ask for something."""
+        return [name for name in names if getattr(self, name) != SETTINGS[name].neutral]
 
     def participant_count(self, peers: int) -> int:
         """Return how many of `peers` peers take part in each round."""
@@ -388,7 +374,3 @@ def learning_rate_increase_warning(old_recipe: NetworkRecipe, new_recipe: Networ
         f"computed for {pluralize(old_recipe.rounds, 'round')} and now spans {new_recipe.rounds}. The model may "
         f"temporarily get worse. To avoid this, start a new run with rounds = {new_recipe.rounds}."
     )
-
-
-if not TYPE_CHECKING:
-    __getattr__ = renamed_getattr(__name__)

@@ -120,5 +120,3 @@ class BestRound:
     def _score(self, by_loss: bool) -> float:
         accuracy, loss = self.figures["validation_accuracy"], self.figures["validation_loss"]
         return accuracy if accuracy is not None and not by_loss else -math.inf if loss is None else -loss
-
-    told = summary  # name in release 0.1.0

@@ -17,6 +17,7 @@ import msgspec
 
 from p2pfl.command_lines import command_line
 from p2pfl.errors import RecipeError
+from p2pfl.migrations.settings import complete_settings, is_stored_recipe
 from p2pfl.recipe.auto import AUTOMATIC_SETTINGS
 from p2pfl.recipe.checks import setting_error
 from p2pfl.recipe.from_settings import build_run_recipe, check_attackers, check_value, recipe_to_settings
@@ -25,7 +26,6 @@ from p2pfl.recipe.relative_paths import resolve_relative_paths
 from p2pfl.recipe.settings import PRIVACY, SETTINGS, settings_in_group
 from p2pfl.recipe.size_limits import check_grid_size
 from p2pfl.recipe.text_files import InvalidTomlError, TextDecodeError, key_location, parse_toml, read_text, toml_hint
-from p2pfl.recipe.unused import is_stored_recipe
 from p2pfl.recipe.user_code.loading import register_custom_functions
 from p2pfl.setting_references import TOML
 from p2pfl.specs import did_you_mean_suffix
@@ -279,6 +279,7 @@ def _read_settings(requested_path: Path) -> tuple[Path, str, dict[str, Any]]:
     except InvalidTomlError as error:
         hint = toml_hint(text) or 'each setting must be a line such as alpha = 0.1 or topology = "ring"'
         raise RecipeError(f"{path} is not valid TOML: {error}. Hint: {hint}.") from error
+    settings = complete_settings(settings)
     data = settings.get("data")
     if isinstance(data, str) and any(ord(char) < ord(" ") for char in data):  # TOML reads the \t in "C:\temp" as a tab
         raise RecipeError(

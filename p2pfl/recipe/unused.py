@@ -7,22 +7,15 @@ from typing import Any
 import msgspec
 
 from p2pfl.graphs import named
+from p2pfl.migrations.settings import is_stored_recipe
 from p2pfl.optimization.named import ignores_lr, make_optimizer
 from p2pfl.printable import format_names
 from p2pfl.recipe.read_options import AUTO_OPTIONS, read_options
 from p2pfl.recipe.recipe import EXACT_BASELINES, NETWORK_MODEL_SETTINGS, NetworkRecipe, Recipe
-from p2pfl.recipe.settings import SETTINGS, NetworkSettings
+from p2pfl.recipe.settings import SETTINGS
 from p2pfl.recipe.settings.conditions import NO_TRAINING, Condition, RunFacts
 
 _SCALAR_SETTINGS = ("engine", "peers", "rounds", "topology", "topology_seed", "mixing", "seed")
-# A stored recipe of any release lists these settings.
-_ALWAYS_STORED = {name for name in NetworkSettings.__struct_fields__ if not SETTINGS[name].about.since}
-_ALWAYS_STORED -= {"seed", "topology"}
-
-
-def is_stored_recipe(names: Collection[str]) -> bool:
-    """Return whether setting names are those of a recipe that a run has stored, which also lists the defaults."""
-    return _ALWAYS_STORED.issubset(names)
 
 
 def given_settings(settings: Mapping[str, Any], typed: Collection[str] = ()) -> list[str]:

@@ -14,6 +14,9 @@ from typing import TYPE_CHECKING, Any, Literal
 import msgspec
 
 from p2pfl.errors import UsageError
+from p2pfl.migrations.sweeps.corrected_runs import set_aside_wrong_runs
+from p2pfl.migrations.sweeps.earlier_runs import find_earlier_runs
+from p2pfl.migrations.sweeps.released_keys import update_released_keys
 from p2pfl.recipe.folds import expand_folds
 from p2pfl.recipe.recipe import Recipe
 from p2pfl.recipe.toml import Sweep
@@ -23,14 +26,11 @@ from p2pfl.setting_references import PYTHON
 from p2pfl.simulation.identity.digests import WEIGHTS
 from p2pfl.simulation.results.warning_output import WarningOutput
 from p2pfl.simulation.setup.arguments import warn_unused
-from p2pfl.simulation.sweeps.changed_inputs import check_observed_inputs
-from p2pfl.simulation.sweeps.corrected_runs import set_aside_wrong_runs
-from p2pfl.simulation.sweeps.earlier_runs import find_earlier_runs, mark_outdated_runs
+from p2pfl.simulation.sweeps.changed_inputs import check_observed_inputs, mark_outdated_runs
 from p2pfl.simulation.sweeps.jobs import Row, SweepJob, load_finished_result
 from p2pfl.simulation.sweeps.on_ray import run_on_ray
 from p2pfl.simulation.sweeps.plan import Cell, Plan, as_grids, build_plan, check_total_size
 from p2pfl.simulation.sweeps.processes import ORPHAN_GRACE_S, run_in_processes
-from p2pfl.simulation.sweeps.released_keys import update_released_keys
 from p2pfl.simulation.sweeps.results_table import ResultsTable
 from p2pfl.simulation.sweeps.unused_settings import UnusedSweepSettings
 from p2pfl.specs.arguments import COLLECTION, COUNT, FUNCTION, INTEGER, PATH, STRING, instance_of, with_method

@@ -226,5 +226,3 @@ class KeyRing:
 
     def _former_keys_for(self, key: NetworkKey) -> tuple[NetworkKey, ...]:
         return tuple(accepted for accepted in self.keys if accepted != key)[:MAX_FORMER_KEYS]
-
-    honoring = with_former_keys  # name in release 0.1.0

@@ -4,7 +4,7 @@ import pytest
 
 import p2pfl
 from p2pfl.analysis import measures, overview
-from p2pfl.analysis.measures import own_curves
+from p2pfl.analysis.measures import custom_metric_curves
 from p2pfl.analysis.plots.custom_metrics import plot_custom_metrics
 from p2pfl.analysis.settings.display_labels import for_display
 
@@ -22,7 +22,7 @@ def network_metrics(models, round) -> dict[str, float]:
 @pytest.mark.slow
 def test_custom_curves_include_peer_means_and_network_metrics() -> None:
     run = p2pfl.simulate(**SMALL, metrics=[progress, network_metrics])
-    assert own_curves(run).to_dict("list") == {"progress": [1, 2], "count": [3, 3], "twice": [2, 4]}
+    assert custom_metric_curves(run).to_dict("list") == {"progress": [1, 2], "count": [3, 3], "twice": [2, 4]}
 
 
 @pytest.mark.exhaustive
@@ -47,8 +47,8 @@ def test_each_custom_metric_has_plot_with_one_line_per_run() -> None:
 @pytest.mark.slow
 def test_run_summary_has_final_custom_metric_values() -> None:
     run = p2pfl.simulate(**SMALL, metrics=[progress, network_metrics])
-    summary = overview.of_run(run, measures.curves(run))
+    summary = overview.summarize_run(run, measures.curves(run))
     assert summary["metrics"] == {"progress": 2, "count": 3, "twice": 4}
-    rows = overview.readable(summary).set_index("")["measured"]
+    rows = overview.format_summary(summary).set_index("")["measured"]
     assert rows["progress, your metric"] == "2"
-    assert "progress (custom metric)" in set(for_display(overview.readable(summary))[""])
+    assert "progress (custom metric)" in set(for_display(overview.format_summary(summary))[""])

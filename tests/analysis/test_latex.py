@@ -85,9 +85,9 @@ def test_constant_columns_are_replaced_by_note():
     table = pd.DataFrame(
         {"topology": ["ring", "star"], "seeds": ["3", "3"], "p": ["–", "–"], "q": ["1", "1"], "Ξ²": ["1", "2"]}
     )
-    brief, note = tables.without_repeated(table, ["topology"])
+    brief, note = tables.drop_constant_columns(table, ["topology"])
     assert (list(brief), note) == (["topology", "Ξ²"], " Same in every row: seeds = 3; q = 1.")
-    assert tables.without_repeated(table[:1], ["topology"])[1] == ""
+    assert tables.drop_constant_columns(table[:1], ["topology"])[1] == ""
 
 
 def test_caption_states_what_standard_deviation_covers():

@@ -90,7 +90,7 @@ def test_consensus_distance_excludes_peer_that_left_early(tmp_path: Path) -> Non
     table.write_text("".join(table.read_text(encoding="utf-8").splitlines(keepends=True)[:-1]), encoding="utf-8")
     (run,) = find_runs(folders)
     assert run.summary["consensus_distance"] == pytest.approx(0.25)
-    accuracy = next(plot for plot in figures.of_run(run, curves(run)) if plot.name == "accuracy")
+    accuracy = next(plot for plot in figures.plot_run(run, curves(run)) if plot.name == "accuracy")
     assert "carol took part in rounds 1–3" in accuracy.caption
 
 
@@ -104,7 +104,7 @@ def test_runs_with_same_peers_and_different_seeds_stay_separate(tmp_path: Path) 
 @pytest.mark.exhaustive
 def test_live_runs_are_compared_by_neighbor_distance(tmp_path: Path) -> None:
     runs = find_runs(write_peer_folders(tmp_path / "first") + write_peer_folders(tmp_path / "second", lr=0.3))
-    (consensus,) = [plot for plot in figures.of_study(study(runs))[""] if plot.name == "consensus"]
+    (consensus,) = [plot for plot in figures.plot_study(study(runs))[""] if plot.name == "consensus"]
     assert mentions(consensus.caption, "neighbors", "before averaging")
     assert [len(line.get_xdata()) for line in consensus.figure.axes[0].get_lines()] == [4, 4]
 

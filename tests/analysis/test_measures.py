@@ -15,14 +15,14 @@ from p2pfl.analysis.consensus import (
 )
 from p2pfl.analysis.loading.interface import members
 from p2pfl.analysis.measures import (
+    baseline_accuracies,
+    cost_to_target,
     curves,
     final_accuracy,
     jain_index,
     label_heterogeneity,
-    references,
-    settled,
     spread,
-    to_target,
+    steady_state_mean,
     volume,
 )
 from p2pfl.analysis.statistics import holm, mean_std, paired, spearman
@@ -124,42 +124,42 @@ def test_spread_ignores_peers_without_value() -> None:
 
 
 def test_cost_to_target_is_interpolated_between_evaluations() -> None:
-    costs = to_target(curves(stub_run(TWO_ROUNDS)), 0.65)
+    costs = cost_to_target(curves(stub_run(TWO_ROUNDS)), 0.65)
     assert costs == pytest.approx({"rounds": 1.5, "steps": 22.5, "bytes": 300, "wall_s": 4, "simulated_s": None})
 
 
 @pytest.mark.slow
 def test_target_reached_at_first_evaluation_uses_its_cost() -> None:
-    assert to_target(curves(stub_run(TWO_ROUNDS)), 0.3)["rounds"] == 1
+    assert cost_to_target(curves(stub_run(TWO_ROUNDS)), 0.3)["rounds"] == 1
 
 
 def test_cost_to_target_uses_first_crossing() -> None:
     up_and_down = [{"round": r, "peer": "a", "test_accuracy": a} for r, a in enumerate((0.1, 0.6, 0.3, 0.9))]
-    assert to_target(curves(stub_run(up_and_down)), 0.6)["rounds"] == pytest.approx(2)
+    assert cost_to_target(curves(stub_run(up_and_down)), 0.6)["rounds"] == pytest.approx(2)
 
 
 def test_unreached_target_has_no_cost() -> None:
-    assert set(to_target(curves(stub_run(TWO_ROUNDS)), 0.9).values()) == {None}
+    assert set(cost_to_target(curves(stub_run(TWO_ROUNDS)), 0.9).values()) == {None}
 
 
 @pytest.mark.slow
 def test_interpolation_skips_unevaluated_rounds() -> None:
     rows = [{"round": r, "peer": "a", "steps": 1, "test_accuracy": a} for r, a in enumerate((0.2, np.nan, np.nan, 0.8))]
-    assert to_target(curves(stub_run(rows)), 0.5)["steps"] == pytest.approx(2.5)
+    assert cost_to_target(curves(stub_run(rows)), 0.5)["steps"] == pytest.approx(2.5)
 
 
 def test_cost_to_target_is_none_if_unmeasured_before_target() -> None:
     curve = pd.DataFrame({"accuracy": [0.5, 0.7], "simulated_s": [np.nan, 3.0]})
     curve[["rounds", "steps", "bytes", "wall_s"]] = [[1.0] * 4, [3.0] * 4]
-    assert to_target(curve, 0.6)["simulated_s"] is None
-    assert to_target(curve, 0.6)["rounds"] == pytest.approx(2)
-    assert to_target(curve, 0.7)["simulated_s"] == 3
+    assert cost_to_target(curve, 0.6)["simulated_s"] is None
+    assert cost_to_target(curve, 0.6)["rounds"] == pytest.approx(2)
+    assert cost_to_target(curve, 0.7)["simulated_s"] == 3
 
 
 @pytest.mark.parametrize("target", [0, 1.5, 90, float("nan")])
 def test_target_must_be_fraction(target: float) -> None:
     with pytest.raises(UsageError, match=r"0\.9 for 90 %"):
-        to_target(curves(stub_run(TWO_ROUNDS)), target)
+        cost_to_target(curves(stub_run(TWO_ROUNDS)), target)
 
 
 def test_ring_traffic_matches_formula() -> None:
@@ -184,8 +184,8 @@ def test_float64_doubles_expected_traffic() -> None:
 
 
 def test_references_include_only_recorded_baseline_accuracies() -> None:
-    assert references(synthetic_run(rounds=1)) == {"alone": 0.2, "pooled": 0.98}
-    assert references(stub_run(TWO_ROUNDS, summary={"accuracy": None, "alone": {"mean": 1.2}})) == {}
+    assert baseline_accuracies(synthetic_run(rounds=1)) == {"alone": 0.2, "pooled": 0.98}
+    assert baseline_accuracies(stub_run(TWO_ROUNDS, summary={"accuracy": None, "alone": {"mean": 1.2}})) == {}
 
 
 def test_label_heterogeneity_of_disjoint_labels() -> None:
@@ -198,9 +198,9 @@ def test_label_heterogeneity_of_disjoint_labels() -> None:
 
 
 def test_settled_value_is_mean_of_last_tenth() -> None:
-    assert settled(pd.Series([9.0] * 18 + [1.0, 3.0])) == 2
-    assert settled(pd.Series([5.0, 4.0, np.nan])) == 4
-    assert np.isnan(settled(pd.Series([np.nan])))
+    assert steady_state_mean(pd.Series([9.0] * 18 + [1.0, 3.0])) == 2
+    assert steady_state_mean(pd.Series([5.0, 4.0, np.nan])) == 4
+    assert np.isnan(steady_state_mean(pd.Series([np.nan])))
 
 
 def test_consensus_distance_of_two_models() -> None:
@@ -232,7 +232,7 @@ def test_identical_weight_rows_give_consensus_even_if_average_shifts(matrix: np.
 
 
 def test_non_doubly_stochastic_weights_contract_as_predicted() -> None:
-    matrix = mixing_matrix(apply_mixing_method(Schedule.of(named.build("star", 16)), "uniform").at(0))
+    matrix = mixing_matrix(apply_mixing_method(Schedule.from_topology(named.build("star", 16)), "uniform").at(0))
     x = np.random.default_rng(0).standard_normal((16, 20_000))
     assert predicted_contraction([matrix])["white"] == pytest.approx(0.246, abs=2e-3)
     ratio = consensus_distance(matrix @ x) / consensus_distance(x)

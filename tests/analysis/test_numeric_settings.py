@@ -6,7 +6,7 @@ import numpy as np
 import pytest
 
 from p2pfl.analysis.plots import setting_sweeps
-from p2pfl.analysis.plots.style import looks
+from p2pfl.analysis.plots.style import line_styles
 from p2pfl.analysis.settings.numeric_settings import NumericSetting, parse_numeric_setting
 from p2pfl.analysis.statistics import MeanStd
 from p2pfl.analysis.study import study
@@ -79,6 +79,6 @@ def test_distance_within_rounding_error_is_not_plotted():
     final_accuracies = {name: {lr: MeanStd(0.5, None, 1) for lr in (0.1, 0.2, 0.3)} for name in ("ring", "complete")}
     distances = {"ring": {0.1: MeanStd(0.4, None, 1)}, "complete": {0.1: MeanStd(3e-14, None, 1)}}
     _, distance = setting_sweeps.plot_metric_vs_setting(
-        rates, final_accuracies, "accuracy", distances, looks(final_accuracies)
+        rates, final_accuracies, "accuracy", distances, line_styles(final_accuracies)
     ).axes
     assert [container.get_label() for container in distance.containers] == ["ring"]

@@ -32,7 +32,7 @@ def lines_by_label(figure: Figure) -> dict[str, np.ndarray]:
 
 
 def test_accuracy_is_plotted_in_percent_against_rounds(curve: pd.DataFrame) -> None:
-    lines = lines_by_label(figures.against({"ring": curve, "other": curve}, "accuracy", ["rounds"]))
+    lines = lines_by_label(figures.plot_curves({"ring": curve, "other": curve}, "accuracy", ["rounds"]))
     assert lines["ring"][:, 0].tolist() == list(range(1, 21))
     assert lines["ring"][:, 1].tolist() == pytest.approx(list(100 * curve["accuracy"]))
 
@@ -41,21 +41,21 @@ def test_accuracy_is_plotted_in_percent_against_rounds(curve: pd.DataFrame) -> N
     ("cost", "label", "unit"), [("bytes", "sent per peer (MB)", 1e6), ("wall_s", "wall-clock time (s)", 1)]
 )
 def test_costs_are_plotted_in_labeled_units(curve: pd.DataFrame, cost: str, label: str, unit: float) -> None:
-    figure = figures.against({"ring": curve}, "accuracy", [cost])
+    figure = figures.plot_curves({"ring": curve}, "accuracy", [cost])
     assert figure.axes[0].get_xlabel() == label
     assert lines_by_label(figure)["ring"][-1, 0] == pytest.approx(curve[cost].iloc[-1] / unit)
 
 
 @pytest.mark.slow
 def test_each_cost_has_panel_with_shared_accuracy_scale(curve: pd.DataFrame) -> None:
-    figure = figures.against({"ring": curve}, "accuracy", ["rounds", "bytes", "simulated_s"])
+    figure = figures.plot_curves({"ring": curve}, "accuracy", ["rounds", "bytes", "simulated_s"])
     assert [axes.get_xlabel() for axes in figure.axes] == ["rounds", "sent per peer (MB)", "simulated time (s)"]
     assert len({axes.get_ylim() for axes in figure.axes}) == 1
     assert figure.get_size_inches()[0] == style.PAGE
 
 
 def test_baselines_are_horizontal_lines(curve: pd.DataFrame) -> None:
-    lines = lines_by_label(figures.against({"ring": curve}, references={"alone": 0.2, "pooled": 0.98}))
+    lines = lines_by_label(figures.plot_curves({"ring": curve}, references={"alone": 0.2, "pooled": 0.98}))
     assert set(lines["each peer alone"][:, 1]) == {20}
     assert set(lines["all data in one place"][:, 1]) == {98}
 
@@ -78,14 +78,14 @@ def test_panel_without_curves_says_so(curve: pd.DataFrame) -> None:
 
 def test_bands_are_one_standard_deviation(curve: pd.DataFrame) -> None:
     spread = curve * 0 + 0.05
-    figure = figures.against({"ring": curve}, stds={"ring": spread})
+    figure = figures.plot_curves({"ring": curve}, stds={"ring": spread})
     band = figure.axes[0].collections[0].get_paths()[0].vertices
     first = band[band[:, 0] == 1, 1]
     assert first.max() - first.min() == pytest.approx(10)
 
 
 def test_consensus_axis_is_logarithmic_with_positive_band(curve: pd.DataFrame) -> None:
-    figure = figures.against({"ring": curve}, "consensus_distance", stds={"ring": curve * 10})
+    figure = figures.plot_curves({"ring": curve}, "consensus_distance", stds={"ring": curve * 10})
     assert figure.axes[0].get_yscale() == "log"
     assert figure.axes[0].collections[0].get_paths()[0].vertices[:, 1].min() > 0
 
@@ -94,7 +94,7 @@ def test_consensus_axis_is_logarithmic_with_positive_band(curve: pd.DataFrame) -
 def test_line_keeps_its_color_when_another_line_is_omitted(curve: pd.DataFrame) -> None:
     exact = curve.assign(consensus_distance=1e-30)
     both = {"complete": exact, "ring": curve}
-    lines = [figures.against(both, column).axes[0].get_lines() for column in ("accuracy", "consensus_distance")]
+    lines = [figures.plot_curves(both, column).axes[0].get_lines() for column in ("accuracy", "consensus_distance")]
     colors = [{line.get_label(): line.get_color() for line in plot_lines} for plot_lines in lines]
     assert set(colors[1]) == {"ring"}
     assert colors[0]["ring"] == colors[1]["ring"]
@@ -103,9 +103,9 @@ def test_line_keeps_its_color_when_another_line_is_omitted(curve: pd.DataFrame) 
 def test_plotting_unmeasured_metric_raises(curve: pd.DataFrame) -> None:
     unmeasured = curve.assign(accuracy=np.nan, neighbor_distance=np.nan, consensus_distance=np.nan)
     with pytest.raises(DataError, match=naming("accuracy", "none", "measured")):
-        figures.against({"ring": unmeasured})
+        figures.plot_curves({"ring": unmeasured})
     with pytest.raises(DataError, match=naming("accuracy", "did not measure")):
-        figures.one_run(unmeasured, ["rounds"])
+        figures.plot_peer_accuracy(unmeasured, ["rounds"])
     with pytest.raises(DataError, match=naming("no distance")):
         figures.consensus(unmeasured, ["rounds"])
     with pytest.raises(DataError, match=naming("noise floor")):
@@ -113,12 +113,12 @@ def test_plotting_unmeasured_metric_raises(curve: pd.DataFrame) -> None:
 
 
 def test_single_run_plot_shows_averaged_model_mean_and_worst_peer(curve: pd.DataFrame) -> None:
-    assert list(lines_by_label(figures.one_run(curve, ["rounds"]))) == [
+    assert list(lines_by_label(figures.plot_peer_accuracy(curve, ["rounds"]))) == [
         "averaged model",
         "mean over peers",
         "worst peer",
     ]
-    large = lines_by_label(figures.one_run(curve.assign(peers=25, mean_model_accuracy=np.nan), ["rounds"]))
+    large = lines_by_label(figures.plot_peer_accuracy(curve.assign(peers=25, mean_model_accuracy=np.nan), ["rounds"]))
     assert list(large) == ["mean over peers", "5th percentile", "worst peer"]
 
 
@@ -201,7 +201,7 @@ def test_colors_are_distinguishable_with_deuteranopia() -> None:
 @pytest.mark.parametrize(("suffix", "signature"), [("png", b"\x89PNG"), ("svg", b"<?xml"), ("pdf", b"%PDF")])
 def test_saved_figure_is_reproducible(tmp_path: Path, curve: pd.DataFrame, suffix: str, signature: bytes) -> None:
     written = [
-        style.save(figures.against({"ring": curve}), tmp_path / str(index) / f"accuracy.{suffix}").read_bytes()
+        style.save(figures.plot_curves({"ring": curve}), tmp_path / str(index) / f"accuracy.{suffix}").read_bytes()
         for index in range(2)
     ]
     assert written[0].startswith(signature)
@@ -210,19 +210,19 @@ def test_saved_figure_is_reproducible(tmp_path: Path, curve: pd.DataFrame, suffi
 
 def test_unknown_file_format_is_rejected(tmp_path: Path, curve: pd.DataFrame) -> None:
     with pytest.raises(UsageError, match=naming(".png", ".svg", ".pdf")):
-        style.save(figures.against({"ring": curve}), tmp_path / "accuracy.gif")
+        style.save(figures.plot_curves({"ring": curve}), tmp_path / "accuracy.gif")
 
 
 def test_plotting_leaves_matplotlib_settings_unchanged(curve: pd.DataFrame) -> None:
     before = dict(mpl.rcParams)
-    figures.against({"ring": curve})
+    figures.plot_curves({"ring": curve})
     assert dict(mpl.rcParams) == before
 
 
 @pytest.mark.slow
 def test_run_report_has_expected_figures() -> None:
     run = synthetic_run("ring", rounds=6)
-    plots = report_figures.of_run(run, curves(run))
+    plots = report_figures.plot_run(run, curves(run))
     assert [captioned.name for captioned in plots] == [
         "accuracy",
         "training-loss",
@@ -238,7 +238,7 @@ def test_run_report_has_expected_figures() -> None:
 @pytest.mark.exhaustive
 def test_study_report_has_figures_for_each_block() -> None:
     runs = [synthetic_run(t, rounds=6, alpha=a) for t in ("ring", "star", "complete") for a in (0.1, 10.0)]
-    blocks = report_figures.of_study(study(runs))
+    blocks = report_figures.plot_study(study(runs))
     assert list(blocks) == ["alpha = 0.1", "alpha = 10"]
     names = [captioned.name for captioned in blocks["alpha = 0.1"]]
     assert names == [
@@ -263,7 +263,7 @@ def test_available_costs_prefer_simulated_time() -> None:
 @pytest.mark.exhaustive
 def test_constant_round_cost_is_reported_in_caption_without_panel(curve: pd.DataFrame) -> None:
     run = synthetic_run("ring", rounds=6)
-    accuracy = report_figures.of_run(run, curves(run))[0]
+    accuracy = report_figures.plot_run(run, curves(run))[0]
     assert [axes.get_xlabel() for axes in accuracy.figure.axes] == ["rounds"]
     assert mentions(accuracy.caption, "Each round", "2 kB", "2 s")
     assert figures.constant_round_costs([curve, curve.assign(bytes=2 * curve["bytes"])], ["rounds", "bytes"]) == {}
@@ -273,7 +273,7 @@ def test_constant_round_cost_is_reported_in_caption_without_panel(curve: pd.Data
 def test_widely_different_costs_use_logarithmic_axis(curve: pd.DataFrame) -> None:
     for factor, scale in ((2, "linear"), (20, "log")):
         both = {"ring": curve, "complete": curve.assign(bytes=factor * curve["bytes"])}
-        assert [axes.get_xscale() for axes in figures.against(both, costs=["rounds", "bytes"]).axes] == [
+        assert [axes.get_xscale() for axes in figures.plot_curves(both, costs=["rounds", "bytes"]).axes] == [
             "linear",
             scale,
         ]
@@ -298,14 +298,14 @@ def test_live_run_with_identical_models_plots_only_neighbor_distance(curve: pd.D
 @pytest.mark.slow
 def test_equally_accurate_peers_are_plotted_as_one_line(curve: pd.DataFrame) -> None:
     identical = curve.assign(accuracy_worst=curve["accuracy"])
-    assert list(lines_by_label(figures.one_run(identical, ["rounds"]))) == ["mean over peers"]
-    assert set(lines_by_label(figures.one_run(curve, ["rounds"]))) > {"mean over peers", "worst peer"}
+    assert list(lines_by_label(figures.plot_peer_accuracy(identical, ["rounds"]))) == ["mean over peers"]
+    assert set(lines_by_label(figures.plot_peer_accuracy(curve, ["rounds"]))) > {"mean over peers", "worst peer"}
 
 
 @pytest.mark.exhaustive
 def test_topology_with_identical_models_is_named_in_caption() -> None:
     runs = [synthetic_run(t, rounds=6) for t in ("ring", "complete")]
-    (consensus,) = [plot for plot in report_figures.of_study(study(runs))[""] if plot.name == "consensus"]
+    (consensus,) = [plot for plot in report_figures.plot_study(study(runs))[""] if plot.name == "consensus"]
     assert mentions(consensus.caption, "Not shown", "identical", "complete")
     assert [text.get_text() for text in consensus.figure.legends[0].get_texts()] == ["ring"]
 
@@ -313,7 +313,7 @@ def test_topology_with_identical_models_is_named_in_caption() -> None:
 @pytest.mark.exhaustive
 def test_dollar_signs_in_names_are_not_parsed_as_math(tmp_path: Path, curve: pd.DataFrame) -> None:
     name = r"a$\frac$b.graphml"
-    plots = [figures.against({name: curve, "ring": curve}, "consensus_distance", ("rounds",))]
+    plots = [figures.plot_curves({name: curve, "ring": curve}, "consensus_distance", ("rounds",))]
     plots += [figures.plot_ranking({name: (0.5, 0.1, 0.2), "ring": (0.4, 0.0, 0.1)}, {})]
     for index, figure in enumerate(plots):
         assert style.save(figure, tmp_path / f"{index}.png").stat().st_size > 1000
@@ -324,7 +324,7 @@ def test_dollar_signs_in_names_are_not_parsed_as_math(tmp_path: Path, curve: pd.
 def test_group_has_same_color_in_all_study_figures() -> None:
     runs = [synthetic_run(t, rounds=6, alpha=a) for t in ("ring", "star", "complete") for a in (0.1, 10.0)]
     colors: dict[str, set[str]] = {}
-    for block in report_figures.of_study(study(runs)).values():
+    for block in report_figures.plot_study(study(runs)).values():
         for captioned in block:
             for line in [line for axes in captioned.figure.axes for line in axes.get_lines()]:
                 if line.get_label() in ("ring", "star", "complete"):
@@ -334,7 +334,7 @@ def test_group_has_same_color_in_all_study_figures() -> None:
 
 @pytest.mark.slow
 def test_numeric_legend_labels_include_setting_name() -> None:
-    plots = report_figures.of_study(study([synthetic_run("ring", rounds=4, lr=lr) for lr in (0.02, 0.1)]))[""]
+    plots = report_figures.plot_study(study([synthetic_run("ring", rounds=4, lr=lr) for lr in (0.02, 0.1)]))[""]
     legends = {
         captioned.name: [text.get_text() for text in captioned.figure.legends[0].get_texts()] for captioned in plots
     }

@@ -72,7 +72,7 @@ def is_clipped(box: Bbox, page: Bbox) -> bool:
 def test_run_figures_have_no_layout_problems(width: float, peers: int, rounds: int) -> None:
     run = synthetic_run("ring", peers=peers, rounds=rounds)
     with style.width(width):
-        plots = report_figures.of_run(run, curves(run))
+        plots = report_figures.plot_run(run, curves(run))
     assert {
         captioned.name: layout_problems(captioned.figure) for captioned in plots if layout_problems(captioned.figure)
     } == {}
@@ -86,7 +86,7 @@ def test_study_figures_have_no_layout_problems(width: float) -> None:
         synthetic_run(t, rounds=6, seed=s) for t in ("ring", "star", "complete", "one-peer-exponential") for s in (0, 1)
     ]
     with style.width(width):
-        plots = report_figures.of_study(study(runs))[""]
+        plots = report_figures.plot_study(study(runs))[""]
     assert {
         captioned.name: layout_problems(captioned.figure) for captioned in plots if layout_problems(captioned.figure)
     } == {}
@@ -111,7 +111,7 @@ def test_layout_handles_long_names_and_extreme_values(width: float) -> None:
             means = {name: curve * factor * (index + 1) for index, name in enumerate(names)}
             means = {name: mean.assign(rounds=curve["rounds"]) for name, mean in means.items()}
             for column in ("test_loss", "consensus_distance"):
-                assert layout_problems(figures.against(means, column, ["rounds", "bytes", "simulated_s"])) == []
+                assert layout_problems(figures.plot_curves(means, column, ["rounds", "bytes", "simulated_s"])) == []
         assert layout_problems(figures.plot_ranking(dict.fromkeys(names, (0.5, 0.01, 0.4)), {"alone": 0.1})) == []
         points = {name: (10.0**-index, 10.0 ** (3 - 2 * index), 0.5 + index / 100) for index, name in enumerate(names)}
         assert layout_problems(figures.plot_against_noise_floor(points | {"exact": (0.0, 0.0, 0.9)})) == []
@@ -176,7 +176,7 @@ def test_legend_groups_long_names_to_fit_more_columns() -> None:
     curve = curves(synthetic_run("ring", rounds=3))
     names = ["ring", "random-regular:k=4,seed=11", "star", "erdos-renyi:p=0.4", "torus", "one-peer-exponential", "tree"]
     with style.width(85):
-        figure = figures.against(dict.fromkeys(names, curve))
+        figure = figures.plot_curves(dict.fromkeys(names, curve))
     assert layout_problems(figure) == []
     lefts = {round(text.get_window_extent().x0) for text in figure.legends[0].get_texts()}
     assert len(lefts) == 2
@@ -193,7 +193,7 @@ def test_evenly_spaced_ticks_have_equal_decimals() -> None:
 
 @pytest.mark.slow
 def test_axis_switched_to_log_scale_gets_automatic_limits() -> None:
-    figure = figures.against({"ring": curves(synthetic_run("ring", rounds=20))}, "accuracy", ["bytes"])
+    figure = figures.plot_curves({"ring": curves(synthetic_run("ring", rounds=20))}, "accuracy", ["bytes"])
     assert figure.axes[0].get_xlim()[0] == 0
     figure.axes[0].set_xscale("log")
     assert figure.axes[0].get_xlim()[0] == pytest.approx(0.002, rel=0.2)

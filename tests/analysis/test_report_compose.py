@@ -12,7 +12,7 @@ import pytest
 
 from p2pfl.analysis import overview, tables
 from p2pfl.analysis.measures import curves
-from p2pfl.analysis.plots.curves import against
+from p2pfl.analysis.plots.curves import plot_curves
 from p2pfl.analysis.plots.style import CaptionedFigure
 from p2pfl.analysis.report import compose, figures
 from p2pfl.analysis.report.html import ReportSection, render_page
@@ -90,15 +90,15 @@ def test_baseline_runs_become_references_instead_of_groups() -> None:
     result = study(runs)
     assert {group.label for group in result.groups} == {"ring", "star"}
     fedavg_accuracy = np.mean([curves(run)["accuracy"].iloc[-1] for run in runs[4:]])
-    assert result.references((0.1,)) == pytest.approx({"alone": 0.2, "fedavg": fedavg_accuracy, "pooled": 0.98})
-    assert result.references((10.0,)) == pytest.approx({"alone": 0.2, "pooled": 0.98})
+    assert result.block_baselines((0.1,)) == pytest.approx({"alone": 0.2, "fedavg": fedavg_accuracy, "pooled": 0.98})
+    assert result.block_baselines((10.0,)) == pytest.approx({"alone": 0.2, "pooled": 0.98})
 
 
 @pytest.mark.slow
 def test_baselines_are_per_group_if_compared_setting_affects_them() -> None:
     result = study([synthetic_run("ring", rounds=2, alpha=a) for a in (0.1, 10.0)])
-    assert result.references(()) == {}
-    assert result.references_of(result.groups[0]) == {"alone": 0.2, "pooled": 0.98}
+    assert result.block_baselines(()) == {}
+    assert result.group_baselines(result.groups[0]) == {"alone": 0.2, "pooled": 0.98}
 
 
 @pytest.mark.slow
@@ -117,11 +117,11 @@ def test_groups_without_accuracy_are_ranked_and_tested_by_loss() -> None:
         run.metrics["test_accuracy"] = np.nan
         run.summary["accuracy"] = None
     result = study(runs)
-    assert (result.figure, result.within) == ("test_loss", ())
+    assert (result.ranking_metric, result.within) == ("test_loss", ())
     assert [group.label for group in result.groups] == ["ring", "star"]
     tests = tables.tests_table(result.comparisons(), result)
     assert float(tests["test loss"][0]) > 0
-    assert [captioned.name for captioned in figures.of_study(result)[""]][:2] == ["loss", "training-loss"]
+    assert [captioned.name for captioned in figures.plot_study(result)[""]][:2] == ["loss", "training-loss"]
 
 
 @pytest.mark.exhaustive
@@ -190,7 +190,7 @@ def test_comparison_table_counts_seeds_that_reached_target(runs: list[object]) -
 
 @pytest.mark.exhaustive
 def test_formatted_table_shows_mean_spread_and_units(runs: list[object]) -> None:
-    formatted = tables.readable(
+    formatted = tables.format_comparison(
         tables.comparison_table(study(runs)), ["topology"], ["seeds", "accuracy", "noise_floor"]
     )
     assert list(formatted.columns) == ["topology", "seeds", "accuracy, %", "noise floor"]
@@ -242,13 +242,13 @@ def test_agreement_and_significance_tables_contain_strings(runs: list[object]) -
 
 def test_overview_has_predictions_and_measurements() -> None:
     run = synthetic_run("ring", peers=16, rounds=10)
-    summary = overview.of_run(run, curves(run), 0.2)
+    summary = overview.summarize_run(run, curves(run), 0.2)
     assert summary["predicted"]["noise_floor"] == pytest.approx(1.47208, abs=1e-5)
     assert summary["predicted"]["effective_neighbors"]["0.9"] == pytest.approx(6.60, abs=0.01)
     assert summary["predicted"]["contraction"]["worst"] == pytest.approx((1 - 0.050747) ** 2, abs=1e-5)
     assert summary["volume"]["busiest_edge"]["bytes"] == 10_000
     assert summary["to_target"]["rounds"] is not None
-    table = overview.readable(summary)
+    table = overview.format_summary(summary)
     assert "noise floor for unit noise" in table[""].tolist()
     assert overview.title(run) == "16 peers on ring, seed 0"
 
@@ -258,7 +258,7 @@ def test_overview_of_single_live_peer_covers_only_that_peer() -> None:
     full_run = synthetic_run("ring", peers=4, rounds=4)
     live_summary = {key: value for key, value in full_run.summary.items() if key != "engine"} | {"peer": "0"}
     run = replace(full_run, summary=live_summary, metrics=full_run.metrics[full_run.metrics["peer"] == "0"])
-    row_labels = overview.readable(overview.of_run(run, curves(run)))[""].tolist()
+    row_labels = overview.format_summary(overview.summarize_run(run, curves(run)))[""].tolist()
     assert mentions(overview.title(run), "4 peers", "ring", "seed 0", "from 1")
     assert "accuracy" in row_labels
     assert "sent in a round, by 1 of 4" in row_labels
@@ -269,9 +269,9 @@ def test_overview_of_single_live_peer_covers_only_that_peer() -> None:
 def test_regression_overview_has_loss_and_no_accuracy() -> None:
     run = synthetic_run("ring", rounds=4)
     run.metrics["test_accuracy"] = np.nan
-    summary = overview.of_run(run, curves(run))
+    summary = overview.summarize_run(run, curves(run))
     assert summary["accuracy"] is None
-    assert "test loss, mean over peers" in overview.readable(summary)[""].tolist()
+    assert "test loss, mean over peers" in overview.format_summary(summary)[""].tolist()
 
 
 @pytest.mark.slow
@@ -374,7 +374,7 @@ def test_study_report_is_complete_and_self_contained(runs: list[object]) -> None
     table = tables.comparison_table(result, 0.3)
     tests = tables.tests_table(result.comparisons(), result)
     ranks = tables.agreements_table(result.agreements(), result)
-    text = compose.of_study(result, table, tests, ["few seeds"], ranks, figures.of_study(result), 0.3, ["runs/a"])
+    text = compose.of_study(result, table, tests, ["few seeds"], ranks, figures.plot_study(result), 0.3, ["runs/a"])
     page = PageParser(text)
     assert page.open == []
     assert all(source.startswith(("data:image/svg+xml;base64,", "#part-")) for source in page.sources)
@@ -392,7 +392,7 @@ def test_study_report_is_complete_and_self_contained(runs: list[object]) -> None
 def test_single_run_report_is_well_formed(runs: list[object]) -> None:
     run = runs[0]
     curve = curves(run)
-    text = compose.of_run(run, overview.of_run(run, curve), figures.of_run(run, curve))
+    text = compose.of_run(run, overview.summarize_run(run, curve), figures.plot_run(run, curve))
     assert PageParser(text).open == []
     assert "9 peers on ring, seed 0" in text
     assert "noise floor for unit noise" in text
@@ -401,7 +401,7 @@ def test_single_run_report_is_well_formed(runs: list[object]) -> None:
 @pytest.mark.system
 def test_untrusted_text_is_escaped_in_report() -> None:
     malicious = "<script>alert('&')</script>"
-    captioned = CaptionedFigure("x", f'"{malicious}', against({malicious: curves(synthetic_run(rounds=2))}))
+    captioned = CaptionedFigure("x", f'"{malicious}', plot_curves({malicious: curves(synthetic_run(rounds=2))}))
     parts = [
         ReportSection(
             malicious, [malicious], [pd.DataFrame({malicious: [malicious]})], [captioned], True, {malicious: malicious}

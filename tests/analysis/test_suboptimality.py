@@ -38,16 +38,16 @@ def test_excess_loss_axis_is_logarithmic_and_omits_zero(run):
 @pytest.mark.exhaustive
 def test_run_summary_reports_final_excess_loss(run):
     run.rounds.loc[4, "suboptimality"] = 3.1e-24
-    rows = overview.readable(overview.of_run(run, curves(run))).set_index("")["measured"]
+    rows = overview.format_summary(overview.summarize_run(run, curves(run))).set_index("")["measured"]
     assert rows["f(x̄) − f* of the averaged model"] == "3.10e-24"
-    assert "suboptimality" in [plot.name for plot in figures.of_run(run, curves(run))]
+    assert "suboptimality" in [plot.name for plot in figures.plot_run(run, curves(run))]
 
 
 @pytest.mark.slow
 def test_run_from_earlier_release_has_neither_metric(run):
     run = replace(run, rounds=run.rounds[["round"]])
     assert curves(run)["suboptimality"].isna().all()
-    assert overview.of_run(run, curves(run))["gradient_norm"] is None
+    assert overview.summarize_run(run, curves(run))["gradient_norm"] is None
 
 
 def test_excess_loss_formula_is_converted_to_latex():

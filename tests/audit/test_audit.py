@@ -47,7 +47,7 @@ class TestAttackStrength:
     def test_smooth_convolutional_network_reveals_sample(self) -> None:
         report = run_audit("dlg", model=lenet)
         assert report.canaries[0].alike["dlg"].psnr >= 30
-        assert (report.verdict, report.hits) == ("fail", 1)
+        assert (report.verdict, report.correct_label_count) == ("fail", 1)
 
     def test_two_samples_are_reconstructed_from_sum_of_two_updates(self) -> None:
         report = run_audit("joint", canaries=2, model=lenet, seed=2)
@@ -107,10 +107,10 @@ class TestAudit:
 
     def test_time_budget_reports_when_it_is_exhausted(self) -> None:
         budget = TimeBudget(1000.0, 2)
-        assert not budget.turn()()
+        assert not budget.start_attack()()
         assert not budget.ran_out
         budget = TimeBudget(0.0, 1)
-        assert budget.turn()()
+        assert budget.start_attack()()
         assert budget.ran_out
 
 

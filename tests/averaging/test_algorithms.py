@@ -8,7 +8,7 @@ import numpy as np
 import pytest
 import torch
 
-from p2pfl.averaging.algorithms.algorithm import Algorithm, Local, Memory, Shares, Steering, Tensor
+from p2pfl.averaging.algorithms.algorithm import Algorithm, LocalResult, Memory, Shares, StepCorrection, Tensor
 from p2pfl.averaging.algorithms.named import ALGORITHMS, make_algorithm
 from p2pfl.errors import RecipeError
 from p2pfl.graphs.mixing import mixing_matrix
@@ -109,13 +109,13 @@ def run_rounds(
     model = torch.from_numpy(x)
     memory = algorithm.begin(model)
     for round in count():
-        after, correction = model, algorithm.steer(memory) if algorithm.steer else Steering()
+        after, correction = model, algorithm.steer(memory) if algorithm.steer else StepCorrection()
         for _ in range(local if algorithm.trains(round) else 0):
             step = -LR * torch.from_numpy(gradient(after.numpy()))
             if correction.velocity is not None:
                 step = correction.velocity.mul_(correction.momentum).add_(step)
             after = correction.keep * (after + step) + (0 if correction.pull is None else correction.pull)
-        local_result = Local(model, after, local, round % algorithm.mixes, radius)
+        local_result = LocalResult(model, after, local, round % algorithm.mixes, radius)
         model, memory = algorithm.update(local_result, *exchange(algorithm.send(local_result, memory)), memory)
         yield model, memory
 
@@ -292,13 +292,13 @@ def test_functions_are_pure_and_agree_on_batches_peers_and_slices(spec: str) -> 
     def random_like(like: Tensor) -> Tensor:
         return torch.rand(like.shape, generator=random, dtype=torch.float64) + 0.5
 
-    def run_round(local_result: Local, memory: Memory, mixed: Shares) -> list[Tensor]:
+    def run_round(local_result: LocalResult, memory: Memory, mixed: Shares) -> list[Tensor]:
         shares = algorithm.send(local_result, memory)
         model, state = algorithm.update(local_result, shares, mixed, memory)
         return [*shares, model, *state.values()]
 
     before, after = random_like(torch.empty(4, 6)), random_like(torch.empty(4, 6))
-    local_result = Local(before, after, torch.tensor([[1], [2], [3], [4]]), phase=1, radius=0.5)
+    local_result = LocalResult(before, after, torch.tensor([[1], [2], [3], [4]]), phase=1, radius=0.5)
     memory = {name: random_like(part) for name, part in algorithm.begin(before).items()}
     mixed = tuple(map(random_like, algorithm.send(local_result, memory)))
     inputs = [before, after, *memory.values(), *mixed]
@@ -306,7 +306,9 @@ def test_functions_are_pure_and_agree_on_batches_peers_and_slices(spec: str) -> 
     results = run_round(local_result, memory, mixed)
     assert all(map(torch.equal, inputs, copies, strict=False))
     for select in (lambda stack: stack[2], lambda stack: stack[..., :3]):
-        part = Local(select(before), select(after), select(local_result.steps), local_result.phase, local_result.radius)
+        part = LocalResult(
+            select(before), select(after), select(local_result.steps), local_result.phase, local_result.radius
+        )
         actual = run_round(part, {name: select(state) for name, state in memory.items()}, tuple(map(select, mixed)))
         assert all(map(torch.equal, actual, map(select, results), strict=False))
 

@@ -62,33 +62,33 @@ def test_relay_needs_tree_topology() -> None:
     assert mentions(incompatibility("relay", "ring"), "relay", "ring", "chain", "star", "tree")
     assert "needs a static tree" in incompatibility("relay", "one-peer-hypercube")
     parts = Topology("parts", 5, ((0, 1), (1, 2), (0, 2), (3, 4)))  # disconnected, but with as many edges as a tree
-    assert "needs a static tree" in topology_incompatibility(make_method("relay"), Schedule.of(parts))
+    assert "needs a static tree" in topology_incompatibility(make_method("relay"), Schedule.from_topology(parts))
 
 
 def test_push_sum_needs_strongly_connected_topology() -> None:
-    with_sink_node = Schedule.of(Topology("a tail", 4, ((0, 1), (1, 2), (2, 0), (0, 3)), directed=True))
+    with_sink_node = Schedule.from_topology(Topology("a tail", 4, ((0, 1), (1, 2), (2, 0), (0, 3)), directed=True))
     assert mentions(topology_incompatibility(make_method("push-sum"), with_sink_node), "push-sum", "path", "a tail")
 
 
 def test_chebyshev_needs_connected_topology() -> None:
-    parts = Schedule.of(Topology("parts", 4, ((0, 1), (2, 3))))
+    parts = Schedule.from_topology(Topology("parts", 4, ((0, 1), (2, 3))))
     assert "needs a connected topology" in topology_incompatibility(make_method("chebyshev"), parts)
     assert topology_incompatibility(make_method("gossip"), parts) == ""
 
 
 def test_topology_without_valid_weights_is_reported() -> None:
-    uneven = Schedule.of(Topology("uneven", 3, ((0, 1), (1, 2), (2, 0), (0, 2)), directed=True))
+    uneven = Schedule.from_topology(Topology("uneven", 3, ((0, 1), (1, 2), (2, 0), (0, 2)), directed=True))
     assert "different degrees" in topology_incompatibility(make_method("gradient-tracking"), uneven)
     assert topology_incompatibility(make_method("push-sum"), uneven) == ""
 
 
 def test_robust_rules_need_positive_weights() -> None:
     arcs = np.array([(a, b) for a in range(4) for b in range(a)])
-    topology = Topology.of_links("uneven", 4, arcs, np.array([0.5, 0.5, 0.2, 0.2, 0.2, 0.2]))
+    topology = Topology.from_weighted_edges("uneven", 4, arcs, np.array([0.5, 0.5, 0.2, 0.2, 0.2, 0.2]))
     plain, robust = make_method(), Method(make_method().algorithm, rule=make_rule("clip"))
-    assert topology_incompatibility(plain, Schedule.of(topology)) == ""
+    assert topology_incompatibility(plain, Schedule.from_topology(topology)) == ""
     assert mentions(
-        topology_incompatibility(robust, Schedule.of(topology)),
+        topology_incompatibility(robust, Schedule.from_topology(topology)),
         "robust rule clip",
         "positive mixing weights",
         "uneven",
@@ -106,4 +106,4 @@ def test_rule_is_checked_against_smallest_neighborhood() -> None:
     method = Method(make_method().algorithm, rule=few)
     assert topology_incompatibility(method, schedule("grid", 16, 0)) == "2 of 16 are few"
     assert topology_incompatibility(method, schedule("torus", 16, 0)) == ""
-    assert topology_incompatibility(method, Schedule.of(Topology("nobody", 3, ()))) == ""
+    assert topology_incompatibility(method, Schedule.from_topology(Topology("nobody", 3, ()))) == ""

@@ -3,7 +3,7 @@
 import pytest
 import torch
 
-from p2pfl.averaging.algorithms.algorithm import Steering
+from p2pfl.averaging.algorithms.algorithm import StepCorrection
 from p2pfl.averaging.shares.shared_tensors import select_shared_tensors
 from p2pfl.errors import RecipeError
 from p2pfl.vectors.layout import ModelLayout
@@ -74,7 +74,7 @@ def test_error_truncates_long_list_of_tensor_names() -> None:
 
 def test_step_correction_is_expanded_to_full_model() -> None:
     selection = select_shared_tensors(LAYOUT, "body.b,norm.*")
-    expanded = selection.expand_correction(Steering(keep=0.5, momentum=0.9, velocity=torch.tensor([[1.0, 2.0]])))
+    expanded = selection.expand_correction(StepCorrection(keep=0.5, momentum=0.9, velocity=torch.tensor([[1.0, 2.0]])))
     assert expanded is not None
     assert expanded.pull is not None
     assert expanded.velocity is not None

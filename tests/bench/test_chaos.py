@@ -400,7 +400,7 @@ def test_leak_detection_reports_growth_but_not_noise() -> None:
     ],
 )
 def test_command_rejects_unavailable_faults(tmp_path: Path, faults: str, facts: tuple[str, ...]) -> None:
-    result = CliRunner().invoke(app.app, ["chaos", "--faults", faults, "--out", str(tmp_path / "run")])
+    result = CliRunner().invoke(app.app, ["bench", "chaos", "--faults", faults, "--out", str(tmp_path / "run")])
     assert isinstance(result.exception, UsageError)
     assert mentions(result.exception, *facts)
     assert not (tmp_path / "run" / "events.jsonl").exists()

@@ -75,7 +75,9 @@ def main() -> None:
             live.command(name, "serve", "--name", name, "--network", live.network, "--interface", LOOPBACK)
         os.environ["P2PFL_HOME"] = str(scientist.home)
         network = stack.enter_context(p2pfl.connect(scientist.network, name="scientist", interface=LOOPBACK))
-        assert network.do(lambda: network.node.wait_until(lambda: len(network.node.table.datasets) == 8, TIMEOUT_S))
+        assert network.run_coroutine(
+            lambda: network.node.wait_until(lambda: len(network.node.table.datasets) == 8, TIMEOUT_S)
+        )
         print(f"{'data':8}{'method':10}{'rows':>6}{'sums':>6}{'seconds':>9}{'coefficients':>14}{'errors':>9}")
         for data, method, outcome, terms in fits:
             start = time.perf_counter()

@@ -133,7 +133,7 @@ def propose(hosts: Sequence[Host], desk: Host, rounds: int, idle_s: float = 0) -
         proposal = scientist.command("desk", "propose", *flags, "--rounds", str(rounds), *hub, host=desk)
         finish([proposal])
         run_id = json.loads("\n".join(proposal.out))["id"]
-        finish([live.command("approve", "approve", run_id) for live in lives])
+        finish([live.command("approve", "requests", "approve", run_id) for live in lives])
         result = scientist.command("desk", "runs", "show", run_id, "--wait", "--json", *hub, host=desk)
         finish([result])
         run = json.loads("\n".join(result.out))

@@ -137,7 +137,9 @@ def main():
             live.command("owner", "serve", "--name", f"site{site}", "--network", live.network, "--interface", LOOPBACK)
         os.environ["P2PFL_HOME"] = str(scientist.home)
         network = stack.enter_context(p2pfl.connect(scientist.network, name="scientist", interface=LOOPBACK))
-        assert network.do(lambda: network.node.wait_until(lambda: len(network.node.table.datasets) == 8, TIMEOUT_S))
+        assert network.run_coroutine(
+            lambda: network.node.wait_until(lambda: len(network.node.table.datasets) == 8, TIMEOUT_S)
+        )
         studies = {}
         for name, plan in PLANS.items():
             try:

@@ -44,7 +44,7 @@ class TestFile:
             (1, ("bob",)),
             (2, ("bob",)),
         ]
-        assert reopened.trail == trails[-1]
+        assert reopened.hash_chain_suffix == trails[-1]
         assert account("b").record(0, 100, []).since(3).base == list(trails[-1].heads())[-1][1]
 
     def test_two_writers_share_one_hash_chain(self) -> None:

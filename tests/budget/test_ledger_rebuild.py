@@ -32,7 +32,7 @@ def account(name: str, data: str = "scans") -> Account:
 def is_accepted_by(other: LedgerTracker) -> bool:
     """Show the current ledger to another peer, and return whether that peer still accepts our models."""
     local = LedgerTracker(ME, {})
-    local.record_release(Ledger().trail)
+    local.record_release(Ledger().hash_chain_suffix)
     (message,) = local.pending_updates(1)
     other.verify_remote_ledger(MemberRecord(ME.peer, "0", "me", key=ME.public), message)
     return not other.is_rolled_back(ME.peer)
@@ -80,7 +80,7 @@ def test_outdated_ledger_blocks_stored_private_models(other: LedgerTracker, sour
 def test_restoring_latest_ledger_unblocks_releases() -> None:
     for round in range(5):
         account("me").record(round, 100, ["bob"])
-    path, trail = Ledger().path, Ledger().trail
+    path, trail = Ledger().path, Ledger().hash_chain_suffix
     content = path.read_bytes()
     path.write_bytes(content.splitlines(keepends=True)[0])
     remember_shown(trail.count, dict(trail.heads())[trail.count])

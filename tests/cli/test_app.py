@@ -21,7 +21,6 @@ from typer.main import get_command
 from p2pfl.cli import app
 from p2pfl.cli.options.checks import parse_part
 from p2pfl.cli.options.run_folders import create_run_folder, prepare_run_folder
-from p2pfl.cli.output.main_help import LEGACY_ALIASES
 from p2pfl.cli.output.printing import format_bytes
 from p2pfl.errors import TopologyError, UnusedInput, UsageError
 from p2pfl.printable import format_percent
@@ -303,7 +302,7 @@ def test_main_commands_are_registered() -> None:
 
 
 @pytest.mark.sampled(4)
-@pytest.mark.parametrize("words", [words for words in list_commands() if words[0] not in LEGACY_ALIASES], ids=" ".join)
+@pytest.mark.parametrize("words", list(list_commands()), ids=" ".join)
 def test_command_help_shows_example(run: Run, words: list[str], monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("COLUMNS", "200")
     monkeypatch.setenv("TERMINAL_WIDTH", "200")

@@ -29,7 +29,7 @@ def save_constant_model(folder, kind, name, data, case_bias, model_spec):
         list(model.parameters())[1][1] = case_bias
     layout = module_layout(model)
     vector = torch.cat([parameter.detach().reshape(-1) for parameter in model.parameters()])
-    save_model(folder / kind / f"{name}.safetensors", vector, layout, data.facts(model_spec))
+    save_model(folder / kind / f"{name}.safetensors", vector, layout, data.model_metadata(model_spec))
 
 
 def write_finished_demo(folder, name, holder, data, model="logistic"):

@@ -196,7 +196,7 @@ def patients(tmp_path: Path) -> str:
         for parameter in model.parameters():
             parameter.zero_()
         next(model.parameters())[1, 3], next(model.parameters())[0, 4:7] = 1.0, 1.0
-    return write_model(tmp_path / "patients.safetensors", model, data.facts("logistic"))
+    return write_model(tmp_path / "patients.safetensors", model, data.model_metadata("logistic"))
 
 
 def test_binary_evaluation_reports_clinical_metrics_and_positive_class(run: Run, patients: str) -> None:
@@ -422,7 +422,7 @@ def test_image_folder_is_resized_to_model_input_shape(run: Run, tmp_path: Path) 
         for number in range(10):
             Image.new("L", (6, 4), number).save(tmp_path / "scans" / kind / f"{number}.png")
     data = load_data(tmp_path / "scans", private=True)
-    file = write_model(tmp_path / "m", build_model("logistic", (3, 32, 32), 2, 0), data.facts("logistic"))
+    file = write_model(tmp_path / "m", build_model("logistic", (3, 32, 32), 2, 0), data.model_metadata("logistic"))
     assert 0 <= json_report(run, "evaluate", file, "--data", tmp_path / "scans")["accuracy"] <= 1
 
 

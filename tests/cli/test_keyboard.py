@@ -34,7 +34,7 @@ def folder(tmp_path_factory):
     path, data = tmp_path_factory.mktemp("run"), load_data(DATA)
     model = build_model("log-bilinear", data.input_shape, data.outputs)
     vector = torch.cat([parameter.detach().reshape(-1) for parameter in model.parameters()])
-    metadata = msgspec.structs.replace(data.facts("log-bilinear"), peer="writer-2")
+    metadata = msgspec.structs.replace(data.model_metadata("log-bilinear"), peer="writer-2")
     for kind in ("alone", "models"):
         (path / kind).mkdir()
         save_model(path / kind / "writer-2.safetensors", vector, module_layout(model), metadata)

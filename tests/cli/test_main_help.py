@@ -7,7 +7,7 @@ import pytest
 from typer.main import get_command
 
 from p2pfl.cli import app
-from p2pfl.cli.output.main_help import LEGACY_ALIASES, TOPICS
+from p2pfl.cli.output.main_help import TOPICS
 
 OutputLines = Callable[..., list[str]]
 
@@ -50,18 +50,9 @@ def test_narrow_terminal_wraps_summaries_within_their_column(output_lines: Outpu
     assert lines[index + 1] == "              machine."
 
 
-def test_every_command_is_listed_or_legacy_alias(output_lines: OutputLines) -> None:
+def test_every_command_is_listed(output_lines: OutputLines) -> None:
     commands = getattr(get_command(app.app), "commands")  # noqa: B009
-    assert sorted(commands) == sorted([*listed_commands(output_lines("--help")), *LEGACY_ALIASES])
-    assert sorted(name for name, command in commands.items() if command.hidden) == sorted(LEGACY_ALIASES)
-
-
-@pytest.mark.parametrize(("old", "new"), LEGACY_ALIASES.items())
-def test_legacy_alias_has_same_options_and_names_new_command(output_lines: OutputLines, old: str, new: str) -> None:
-    alias_help, command_help = output_lines(old, "--help"), output_lines(*new.split(), "--help")
-    assert f"This command has been renamed to: p2pfl {new}" in [line.strip() for line in alias_help]
-    flags = re.compile(r"--[\w-]+")
-    assert flags.findall("\n".join(alias_help)) == flags.findall("\n".join(command_help).partition("Example")[0])
+    assert sorted(commands) == sorted(listed_commands(output_lines("--help")))
 
 
 def test_main_help_mentions_own_loops_and_regressions(output_lines: OutputLines) -> None:

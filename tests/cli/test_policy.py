@@ -101,11 +101,11 @@ def test_request_can_be_listed_shown_approved_and_revoked(run: Run, tmp_path: Pa
     assert f"p2pfl audit {id[:8]}" in out
     assert "p2pfl requests approve" in out
 
-    assert run("approve", id[:4], "--releases", "7", "--expires", "2999-12-31")[0] == 0
+    assert run("requests", "approve", id[:4], "--releases", "7", "--expires", "2999-12-31")[0] == 0
     details = json.loads(run("requests", "show", id, "--json")[1])
     assert (details["state"], details["approval"]["releases"]) == ("approved", 7)
     assert details["approval"]["expires"].startswith("29")
-    assert run("revoke", id[:4])[0] == 0
+    assert run("requests", "revoke", id[:4])[0] == 0
     assert mentions(run("requests")[1], "no requests", "1 hidden", "--all")
     assert json.loads(run("requests", "--all", "--json")[1])["requests"][0]["state"] == "revoked"
 
@@ -179,9 +179,9 @@ def test_privacy_loss_of_others_assumes_collusion_with_proposer(run: Run) -> Non
 
 def test_denial_requires_reason_and_is_final(run: Run) -> None:
     id = queue_request()
-    assert run("deny", id)[0] == 2
-    assert run("deny", id, "--reason", "no consent")[0] == 0
-    status, _, err = run("approve", id)
+    assert run("requests", "deny", id)[0] == 2
+    assert run("requests", "deny", id, "--reason", "no consent")[0] == 0
+    status, _, err = run("requests", "approve", id)
     assert status == 2
     assert "you denied this request (no consent)" in err
 
@@ -189,8 +189,8 @@ def test_denial_requires_reason_and_is_final(run: Run) -> None:
 @pytest.mark.parametrize(
     ("arguments", "facts"),
     [
-        (("approve", "zzzz"), ("no request", "'zzzz'")),
-        (("revoke", "zzzz"), ("no request", "'zzzz'")),
+        (("requests", "approve", "zzzz"), ("no request", "'zzzz'")),
+        (("requests", "revoke", "zzzz"), ("no request", "'zzzz'")),
         (("policy", "explain", "none.toml"), ("none.toml", "cannot read")),
     ],
 )
@@ -204,8 +204,8 @@ def test_unknown_request_or_policy_is_one_line_error(
 
 def test_invalid_or_past_expiry_date_is_rejected(run: Run) -> None:
     id = queue_request()
-    assert mentions(run("approve", id, "--expires", "soon")[2], "not a valid date")
-    assert mentions(run("approve", id, "--expires", "2020-01-01")[2], "past")
+    assert mentions(run("requests", "approve", id, "--expires", "soon")[2], "not a valid date")
+    assert mentions(run("requests", "approve", id, "--expires", "2020-01-01")[2], "past")
 
 
 def test_log_lists_releases_and_detects_tampering(run: Run) -> None:

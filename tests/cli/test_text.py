@@ -33,7 +33,9 @@ def train_model(folder, data, rounds):
     network = LocalNetwork(seed=1)
     spec = adapt_model_spec(data, "gru:hidden=8")
     model = build_model(spec, data.input_shape, data.outputs, 1)
-    peer = network.add("alice", model, data.train, data.test, out=folder / data.name, facts=lambda: data.facts(spec))
+    peer = network.add(
+        "alice", model, data.train, data.test, out=folder / data.name, facts=lambda: data.model_metadata(spec)
+    )
     network.run(rounds)
     return str(peer.model_path)
 
@@ -149,7 +151,7 @@ def test_evaluate_reports_top_3_accuracy_of_chat_models(run, tmp_path):
     data = load_data("chats:writers=2")
     model = build_model("log-bilinear", data.input_shape, data.outputs)
     vector = torch.cat([parameter.detach().reshape(-1) for parameter in model.parameters()])
-    save_model(tmp_path / "chats.safetensors", vector, module_layout(model), data.facts("log-bilinear"))
+    save_model(tmp_path / "chats.safetensors", vector, module_layout(model), data.model_metadata("log-bilinear"))
     result = run_json(run, "evaluate", str(tmp_path / "chats.safetensors"), "--data", "chats:writers=2")
     assert result["words"] == len(data.test)
     assert 0 < result["accuracy"] < result["among_three"] < 0.5

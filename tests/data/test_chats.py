@@ -49,7 +49,7 @@ def test_fold_option_changes_test_split(chats_data):
 @pytest.mark.slow
 def test_partition_uses_train_and_test_samples_of_its_writer(chats_data):
     part = p2pfl.load_data("chats", part=(3, 60))
-    writer_data = chats_data.of_holder("writer 3")
+    writer_data = chats_data.for_owner("writer 3")
     assert torch.equal(part.train.inputs, writer_data.train.inputs)
     assert torch.equal(part.test.inputs, writer_data.test.inputs)
 

@@ -46,8 +46,8 @@ def test_folds_cover_both_train_and_test_splits() -> None:
     folds = [with_fold(data, Fold(number, 5)) for number in range(1, 6)]
     assert [(len(part.train), len(part.test)) for part in folds] == [(8, 2)] * 5
     assert sorted(torch.cat([part.test.inputs for part in folds]).flatten().tolist()) == x.flatten().tolist()
-    assert folds[1].facts().fold == "2/5"
-    assert b"fold" not in msgspec.json.encode(data.facts())  # matches the file format of release 0.1.0
+    assert folds[1].model_metadata().fold == "2/5"
+    assert b"fold" not in msgspec.json.encode(data.model_metadata())  # matches the file format of release 0.1.0
     repeated = with_fold(data, Fold(2, 5))
     assert repeated.test.fingerprint() == folds[1].test.fingerprint()
 

@@ -13,17 +13,17 @@ def test_each_hospital_is_one_partition_with_test_samples():
     assert data.holders == ("Cleveland", "Hungary", "Switzerland", "VA Long Beach")
     parts = parts_of(data, 4, None, 0)
     for name, part in zip(data.holders, parts, strict=True):
-        hospital = data.of_holder(name)
+        hospital = data.for_owner(name)
         assert torch.equal(hospital.train.inputs, data.train.inputs[torch.from_numpy(part)])
         assert len(hospital.test) > 15
-    assert sum(len(data.of_holder(name).test) for name in data.holders) == len(data.test)
+    assert sum(len(data.for_owner(name).test) for name in data.holders) == len(data.test)
 
 
 def test_ill_patient_counts_match_source_records():
     data = load_data("heart")
     ill = {}
     for name in data.holders:
-        hospital = data.of_holder(name)
+        hospital = data.for_owner(name)
         ill[name] = int(hospital.train.targets.sum() + hospital.test.targets.sum())
     assert ill == {"Cleveland": 139, "Hungary": 106, "Switzerland": 115, "VA Long Beach": 149}
 
@@ -36,8 +36,8 @@ def test_fold_option_changes_test_split():
 
 def test_each_option_sets_training_recordings_per_voice():
     data = load_data("spoken-digits:each=20")
-    assert [len(data.of_holder(name).train) for name in data.holders] == [20] * 6
-    assert [len(data.of_holder(name).test) for name in data.holders] == [480] * 6
+    assert [len(data.for_owner(name).train) for name in data.holders] == [20] * 6
+    assert [len(data.for_owner(name).test) for name in data.holders] == [480] * 6
 
 
 def test_fewer_partitions_than_owners_merges_owners():

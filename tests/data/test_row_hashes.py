@@ -38,7 +38,7 @@ def record_release(data: str, steps: int = 10) -> None:
 
 def spent_steps(data: str) -> int:
     """Return the number of noisy training steps that are charged to a dataset."""
-    return sum(entry.steps for entry in Ledger().of(data))
+    return sum(entry.steps for entry in Ledger().releases_for(data))
 
 
 @pytest.fixture
@@ -407,7 +407,7 @@ def legacy_home(home: Path) -> Path:
 def test_legacy_names_with_options_are_charged_to_their_file(legacy_home: Path) -> None:
     for name in ("/gone/reviews.csv", "/gone/reviews.csv:text=other"):
         assert (spent_steps(name), Ledger().limit(name)) == (10, Limit(2.0))
-        assert "/gone/reviews.csv:text=review" in Ledger().same(name)  # logs are searched by these names
+        assert "/gone/reviews.csv:text=review" in Ledger().budget_names(name)  # logs are searched by these names
     assert counted_as(Path("/gone/reviews.csv")) == "/gone/reviews.csv"
     set_limit("/gone/reviews.csv", Limit(5.0))
     assert Ledger().limit("/gone/reviews.csv:text=review") == Limit(5.0)

@@ -169,7 +169,7 @@ def test_unrelated_tables_with_same_columns_are_never_merged(
     for seed, name in enumerate(names):
         table(seed, (40, 200, 200, 1000)[seed % 4]).to_csv(name, index=False)
         store_row_hashes(name)
-    assert [Ledger().same(name) for name in names] == [{name} for name in names]
+    assert [Ledger().budget_names(name) for name in names] == [{name} for name in names]
 
 
 @pytest.mark.slow

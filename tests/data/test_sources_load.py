@@ -566,5 +566,5 @@ def test_model_metadata_omits_source_folder(tmp_path: Path) -> None:
     code = tmp_path / "clinic" / "data.py"
     code.parent.mkdir()
     code.write_text("import numpy as np\ndef rows(): return 2 * ((np.eye(4), np.arange(4) % 2),)\n")
-    metadata = load_data(f"{code}:rows").facts(f"{code.parent}/model.py:Model")
+    metadata = load_data(f"{code}:rows").model_metadata(f"{code.parent}/model.py:Model")
     assert (metadata.data, metadata.model) == ("data.py:rows", "model.py:Model")

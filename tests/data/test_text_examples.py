@@ -50,7 +50,7 @@ def test_text_folder_has_one_writer_per_file(tmp_path):
     data = load_data(folder)
     assert (data.holders, data.outputs, data.input_shape, data.labels) == (("ann", "ben"), 6002, (12,), ())
     assert len(data.train) + len(data.test) == 6
-    assert len(data.of_holder("ann").train) + len(data.of_holder("ann").test) == 3
+    assert len(data.for_owner("ann").train) + len(data.for_owner("ann").test) == 3
 
 
 def test_subfolders_are_classes_unless_predicting_words(tmp_path):

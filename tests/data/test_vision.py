@@ -258,7 +258,7 @@ def test_class_with_several_names_uses_first_name(tmp_path: Path) -> None:
 
 def test_model_metadata_reveals_training_on_transposed_images(tmp_path: Path) -> None:
     WRITERS["emnist:split=digits"](tmp_path)
-    metadata = load_data("emnist:split=digits", root=tmp_path).facts("mlp", 1)
+    metadata = load_data("emnist:split=digits", root=tmp_path).model_metadata("mlp", 1)
     assert not was_trained_on_transposed_images(metadata.data, metadata.preparation)
     assert was_trained_on_transposed_images(
         "emnist:split=digits", {"kind": "image", "channels": 1, "height": 28, "width": 28}

@@ -72,8 +72,8 @@ def test_release_log_shows_releases_denials_and_budget_controls(browser, owners,
         models = (nn.Sequential(nn.Linear(2, width), nn.ReLU(), nn.Linear(width, 2)) for width in (4, 5))
         with pytest.warns(ProposalWarning):
             run, denied_run = (network.propose(model, data="#patients", **settings) for model in models)
-        decisions = [live.command(name, "approve", run.id) for name, live in owners.items()]
-        decisions.append(ann.command("ann", "deny", denied_run.id, "--reason", "no consent"))
+        decisions = [live.command(name, "requests", "approve", run.id) for name, live in owners.items()]
+        decisions.append(ann.command("ann", "requests", "deny", denied_run.id, "--reason", "no consent"))
         assert [process.wait_for_exit() for process in decisions] == [0] * 4, decisions[0].output_tail()
         run.wait(4 * TIMEOUT_S)
         # The model comes from the owner with the most complete average, which depends on timing.

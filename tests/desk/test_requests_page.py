@@ -75,7 +75,7 @@ def test_owner_question_approval_and_denial_reach_scientist(browser: "Browser", 
     live.wait_until("the owner's page", lambda: bool(list_open_pages()))
     sue = GridNode("sue", key=live.key.token, identity=Identity(b"s" * 32), observer=True, interface=LOOPBACK)
     with Network(sue) as network, open_tab(browser, viewport=PHONE) as page:
-        assert network.do(lambda: sue.wait_until(lambda: bool(sue.peers), TIMEOUT_S))
+        assert network.run_coroutine(lambda: sue.wait_until(lambda: bool(sue.peers), TIMEOUT_S))
         data = publish_scans(live.folder)
         scans, lungs = (queue_request(sue.id, name, nonce, data) for nonce, name in enumerate(("scans", "lungs")))
         runs = {queued.id: make_run_record(queued, sue.peers[0].peer) for queued in (scans, lungs)}
@@ -96,9 +96,9 @@ def test_owner_question_approval_and_denial_reach_scientist(browser: "Browser", 
         expect(status).to_be_focused()
         page.get_by_role("button", name="Deny …").click()
         page.get_by_label("Your reason").fill("half a sent")
-        questioned_run = network.do(lambda: refresh_run(sue, runs[scans.id]))
+        questioned_run = network.run_coroutine(lambda: refresh_run(sue, runs[scans.id]))
         assert questioned_run.questions == {"ann": "Who pays?"}
-        network.do(lambda: answer_owner(sue, questioned_run, "The university."))
+        network.run_coroutine(lambda: answer_owner(sue, questioned_run, "The university."))
         expect(page.get_by_text("The university.")).to_be_visible()
         expect(page.get_by_label("Your reason")).to_have_value("half a sent")
         expect(status).to_have_text("sue has answered your question. The request is waiting for your decision.")
@@ -106,7 +106,7 @@ def test_owner_question_approval_and_denial_reach_scientist(browser: "Browser", 
         page.get_by_role("button", name="Approve …").click()
         page.get_by_role("button", name="Approve it").click()
         expect(status).to_contain_text("You approved the request until")
-        assert network.do(lambda: refresh_run(sue, questioned_run)).state == "approved"
+        assert network.run_coroutine(lambda: refresh_run(sue, questioned_run)).state == "approved"
 
         page.get_by_role("link", name="All requests").click()
         page.get_by_role("link", name="sue asks to train a model on lungs").click()
@@ -114,7 +114,7 @@ def test_owner_question_approval_and_denial_reach_scientist(browser: "Browser", 
         page.get_by_label("We have no agreement with you").check()
         page.get_by_role("button", name="Deny permanently").click()
         expect(status).to_contain_text("You denied the request: We have no agreement with you")
-        (reply,) = network.do(lambda: refresh_run(sue, runs[lungs.id])).answers
+        (reply,) = network.run_coroutine(lambda: refresh_run(sue, runs[lungs.id])).answers
         reason = "We have no agreement with you. Please contact us first."
         assert (reply.standing.state, reply.standing.why) == ("denied", reason)
 
@@ -127,7 +127,7 @@ def test_withdrawing_closes_a_waiting_request_on_both_sides(browser: "Browser", 
     live.wait_until("the owner's page", lambda: bool(list_open_pages()))
     sue = GridNode("sue", key=live.key.token, identity=Identity(b"s" * 32), observer=True, interface=LOOPBACK)
     with Network(sue) as network, open_tab(browser) as page:
-        assert network.do(lambda: sue.wait_until(lambda: bool(sue.peers), TIMEOUT_S))
+        assert network.run_coroutine(lambda: sue.wait_until(lambda: bool(sue.peers), TIMEOUT_S))
         queued = queue_request(sue.id, "scans", 0, data)
         page.goto(list_open_pages()[0].address)
         expect(page.get_by_role("region", name="Waiting for your decision")).to_contain_text("scans")
@@ -137,7 +137,7 @@ def test_withdrawing_closes_a_waiting_request_on_both_sides(browser: "Browser", 
         expect(page.get_by_text("scans is withdrawn.")).to_be_visible()
         publish_scans(live.folder)
 
-        run = network.do(lambda: refresh_run(sue, make_run_record(queued, sue.peers[0].peer)))
+        run = network.run_coroutine(lambda: refresh_run(sue, make_run_record(queued, sue.peers[0].peer)))
         assert (run.state, run.answers[0].standing.why) == ("failed", "the owner has removed the dataset")
         page.get_by_role("link", name="Requests").click()
         page.get_by_role("region", name="Closed").get_by_role("link").click()

@@ -326,7 +326,7 @@ def test_tab_finds_datasets_generates_mocks_and_previews_proposal(tmp_path):
                 [make_card(node.id, name=name, policy=policy) for name, policy in (("a", "train-dp"), ("b", "locked"))]
             )
 
-        north.do(publish)
+        north.run_coroutine(publish)
         context = ConsoleContext("home", LOOPBACK, north.node.addresses)
         tab = ScientistTab(context)
         try:

@@ -1,25 +1,17 @@
 """Tests fits with an owner of an earlier release, which computes them with other sums."""
 
-import asyncio
-from types import SimpleNamespace
-from unittest.mock import AsyncMock
-
 import msgspec
 import pytest
 
-from p2pfl.errors import Denied, UsageError
 from p2pfl.fits.pooling.agreement import LocalTable
 from p2pfl.fits.program import FitSums
 from p2pfl.fits.requests.formula import make_request
 from p2pfl.fits.requests.plan import StudyPlan
 from p2pfl.fits.requests.request import StudyReport
 from p2pfl.fits.result import estimate_columns
-from p2pfl.fits.study.plan_file import load_plan
 from p2pfl.fits.study.result import to_study_result
-from p2pfl.grid.messages.questions import ParticipationOffer, StudyQuestion
-from p2pfl.grid.questions import scientist
 from tests.support.fits import MemoryHistory, by_hospital, run_programs, run_study, survival_table
-from tests.support.messages import mentions, naming
+from tests.support.messages import mentions
 
 PLAN = StudyPlan((make_request("linear", "died ~ age"),))
 
@@ -36,36 +28,6 @@ def test_peers_refuse_a_fit_with_an_earlier_release(revision):
     owners = enumerate(map(LocalTable, by_hospital(survival_table(400))))
     sums = [(FitSums if k else EarlierSums)(PLAN, part, MemoryHistory(), owners=4, min_owners=3) for k, part in owners]
     assert mentions(run_programs([each.start(k, 4) for k, each in enumerate(sums)]).refusal, "upgrade")
-
-
-def test_scientist_excludes_an_earlier_owner_by_name(monkeypatch):
-    async def ask(owner, request, timeout_s):
-        if owner == "d":
-            raise Denied("unknown request")
-        return ParticipationOffer(mark="0" * 16, owners=3) if isinstance(request, StudyQuestion) else StudyReport()
-
-    monkeypatch.setattr(scientist, "check_study", lambda *_: None)
-    cards = [SimpleNamespace(owner=name, owner_name=name, name="trial", samples=99, amendments=0) for name in "abcd"]
-    node = SimpleNamespace(ask=ask, try_connect=AsyncMock(return_value=True))
-    _, owners, without = asyncio.run(scientist.request_study(node, cards, PLAN))
-    assert (list(without), owners) == (["d"], tuple("abc"))
-    assert mentions(without["d"], "earlier release")
-
-
-@pytest.mark.parametrize(("report_at", "ends"), [([5], "b"), ([], ["b", "c"])])
-def test_earlier_owners_never_receive_fields_that_they_would_ignore(monkeypatch, report_at, ends):
-    async def ask(owner, request, timeout_s):
-        assert type(request).__name__ not in ("StudyQuestion", "TakePartInStudy")
-        raise Denied("unknown request")
-
-    curve = {"name": "a", "method": "kaplan-meier", "formula": "Surv(t, d) ~ 1", "times": [0, 9, 9]}
-    derive = {"t": {"days_from": "a", "to": ends}}
-    plan, _ = load_plan({"title": "trial", "derive": derive, "analysis": [curve | {"report_at": report_at}]})
-    monkeypatch.setattr(scientist, "check_study", lambda *_: None)
-    cards = [SimpleNamespace(owner=name, owner_name=name, name="trial", samples=99, amendments=0) for name in "abc"]
-    node = SimpleNamespace(ask=ask, try_connect=AsyncMock(return_value=True))
-    with pytest.raises(UsageError, match=naming("must upgrade")):
-        asyncio.run(scientist.request_study(node, cards, plan))
 
 
 @pytest.mark.parametrize(

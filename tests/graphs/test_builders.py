@@ -365,7 +365,7 @@ def test_inline_spec_preserves_mixing_weights_exactly(spec: str) -> None:
 
 
 def test_inline_spec_preserves_asymmetric_weights() -> None:
-    uneven = Topology.of_links(
+    uneven = Topology.from_weighted_edges(
         "mine", 3, np.array([[0, 1], [1, 2]]), np.array([[0.25, 0.5], [0.5, 0.5]]), drifting=True
     )
     spec = to_inline_spec(uneven)

@@ -99,7 +99,10 @@ def test_expected_contraction_matches_reference_values(name: str, nodes: int, fa
 def test_static_contraction_is_worst_case_over_directions() -> None:
     estimate = contraction(schedule("ring", 16))
     assert estimate is not None
-    assert (estimate.value, estimate.how) == (pytest.approx((1 - 0.05074697832580877) ** 2, rel=1e-12), "exact")
+    assert (estimate.value, estimate.how) == (
+        pytest.approx((1 - 0.05074697832580877) ** 2, rel=1e-12),
+        "exact",
+    )
 
 
 @pytest.mark.parametrize(
@@ -154,7 +157,7 @@ def test_static_graph_can_be_exact_after_several_rounds() -> None:
 def test_directed_mixing_time_includes_rounds_that_increase_distance() -> None:
     # All nodes receive from the first, which receives from the last. A round can increase the consensus distance.
     matrix = np.array([[0.2, 0, 0, 0.8], [0.9, 0.1, 0, 0], [0.9, 0, 0.1, 0], [0.9, 0, 0, 0.1]])
-    prediction = Prediction(Schedule.of(Topology.from_matrix(matrix, "one way")))
+    prediction = Prediction(Schedule.from_topology(Topology.from_matrix(matrix, "one way")))
     assert prediction.singular_gap is not None
     assert prediction.singular_gap < 0
     distances = [np.linalg.norm((np.eye(4) - 0.25) @ np.linalg.matrix_power(matrix, rounds), 2) for rounds in range(60)]
@@ -196,7 +199,7 @@ def test_one_peer_exponential_is_not_exact_between_powers_of_two(nodes: int, lef
 def test_random_schedule_gaps_use_mean_square_contraction() -> None:
     prediction = Prediction(schedule("random-matching", 16))
     assert prediction.spectral_gap == prediction.singular_gap == pytest.approx(1 - (14 / 30) ** 0.5, rel=1e-9)
-    assert prediction.how == "monte carlo"
+    assert prediction.estimation_method == "monte carlo"
 
 
 @pytest.mark.exhaustive
@@ -218,7 +221,7 @@ def test_effective_neighbors_by_formula_exact_solution_and_sampling() -> None:
 
 
 def test_disconnected_topology_has_no_floor_and_never_mixes() -> None:
-    prediction = Prediction(Schedule.of(Topology("parts", 4, ((0, 1), (2, 3)))))
+    prediction = Prediction(Schedule.from_topology(Topology("parts", 4, ((0, 1), (2, 3)))))
     assert (prediction.noise_floor, prediction.mixing_time, prediction.exact_rounds) == (None, None, None)
     assert prediction.spectral_gap == pytest.approx(0, abs=1e-12)
 
@@ -243,7 +246,7 @@ def test_topologies_are_ranked_by_noise_floor() -> None:
 
 
 def test_topology_without_floor_is_ranked_last() -> None:
-    disconnected = Schedule.of(Topology("parts", 4, ((0, 1), (2, 3))))
+    disconnected = Schedule.from_topology(Topology("parts", 4, ((0, 1), (2, 3))))
     assert [prediction.schedule.name for prediction in predict([disconnected, schedule("star", 4)])] == [
         "star",
         "parts",
@@ -261,7 +264,10 @@ def test_large_topologies_skip_expensive_predictions() -> None:
     assert regular.noise_floor.value == pytest.approx(0.148, rel=0.03)
     torus = Prediction(schedule("torus", 4096))
     assert torus.noise_floor is not None
-    assert (torus.noise_floor.how, torus.noise_floor.value) == ("formula", pytest.approx(1.2569, abs=1e-4))
+    assert (torus.noise_floor.how, torus.noise_floor.value) == (
+        "formula",
+        pytest.approx(1.2569, abs=1e-4),
+    )
 
 
 def test_single_peer_is_always_in_consensus() -> None:
@@ -324,8 +330,8 @@ def test_exact_rounds_of_large_schedule_are_found_or_marked_unknown() -> None:
     nodes = np.arange(2048)  # a de Bruijn graph, exact after 11 rounds
     arcs = np.concatenate([np.stack([nodes, (2 * nodes + bit) % 2048], axis=1) for bit in (0, 1)])
     arcs = arcs[arcs[:, 0] != arcs[:, 1]]
-    bruijn = Topology.of_links("de-bruijn", 2048, arcs, np.full(len(arcs), 0.5), directed=True)
-    unknown = Prediction(Schedule.of(bruijn))
+    bruijn = Topology.from_weighted_edges("de-bruijn", 2048, arcs, np.full(len(arcs), 0.5), directed=True)
+    unknown = Prediction(Schedule.from_topology(bruijn))
     assert (unknown.exact_rounds, unknown.exact_unknown) == (None, True)
     for name in ("ring", "exponential", "random-regular"):
         never = Prediction(schedule(name, 2048))

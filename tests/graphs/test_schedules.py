@@ -530,7 +530,7 @@ RING = build("ring", 5)
         lambda: _build_schedule("random-matching", 6, 3),
         lambda: _build_schedule("graph:edges=0-1/1-2", 3, 0),
         lambda: apply_mixing_method(_build_schedule("base", 25, 0), "lazy"),
-        lambda: Schedule.of(RING),
+        lambda: Schedule.from_topology(RING),
         lambda: periodic_schedule("turns", [RING, build("star", 5)]),
     ],
 )

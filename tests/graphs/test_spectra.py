@@ -295,8 +295,8 @@ def test_diameter_of_named_topologies(name: str, nodes: int, expected: int | Non
 
 
 def test_diameter_of_disconnected_and_directed_graphs() -> None:
-    assert diameter(Schedule.of(Topology("t", 4, ((0, 1), (2, 3))))) is None
-    assert diameter(Schedule.of(Topology("t", 4, ((0, 1), (1, 2), (2, 3), (3, 0)), directed=True))) == 3
+    assert diameter(Schedule.from_topology(Topology("t", 4, ((0, 1), (2, 3))))) is None
+    assert diameter(Schedule.from_topology(Topology("t", 4, ((0, 1), (1, 2), (2, 3), (3, 0)), directed=True))) == 3
 
 
 @pytest.mark.parametrize(

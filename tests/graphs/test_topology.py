@@ -107,8 +107,8 @@ def test_explicit_weights_are_sorted_and_indexed_by_receiver() -> None:
     weights = ((1, 1, 0.75), (1, 0, 0.25), (0, 1, 0.25), (0, 0, 0.75))
     topology = Topology("t", 2, ((0, 1),), weights=weights)
     assert topology.weights == ((0, 0, 0.75), (0, 1, 0.25), (1, 0, 0.25), (1, 1, 0.75))
-    assert topology.weights_on(1) == {0: 0.25}
-    assert Topology("t", 2, ((0, 1),)).weights_on(1) == {}
+    assert topology.incoming_weights(1) == {0: 0.25}
+    assert Topology("t", 2, ((0, 1),)).incoming_weights(1) == {}
 
 
 def test_negative_weights_and_zero_self_weights_are_accepted() -> None:
@@ -207,15 +207,15 @@ def test_links_are_receiver_sender_pairs() -> None:
 
 def test_of_links_assigns_remaining_weight_to_self() -> None:
     pairs, values = np.array([[0, 1], [1, 2]]), np.array([0.25, 0.5])
-    topology = Topology.of_links("t", 3, pairs, values)
+    topology = Topology.from_weighted_edges("t", 3, pairs, values)
     assert topology.weights == (
         (0, 0, 0.75), (0, 1, 0.25), (1, 0, 0.25), (1, 1, 0.25), (1, 2, 0.5), (2, 1, 0.5), (2, 2, 0.5),
     )  # fmt: skip
-    both_ways = Topology.of_links("t", 3, pairs, np.array([[0.25, 0.5], [0.5, 0.125]]), drifting=True)
-    assert both_ways.weights_on(1) == {0: 0.25, 2: 0.125}
-    assert both_ways.weights_on(0) == {1: 0.5}
-    ring = Topology.of_links("t", 3, np.array([[0, 1], [1, 2], [2, 0]]), np.full(3, 0.25), directed=True)
-    assert ring.weights_on(0) == {2: 0.25}
+    both_ways = Topology.from_weighted_edges("t", 3, pairs, np.array([[0.25, 0.5], [0.5, 0.125]]), drifting=True)
+    assert both_ways.incoming_weights(1) == {0: 0.25, 2: 0.125}
+    assert both_ways.incoming_weights(0) == {1: 0.5}
+    ring = Topology.from_weighted_edges("t", 3, np.array([[0, 1], [1, 2], [2, 0]]), np.full(3, 0.25), directed=True)
+    assert ring.incoming_weights(0) == {2: 0.25}
     assert ring.doubly_stochastic
 
 

@@ -149,7 +149,7 @@ def test_leja_order_is_stable_under_rounding_noise() -> None:
 
 def test_finite_time_takes_two_rounds_on_petersen_graph() -> None:
     petersen = Topology.from_networkx(nx.petersen_graph())
-    finite = apply_mixing_method(Schedule.of(petersen), "finite-time")
+    finite = apply_mixing_method(Schedule.from_topology(petersen), "finite-time")
     assert finite.period == 2  # the nonzero Laplacian eigenvalues are 2 and 5
     assert np.abs(mixing_matrix(finite.at(1)) @ mixing_matrix(finite.at(0)) - 0.1).max() < 1e-14
 
@@ -176,7 +176,7 @@ def test_leja_order_starts_with_extreme_points() -> None:
 @settings(max_examples=80, deadline=None)
 @given(connected_topologies(), st.sampled_from(["metropolis", "max-degree", "lazy", "best-constant", "finite-time"]))
 def test_weights_are_symmetric_and_doubly_stochastic(topology: Topology, mixing: str) -> None:
-    weighted = apply_mixing_method(Schedule.of(topology), mixing)
+    weighted = apply_mixing_method(Schedule.from_topology(topology), mixing)
     for round in range(weighted.period or 0):
         rows = mixing_matrix(weighted.at(round))
         assert np.array_equal(rows - np.diag(np.diag(rows)), (rows - np.diag(np.diag(rows))).T)
@@ -190,7 +190,7 @@ def test_weights_are_symmetric_and_doubly_stochastic(topology: Topology, mixing:
 @settings(max_examples=80, deadline=None)
 @given(connected_topologies())
 def test_uniform_drifts_and_warns_only_on_irregular_graphs(topology: Topology) -> None:
-    weighted = apply_mixing_method(Schedule.of(topology), "uniform")
+    weighted = apply_mixing_method(Schedule.from_topology(topology), "uniform")
     rows = mixing_matrix(weighted.at(0))
     for node in range(topology.nodes):
         assert set(rows[node, list(topology.sources(node))]) == {1 / (1 + topology.degree(node))}
@@ -219,17 +219,17 @@ def test_uniform_converges_to_degree_weighted_mean() -> None:
 
 def test_uniform_supports_irregular_directed_graph() -> None:
     with pytest.raises(TopologyError, match="average of the models would drift"):
-        drift_warning(Schedule.of(IRREGULAR_DIRECTED))
-    weighted = apply_mixing_method(Schedule.of(IRREGULAR_DIRECTED), "uniform")
+        drift_warning(Schedule.from_topology(IRREGULAR_DIRECTED))
+    weighted = apply_mixing_method(Schedule.from_topology(IRREGULAR_DIRECTED), "uniform")
     assert mixing_weights(weighted.at(0), 2) == {2: 1 - (THIRD + THIRD), 0: THIRD, 1: THIRD}
     assert drift_warning(weighted) != ""
 
 
 def test_explicit_weights_are_preserved_only_by_auto() -> None:
     custom = Topology("own", 2, ((0, 1),), weights=((0, 0, 0.9), (0, 1, 0.1), (1, 0, 0.1), (1, 1, 0.9)))
-    assert mixing_matrix(apply_mixing_method(Schedule.of(custom), "auto").at(0))[0, 1] == 0.1
-    assert mixing_matrix(apply_mixing_method(Schedule.of(custom), "metropolis").at(0))[0, 1] == 0.5
-    assert mixing_matrix(apply_mixing_method(Schedule.of(custom), "lazy").at(0))[0, 1] == 0.05
+    assert mixing_matrix(apply_mixing_method(Schedule.from_topology(custom), "auto").at(0))[0, 1] == 0.1
+    assert mixing_matrix(apply_mixing_method(Schedule.from_topology(custom), "metropolis").at(0))[0, 1] == 0.5
+    assert mixing_matrix(apply_mixing_method(Schedule.from_topology(custom), "lazy").at(0))[0, 1] == 0.05
 
 
 def test_mixing_method_applies_to_every_round_of_schedule() -> None:

@@ -342,5 +342,5 @@ def test_release_log_matches_ledger_in_run_with_noise() -> None:
     gated_run = start_run(submit_request(TestLedger.POLICY, proposed), proposed, samples=200)
     assert train_two_peers(proposed, gated_run, lambda event: None)["owner"].round == 2
     assert [entry.round for entry in open_release_log().entries if entry.what == "update"] == [0, 1]
-    assert count_ledger_differences(open_release_log().entries, Ledger().of("scans")) == (0, 0)
+    assert count_ledger_differences(open_release_log().entries, Ledger().releases_for("scans")) == (0, 0)
     assert 0 < Ledger().epsilon("scans", 1e-5) <= 8.0

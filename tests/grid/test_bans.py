@@ -49,7 +49,7 @@ class Grid:
         monkeypatch.setenv("P2PFL_HOME", str(self.scientist.home))
         self.network: Network = stack.enter_context(p2pfl.connect(live.network, name="sofia", interface=LOOPBACK))
         node = self.network.node
-        assert self.network.do(lambda: node.wait_until(lambda: len(node.table.datasets) == 3, TIMEOUT_S))
+        assert self.network.run_coroutine(lambda: node.wait_until(lambda: len(node.table.datasets) == 3, TIMEOUT_S))
         self.ids = {member.name: member.peer for member in node.peers} | {"sofia": node.id}
 
     def ban_at_ann(self, name: str) -> None:
@@ -101,7 +101,7 @@ def test_withdrawing_the_dataset_ends_an_owners_training_and_its_wait_for_others
     assert grid.machines["ann"].command("ann", "dataset", "remove", "patients").wait_for_exit() == 0
     for run in (running, waiting):
         grid.wait_for(f"request {run.id[:8]} has ended", "ann")
-        record = grid.network.do(partial(refresh_run, grid.network.node, find_run(run.id)))
+        record = grid.network.run_coroutine(partial(refresh_run, grid.network.node, find_run(run.id)))
         (status,) = (answer.standing for answer in record.answers if answer.name == "ann")
         assert (status.state, status.why) == ("failed", "the owner has removed the dataset")
 

@@ -36,7 +36,7 @@ def start_owner(name: str = "north", port: int | None = None) -> Network:
             [DatasetCard(owner=node.id, owner_name=name, name="ages", schema=AGES, samples=70, tags=("health",))]
         )
 
-    network.do(publish)
+    network.run_coroutine(publish)
     return network
 
 
@@ -89,7 +89,7 @@ def test_search_finds_dataset_and_its_owner_responds(north: Network) -> None:
         (listed_owner,) = network.owners
         assert (listed_owner.name, listed_owner.here, listed_owner.datasets) == ("north", True, ("ages",))
         with pytest.raises(Denied, match="unknown request"):
-            network.do(lambda: network.node.ask(datasets[0].owner, Unhandled()))
+            network.run_coroutine(lambda: network.node.ask(datasets[0].owner, Unhandled()))
     with pytest.raises(NetworkError, match=naming("closed", "p2pfl.connect")):
         network.search()
 
@@ -113,7 +113,9 @@ def test_client_reconnects_to_restarted_owner(north: Network) -> None:
         assert network.search("#health").away == {north.node.id}
         with start_owner(port=port) as restarted:
             assert restarted.node.id == north.node.id
-            assert network.do(lambda: network.node.wait_until(lambda: network.node.is_connected(north.node.id), 10.0))
+            assert network.run_coroutine(
+                lambda: network.node.wait_until(lambda: network.node.is_connected(north.node.id), 10.0)
+            )
 
 
 @pytest.mark.slow
@@ -122,7 +124,9 @@ def test_known_owner_is_rediscovered_without_multicast() -> None:
         return Network(GridNode(name, interface=LOOPBACK, port=port, peers=peers, discovery=no_discovery))
 
     def wait_for_connection(client: Network, other: Network) -> bool:
-        return client.do(lambda: client.node.wait_until(lambda: client.node.is_connected(other.node.id), 10.0))
+        return client.run_coroutine(
+            lambda: client.node.wait_until(lambda: client.node.is_connected(other.node.id), 10.0)
+        )
 
     p2pfl.create_network("home")
     # Use an ephemeral port, so that peers of other tests do not take it while this node is stopped.

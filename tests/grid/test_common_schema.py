@@ -9,13 +9,13 @@ import pytest
 
 from p2pfl.data.schema.merge import merge_schemas
 from p2pfl.data.schema.schema import InputColumnSchema, PeerSchema, encode_schema
-from p2pfl.errors import Denied, ProtocolError, SuspectData
+from p2pfl.errors import ProtocolError, SuspectData
 from p2pfl.grid.catalog.cards import DatasetCard
 from p2pfl.grid.catalog.comparison import coding_warnings, common_schema, schema_differences
 from p2pfl.grid.catalog.dataset_publication import make_dataset_source, publish_dataset
 from p2pfl.grid.catalog.schemas import ColumnSchema, Schema
 from p2pfl.grid.questions.found_datasets import FoundDatasets
-from p2pfl.grid.training.common_schema import covers_schema, effective_schema, explain_refusal
+from p2pfl.grid.training.common_schema import covers_schema, effective_schema
 from p2pfl.grid.training.proposing import _select_datasets
 from p2pfl.grid.training.table_preprocessing import load_proposal_data
 from tests.support.messages import mentions, naming
@@ -211,5 +211,3 @@ def test_classes_of_arrays_are_united(tmp_path) -> None:
     assert not covers_schema(msgspec.structs.replace(more, shape=(3,)), dataset.schema)
     merged = proposal(schema=msgspec.json.encode(more).decode())
     assert load_proposal_data(merged, dataset).outputs == 3
-    assert mentions(explain_refusal(Denied("shapes do not fit", "not covered"), merged), "upgrade", "--classes")
-    assert "upgrade" not in explain_refusal(Denied("shapes do not fit", "not covered"), proposal())

@@ -41,8 +41,8 @@ def test_each_epoch_yields_every_sample_once_in_new_order(together: bool) -> Non
     for _ in range(2):
         seen = []
         for x, y in loader:
-            for name, numbers in y.each().items():
-                assert x.each()[name].flatten().tolist() == numbers.tolist()
+            for name, numbers in y.get_per_worker().items():
+                assert x.get_per_worker()[name].flatten().tolist() == numbers.tolist()
                 seen += numbers.tolist()
         assert sorted(seen) == targets.tolist()
         epochs.append(seen)

@@ -16,29 +16,8 @@ def test_approved_settings_are_complete() -> None:
     settings = run_settings(proposal(steps=7, lr=0.5), "ab" * 32)
     assert (settings["steps"], settings["lr"], settings["model"]) == (7, 0.5, f"graph-{'ab' * 16}")
     unspecified = set(NetworkRecipe.__struct_fields__) - set(settings)
-    # Steps override epochs, noise can only be added, and the classes come from the proposal. The next test covers the
-    # remaining settings.
-    assert unspecified == {
-        "epochs",
-        "min_peers",
-        "epsilon",
-        "noise",
-        "classes",
-        "overlap",
-        "optimizer",
-        "lr_schedule",
-        "loss",
-        "class_weight",
-        "drop_last",
-        "exact_average",
-        "personalize",
-        "rollback",
-        "stop_after",
-        "common_model",
-        "wait_for_all",
-        "reset_optimizer",
-        "max_grad_norm",
-    }
+    # Steps override epochs, noise can only be added, and the classes come from the proposal.
+    assert unspecified == {"epochs", "min_peers", "epsilon", "noise", "classes"}
     assert dict(RequestedSettings.from_arguments(**settings).settings) == settings  # a peer can request all of them
 
 
@@ -47,7 +26,7 @@ def test_approved_settings_are_complete() -> None:
     [("class_weight", "yes=5"), ("stop_after", 3), ("max_grad_norm", 0.5), ("reset_optimizer", True)]
     + [(name, True) for name in ("overlap", "personalize", "rollback", "common_model", "wait_for_all")],
 )
-def test_unapproved_setting_unknown_to_release_0_1_0_is_rejected(name: str, value: object) -> None:
+def test_unapproved_setting_is_rejected(name: str, value: object) -> None:
     approved = request(NO_NOISE_POLICY, proposal(steps=7, lr=0.5))
     recipe = build_network_recipe(run_settings(approved.proposal, approved.asked.graph) | {"classes": "no,yes"})
     assert check_recipe_approved(recipe, approved) is recipe

@@ -102,7 +102,14 @@ def test_owners_train_proposed_model_without_leaking_samples(
         assert {name: status.state for name, status in initial_statuses.items()} == dict.fromkeys(NAMES, "waiting")
         assert "contains that sample" in initial_statuses["ann"].why  # so the request is queued for the owner
         decisions = [
-            live.command(name, *(("deny", run.id, "--reason", "no consent") if name == "emil" else ("approve", run.id)))
+            live.command(
+                name,
+                *(
+                    ("requests", "deny", run.id, "--reason", "no consent")
+                    if name == "emil"
+                    else ("requests", "approve", run.id)
+                ),
+            )
             for name, live in owners.items()
         ]
         assert [decision.wait_for_exit() for decision in decisions] == [0] * 5, decisions[0].output_tail()
@@ -137,7 +144,7 @@ def test_owners_train_proposed_model_without_leaking_samples(
         assert find_leaked_images(transport.received, images) == set()
         leaker = start_leaking_member(ring.key.token, images[7].tobytes(), transport.addresses[0])
         with leaker:
-            network.do(lambda: node.ask(leaker.node.id, SampleRequest(), timeout_s=TIMEOUT_S))
+            network.run_coroutine(lambda: node.ask(leaker.node.id, SampleRequest(), timeout_s=TIMEOUT_S))
         assert find_leaked_images(transport.received, images) == {7}
 
     for name in ("ann", "ben", "cleo"):

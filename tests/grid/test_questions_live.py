@@ -46,7 +46,7 @@ def test_three_owners_answer_and_locked_owner_is_excluded(tmp_path: Path, monkey
         monkeypatch.setenv("P2PFL_HOME", str(scientist.home))
         with p2pfl.connect(scientist.network, name="sofia", interface=LOOPBACK) as network:
             node = network.node
-            assert network.do(lambda: node.wait_until(lambda: len(node.table.datasets) == 4, TIMEOUT_S))
+            assert network.run_coroutine(lambda: node.wait_until(lambda: len(node.table.datasets) == 4, TIMEOUT_S))
             datasets = network.search("#patients")
             answer = datasets.ask("age", "ill", bins={"age": (0, 100, 5)})
             ages, ill = np.concatenate([rows(name) for name in ("ann", "ben", "cleo")]).T
@@ -73,7 +73,7 @@ def test_three_owners_answer_and_locked_owner_is_excluded(tmp_path: Path, monkey
                 path.read_text(encoding="utf-8").replace(f"\n{ages[0]},", f"\n{ages[0] + 1},", 1), encoding="utf-8"
             )
             assert machines["ann"].command("ann", "dataset", "update", "patients").wait_for_exit() == 0
-            assert network.do(
+            assert network.run_coroutine(
                 lambda: node.wait_until(lambda: any(c.amendments for c in node.table.datasets), TIMEOUT_S)
             )
             study = network.search("#patients").study(plan)
@@ -119,7 +119,9 @@ def test_query_and_fit_count_the_same_categories(live: Live, monkeypatch: pytest
             owner.command(name, "serve", "--name", name, "--network", live.network, "--interface", LOOPBACK)
         monkeypatch.setenv("P2PFL_HOME", str(live.home))
         network = stack.enter_context(p2pfl.connect(live.network, name="sofia", interface=LOOPBACK))
-        assert network.do(lambda: network.node.wait_until(lambda: len(network.node.table.datasets) == 3, TIMEOUT_S))
+        assert network.run_coroutine(
+            lambda: network.node.wait_until(lambda: len(network.node.table.datasets) == 3, TIMEOUT_S)
+        )
         datasets = network.search("#trial")
         expected = {"a": 180, "b": 180, "c": 48, "others": 12}
         counts = datasets.ask("arm").columns["arm"].values

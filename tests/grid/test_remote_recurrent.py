@@ -119,7 +119,7 @@ def test_group_gradients_match_those_of_combined_batch() -> None:
     ((data, _),) = p2pfl.FederatedDataLoader(p2pfl.grid.remote.loader.FederatedDataset(partitions), batch_size=5)
     model = p2pfl.sendable(copy.deepcopy(layer)).send(data.location)
     model(data)[0].square().mean().backward()
-    samples = [data.each()[worker.name] for worker in group]
+    samples = [data.get_per_worker()[worker.name] for worker in group]
     layer(torch.stack(samples, 1))[0].square().mean().backward()
     for remote, local in zip(model.get().parameters(), layer.parameters(), strict=True):
         assert isinstance(remote.grad, RemoteTensor)

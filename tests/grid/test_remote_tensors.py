@@ -137,7 +137,7 @@ def test_group_step_matches_local_step_on_combined_batch(name: str) -> None:
         locations.append(data.location)
         loss = step(model, optimizer, data, target)
         model = model.get()
-        x, y = torch.cat(list(data.each().values())), torch.cat(list(target.each().values()))
+        x, y = torch.cat(list(data.get_per_worker().values())), torch.cat(list(target.get_per_worker().values()))
         assert loss.get().item() == pytest.approx(step(local, local_optimizer, x, y).item(), abs=1e-6)
     assert locations == 2 * [RemoteWorkerGroup(workers), RemoteWorkerGroup(workers), RemoteWorkerGroup(workers[:2])]
     assert max_weight_difference(model, local) < 1e-6
@@ -207,7 +207,7 @@ def test_group_loss_is_fetched_together_with_gradients() -> None:
     loss = F.cross_entropy(model(x), y)
     loss.backward()
     optimizer.step()
-    assert loss.get().item() == pytest.approx(sum(value.item() for value in loss.each().values()) / 2)
+    assert loss.get().item() == pytest.approx(sum(value.item() for value in loss.get_per_worker().values()) / 2)
     assert [channel.round_trips for channel in channels] == [2, 2]  # one for the gradients, one for `each`
 
 
@@ -335,7 +335,7 @@ def test_group_cannot_average_integer_tensor() -> None:
     total = y.sum()
     with pytest.raises(UsageError, match=naming("alice and bob", "integer", ".get_per_worker()")):
         total.get()
-    assert sum(value.item() for value in total.each().values()) == 6
+    assert sum(value.item() for value in total.get_per_worker().values()) == 6
 
 
 def test_changing_learning_rate_needs_no_new_template() -> None:

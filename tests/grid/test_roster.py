@@ -1,12 +1,9 @@
 """Tests the links and the member list of grid nodes on the virtual network."""
 
-from functools import partial
-
 import pytest
 
 from p2pfl.events import PeerGone
-from p2pfl.grid.node.roster import Roster
-from p2pfl.protocol.messages import Ack, MembershipUpdate, Ping, Probe, Suspicion
+from p2pfl.protocol.messages import MembershipUpdate, Suspicion
 from p2pfl.protocol.participant import Tick
 from tests.support.large_networks import link_counts, linked, reported_dead
 from tests.support.virtual import VirtualNetwork
@@ -108,21 +105,3 @@ def test_suspended_node_accuses_nobody_and_returns() -> None:
     net.run(net.now + 90)
     assert reported_dead(*net.nodes) == {"n3"}
     assert all_are_online(net)
-
-
-@pytest.mark.exhaustive
-@pytest.mark.parametrize("count", [1, 8, 15])
-def test_nodes_of_earlier_releases_stay_linked_to_all_without_answering_pings(count: int) -> None:
-    net = grid(16 - count)
-    old = [add_roster(net, 100 + index, partial(Roster, gossips=False)) for index in range(count)]
-    names, unknown = {node.name for node in old}, Ping | Ack | Probe | Suspicion
-    net.links.tamper.append(
-        lambda _, to, message: None if to.name in names and isinstance(message, unknown) else message
-    )
-    net.run(net.now + 60)
-    assert [len(node.ends) for node in old] == [15] * count
-    assert not net.links.sent["Suspicion"]
-    assert all_are_online(net)
-    net.kill(old[0])
-    net.run(net.now + 30)
-    assert all(reported_dead(node) == {old[0].name} for node in net.living)

@@ -189,7 +189,9 @@ def test_live_peers_adopt_auto_keep_the_best_model_and_log_their_losses(tmp_path
     saved = p2pfl.load_model(first.file)
     assert torch.nn.functional.mse_loss(saved(test[0]), test[1]).item() == pytest.approx(first.loss, rel=1e-5)
     assert [entry.what for entry in open_release_log().entries].count("validation") == 1
-    assert p2pfl.Peer("a", "auto", train, network="local", out=tmp_path, resume=True, insecure=True).finished(None)
+    assert p2pfl.Peer(
+        "a", "auto", train, network="local", out=tmp_path, resume=True, insecure=True
+    ).completed_model_path(None)
 
 
 def test_drop_last_skips_the_incomplete_batch() -> None:

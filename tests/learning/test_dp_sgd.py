@@ -307,7 +307,7 @@ def test_custom_optimizer_takes_private_steps() -> None:
 @pytest.mark.parametrize("unit", ["sample", "peer"])
 def test_built_in_adam_matches_torch_adam_under_privacy(unit: str) -> None:
     chosen = build_network_recipe({"optimizer": "adam", "lr": 0.05})
-    ours = trained_vector(make_learner(privacy=privacy_settings(unit=unit), stepping=chosen.stepping), 3)
+    ours = trained_vector(make_learner(privacy=privacy_settings(unit=unit), stepping=chosen.optimizer_config), 3)
     theirs = make_learner(
         privacy=privacy_settings(unit=unit), optimizer=lambda parameters: torch.optim.Adam(parameters, 0.05)
     )
@@ -427,7 +427,7 @@ class TestRejections:
 def test_recipe_has_no_privacy_by_default() -> None:
     assert NetworkRecipe().privacy is None
     assert NetworkRecipe(epsilon=2.0).privacy == PrivacySettings(2.0, 1e-5, 1.0, 0.0, "sample")
-    assert NetworkRecipe().training["privacy"] is None
+    assert NetworkRecipe().learner_kwargs["privacy"] is None
 
 
 @pytest.mark.sampled(3)

@@ -4,7 +4,7 @@ import pytest
 import torch
 from torch import nn
 
-from p2pfl.averaging.algorithms.algorithm import Steering
+from p2pfl.averaging.algorithms.algorithm import StepCorrection
 from p2pfl.errors import ModelError
 from p2pfl.learning.learner import SupportsExcludingFrozen
 from p2pfl.learning.training.torch_learner import TorchLearner
@@ -50,7 +50,7 @@ def test_fully_frozen_module_keeps_its_vector() -> None:
 def test_steps_and_corrections_affect_only_trainable_parameters() -> None:
     learner = make_learner()
     frozen, before = learner.model[0].weight.clone(), vector_of(learner)
-    learner.steer(Steering(pull=torch.full((10,), 100.0)))
+    learner.steer(StepCorrection(pull=torch.full((10,), 100.0)))
     learner.train(0, None, lambda: False)
     assert torch.equal(learner.model[0].weight, frozen)
     assert (vector_of(learner) - before > 50).all()

@@ -67,7 +67,7 @@ def model_file(tmp_path_factory):
     layout = module_layout(model)
     vector = torch.cat([dict(model.named_parameters())[name].detach().flatten() for name, _ in layout.tensors])
     path = tmp_path_factory.mktemp("models") / "writer-2.safetensors"
-    save_model(path, vector, layout, msgspec.structs.replace(data.facts("log-bilinear"), peer="writer-2"))
+    save_model(path, vector, layout, msgspec.structs.replace(data.model_metadata("log-bilinear"), peer="writer-2"))
     return path
 
 
@@ -111,7 +111,7 @@ def test_unrelated_or_missing_model_file_is_rejected(tmp_path):
 @pytest.mark.slow
 def test_keyboards_are_compared_on_held_out_words_of_writer(model_file):
     comparison = compare_keyboards("chats:writers=2", "writer 2", model_file, model_file)
-    writer_data = load_data("chats:writers=2").of_holder("writer 2")
+    writer_data = load_data("chats:writers=2").for_owner("writer 2")
     assert (comparison["trained_on"], comparison["tested_on"]) == (len(writer_data.train), len(writer_data.test))
     assert comparison["alone"] == comparison["together"]
     assert comparison["verdict"] == "no clear difference"

@@ -7,7 +7,7 @@ import pytest
 import torch
 from torch import nn
 
-from p2pfl.averaging.algorithms.algorithm import Steering
+from p2pfl.averaging.algorithms.algorithm import StepCorrection
 from p2pfl.learning.learner import shuffle_generator
 from p2pfl.learning.step_correction import (
     StepCorrector,
@@ -29,12 +29,12 @@ from tests.support.linear_learners import CLASSES, INPUTS, linear, never_stop, p
 from tests.support.matrix_runs import PATHS, max_difference, mlp, partly_frozen_mlp, problem
 
 PEERS = (3, 0, 5, 1)  # these peers have 2, 4, 4 and 3 batches, some of them incomplete
-CORRECTIONS: Mapping[str, Callable[[torch.Tensor, torch.Tensor], Steering]] = {
-    "pull": lambda pull, velocity: Steering(pull),
-    "keep": lambda pull, velocity: Steering(keep=0.9),
-    "pull and keep": lambda pull, velocity: Steering(pull, 0.9),
-    "momentum": lambda pull, velocity: Steering(momentum=0.8, velocity=velocity),
-    "all": lambda pull, velocity: Steering(pull, 0.9, 0.8, velocity),
+CORRECTIONS: Mapping[str, Callable[[torch.Tensor, torch.Tensor], StepCorrection]] = {
+    "pull": lambda pull, velocity: StepCorrection(pull),
+    "keep": lambda pull, velocity: StepCorrection(keep=0.9),
+    "pull and keep": lambda pull, velocity: StepCorrection(pull, 0.9),
+    "momentum": lambda pull, velocity: StepCorrection(momentum=0.8, velocity=velocity),
+    "all": lambda pull, velocity: StepCorrection(pull, 0.9, 0.8, velocity),
 }
 
 
@@ -48,7 +48,7 @@ def double_tensor(*values: float) -> torch.Tensor:
 def test_step_corrector_applies_pull_keep_and_momentum() -> None:
     x, velocity = double_tensor(1, 2), double_tensor(10, 20)
     correct_step = StepCorrector(
-        Steering(double_tensor(1, 3), keep=0.5, momentum=0.5, velocity=velocity), [x], lambda values: [values]
+        StepCorrection(double_tensor(1, 3), keep=0.5, momentum=0.5, velocity=velocity), [x], lambda values: [values]
     )
     x += double_tensor(2, 4)
     correct_step()
@@ -60,7 +60,7 @@ def test_step_corrector_applies_pull_keep_and_momentum() -> None:
 def test_peers_without_step_keep_parameters_and_velocity() -> None:
     x, velocity = torch.zeros(5, 1), torch.ones(5, 1)
     correct_step = StepCorrector(
-        Steering(torch.ones(5, 1), momentum=1, velocity=velocity), [x], lambda values: [values]
+        StepCorrection(torch.ones(5, 1), momentum=1, velocity=velocity), [x], lambda values: [values]
     )
     x[[0, 2, 3]] += 1
     correct_step([0, 2, 3])
@@ -69,7 +69,7 @@ def test_peers_without_step_keep_parameters_and_velocity() -> None:
 
 def test_stacked_velocities_are_written_back() -> None:
     rows = torch.arange(6.0).view(3, 2)
-    corrections = split_step_correction(Steering(keep=0.5, velocity=rows), 3)
+    corrections = split_step_correction(StepCorrection(keep=0.5, velocity=rows), 3)
     with stack_step_corrections([corrections[2], corrections[0]]) as stacked:
         assert stacked is not None
         assert (stacked.keep, stacked.pull) == (0.5, None)
@@ -89,7 +89,7 @@ def test_trainable_slices_merge_adjacent_parameters() -> None:
 # Full rounds, in every training path
 
 
-def reference_loop(setup: Problem, peer: int, x: torch.Tensor, steering: Steering, rounds: int) -> torch.Tensor:
+def reference_loop(setup: Problem, peer: int, x: torch.Tensor, steering: StepCorrection, rounds: int) -> torch.Tensor:
     model, part, recipe = setup.build(), setup.examples(peer), setup.recipe
     velocity = torch.zeros_like(x) if steering.velocity is None else steering.velocity
     for round in range(rounds):
@@ -115,7 +115,7 @@ def gradient_at(
     return torch.cat([g.flatten() for g in gradients]), torch.cat([t.flatten() for t in trainable])
 
 
-def train(path: str, setup: Problem, rows: torch.Tensor, steering: Steering, rounds: int) -> None:
+def train(path: str, setup: Problem, rows: torch.Tensor, steering: StepCorrection, rounds: int) -> None:
     """Train the parameter rows of `PEERS` in place."""
     if path in PATHS:
         matrix_trainer = make_trainer(path, setup, torch.float64, torch.device("cpu"))
@@ -191,7 +191,7 @@ def test_frozen_parameters_stay_bit_identical(path: str) -> None:
 def test_correction_applies_to_any_optimizer_and_dp_sgd(options: dict[str, Any]) -> None:
     plain, corrected = (TorchLearner(linear().double(), (INPUTS, CLASSES), steps=1, **options) for _ in range(2))
     pull, velocity = torch.linspace(-1, 1, 15, dtype=torch.float64), torch.ones(15, dtype=torch.float64)
-    corrected.steer(Steering(pull, 0.9, 0.8, velocity))
+    corrected.steer(StepCorrection(pull, 0.9, 0.8, velocity))
     u = velocity.clone()
     for round in range(2):
         x = parameter_vector(corrected)
@@ -207,7 +207,7 @@ def test_correction_skips_masked_out_parameters() -> None:
     plain, corrected = (TorchLearner(linear().double(), (INPUTS, CLASSES), steps=1) for _ in range(2))
     only = torch.arange(15) < 12  # the weights, not the biases
     pull, velocity = torch.full((15,), 0.1, dtype=torch.float64), torch.zeros(15, dtype=torch.float64)
-    corrected.steer(Steering(pull, 0.9, 0.8, velocity, only))
+    corrected.steer(StepCorrection(pull, 0.9, 0.8, velocity, only))
     for learner in (plain, corrected):
         learner.train(0, None, never_stop)
     torch.testing.assert_close(parameter_vector(corrected)[:12], 0.9 * parameter_vector(plain)[:12] + 0.1)
@@ -218,7 +218,7 @@ def test_correction_skips_masked_out_parameters() -> None:
 def test_cleared_correction_matches_plain_training_exactly() -> None:
     plain, cleared = (TorchLearner(linear(), (INPUTS, CLASSES)) for _ in range(2))
     assert isinstance(cleared, SupportsStepCorrection)
-    cleared.steer(Steering(torch.ones(15)))
+    cleared.steer(StepCorrection(torch.ones(15)))
     cleared.steer(None)
     for learner in (plain, cleared):
         learner.train(0, None, never_stop)
@@ -231,7 +231,7 @@ def test_gpu_learner_accepts_correction_stored_on_cpu() -> None:
     models = []
     for device in velocity:
         learner = TorchLearner(linear(), (INPUTS, CLASSES), device=device)
-        learner.steer(Steering(torch.ones(15), 0.9, 0.8, velocity[device]))
+        learner.steer(StepCorrection(torch.ones(15), 0.9, 0.8, velocity[device]))
         learner.train(0, None, never_stop)
         models.append(parameter_vector(learner))
     torch.testing.assert_close(*models)

@@ -6,11 +6,10 @@ from dataclasses import dataclass, field
 import pytest
 
 from p2pfl.errors import LinkClosed
-from p2pfl.events import Refusal, Warned
-from p2pfl.live.driver import control_links
+from p2pfl.events import Refusal
 from p2pfl.live.driver.control_links import ControlLinkLimits, ControlLinks, TrafficCounters
 from p2pfl.network.memory import MemoryNetwork
-from p2pfl.protocol.messages import MAX_MESSAGE_BYTES, Extension, Hello, MemberRecord, Ping, RejectionNotice, encode
+from p2pfl.protocol.messages import MAX_MESSAGE_BYTES, Extension, Hello, MemberRecord, Ping, encode
 from p2pfl.protocol.participant import Event, LinkLost, LinkOpened, MessageReceived
 from tests.support.messages import mentions
 from tests.support.transports import run
@@ -192,33 +191,6 @@ def test_remote_address_follows_latest_open_connection() -> None:
             link.inbox.put_nowait(b"")
             await task
             assert harness.links.remote_addresses == remaining
-
-    run(scenario())
-
-
-@pytest.mark.parametrize(
-    ("own_host", "port_state", "is_rejected"),
-    [("192.168.1.5", "silent", True), ("192.168.1.5", "open", False), ("10.0.0.9", "silent", False)],
-    ids=["NAT", "forwarded port", "LAN"],
-)
-def test_earlier_release_is_rejected_only_behind_nat(
-    monkeypatch: pytest.MonkeyPatch, own_host: str, port_state: str, is_rejected: bool
-) -> None:
-    monkeypatch.setattr(control_links, "is_outdated", lambda *_: True)
-    monkeypatch.setattr(control_links, "probe_tcp_port", lambda *_: asyncio.sleep(0, port_state))
-    record = MemberRecord(peer="a" * 52, seat="0", name="ann", addresses=(f"{own_host}:7470",), incarnation=0)
-
-    async def scenario() -> None:
-        harness = Harness(ControlLinkLimits())
-        harness.links.needs_models = True
-        for link in (FakeLink(), FakeLink()):
-            link.inbox.put_nowait(encode(Hello((1, 1), "lan", "i", record, 0, {})))
-            link.inbox.put_nowait(b"")
-            await harness.accept(link)
-            assert link.sent == [encode(RejectionNotice("no common version"))] * is_rejected
-        warnings = [event.text for event in harness.refusals if isinstance(event, Warned)]
-        assert [mentions(text, "ann", "Upgrade") for text in warnings] == [True] * is_rejected
-        assert any(isinstance(event, MessageReceived) for event in harness.events) != is_rejected
 
     run(scenario())
 

@@ -211,14 +211,6 @@ def test_neighbor_rejecting_local_models_is_reported() -> None:
     assert is_one_message(run.rounds(3, a="", b=""), "a accepts", "again")
 
 
-def test_earlier_release_is_named_when_models_fail_in_either_direction() -> None:
-    run = Run()
-    run.statuses[ANN] = PeerStatus("ann", address=ADDRESS, port="silent", is_outdated=True)
-    incoming, outgoing = run.rounds(5, a="unreachable", b="", fetched=False)
-    assert mentions(incoming, "from ann", "earlier release", "Upgrade")
-    assert mentions(outgoing, "upgrade p2pfl on ann")
-
-
 def test_peer_that_offers_no_model_expects_no_download() -> None:
     run = Run()
     assert run.rounds(30, a="", b="", fetched=None) == []

@@ -16,7 +16,7 @@ from p2pfl.live.driver.model_transfer import ModelTransfer
 from p2pfl.network.buffers import BufferPool
 from p2pfl.network.http.transport import HttpTransport
 from p2pfl.network.transport import body_from_blocks
-from p2pfl.protocol.messages import Hello, Message, ModelOffer, encode
+from p2pfl.protocol.messages import Message, ModelOffer, encode
 from p2pfl.protocol.participant import Event, Fetch, Fetched, FetchFailed
 from p2pfl.trust.identity import Identity
 from p2pfl.vectors.layout import ModelLayout
@@ -32,19 +32,13 @@ def make_transport(index: int, uses_tls: bool) -> HttpTransport:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(
-    ("uses_tls", "accepts_unhashed", "hash_bytes"), [(True, True, 0), (True, False, 32), (False, True, 32)]
-)
-def test_hash_is_left_out_only_for_accepting_receivers_over_tls(
-    uses_tls: bool, accepts_unhashed: bool, hash_bytes: int, monkeypatch: pytest.MonkeyPatch
-) -> None:
+@pytest.mark.parametrize(("uses_tls", "hash_bytes"), [(True, 0), (False, 32)])
+def test_hash_is_left_out_only_over_tls(uses_tls: bool, hash_bytes: int, monkeypatch: pytest.MonkeyPatch) -> None:
     lengths = set()
 
     def encode_and_record(message: Message) -> bytes:
         if isinstance(message, ModelOffer) and message.kind == "share":
             lengths.add(len(message.payload))
-        if isinstance(message, Hello) and not accepts_unhashed:
-            message = replace(message, accepts_unhashed=False)
         return encode(message)
 
     async def scenario() -> None:

@@ -48,7 +48,7 @@ def save_digits(path, **metadata):
     with torch.no_grad():
         model[1].weight.copy_(means)
         model[1].bias.copy_(-means.square().sum(1) / 2)
-    defaults = msgspec.structs.asdict(data.facts("logistic", 3))
+    defaults = msgspec.structs.asdict(data.model_metadata("logistic", 3))
     return save(path, model, **{**defaults, **metadata})
 
 
@@ -274,7 +274,7 @@ def heart_model(tmp_path_factory):
         model[1].weight.zero_()
         model[1].bias.copy_(torch.tensor([1.0, 0.0]))
         model[1].weight[1, male_index] = 2.0
-    metadata = {**msgspec.structs.asdict(data.facts("logistic", 3)), "peer": "cleveland"}
+    metadata = {**msgspec.structs.asdict(data.model_metadata("logistic", 3)), "peer": "cleveland"}
     return save(tmp_path_factory.mktemp("run") / "models" / "cleveland.safetensors", model, **metadata)
 
 
@@ -296,7 +296,7 @@ def test_custom_table_named_heart_is_not_treated_as_built_in(tmp_path):
     (tmp_path / "heart.csv").write_text("age,ill\n" + "".join(f"{age},{int(age > 50)}\n" for age in range(30, 70)))
     data = load_data(tmp_path / "heart.csv", target="ill")
     model = build_model("logistic", data.input_shape, 2)
-    save(tmp_path / "models" / "0.safetensors", model, **msgspec.structs.asdict(data.facts("logistic", 3)))
+    save(tmp_path / "models" / "0.safetensors", model, **msgspec.structs.asdict(data.model_metadata("logistic", 3)))
     description = InferenceClient(tmp_path).describe_models()
     assert (data.name, description["kind"], "examples" in description, "caution" in description) == (
         "heart",
@@ -313,7 +313,7 @@ def test_confusion_matrix_uses_recordings_of_peers_speaker(tmp_path):
     with torch.no_grad():
         model[1].weight.zero_()
         model[1].bias.copy_(torch.arange(10) == 7)  # always predicts 7
-    metadata = {**msgspec.structs.asdict(data.facts("logistic", 3)), "peer": "voice-2"}
+    metadata = {**msgspec.structs.asdict(data.model_metadata("logistic", 3)), "peer": "voice-2"}
     file = save(tmp_path / "models" / "voice-2.safetensors", model, **metadata)
     assert InferenceClient(tmp_path).describe_models()["kind"] == "confusion"
     response = run_query(file, alone=file, confusion=True)
@@ -326,7 +326,7 @@ def test_confusion_matrix_uses_recordings_of_peers_speaker(tmp_path):
 def test_next_word_suggestions_come_from_counts_and_each_model(tmp_path):
     data = load_data("chats:writers=2")
     model = build_model("log-bilinear", data.input_shape, data.outputs)
-    metadata = {**msgspec.structs.asdict(data.facts("log-bilinear", 3)), "peer": "writer-2"}
+    metadata = {**msgspec.structs.asdict(data.model_metadata("log-bilinear", 3)), "peer": "writer-2"}
     file = save(tmp_path / "models" / "writer-2.safetensors", model, **metadata)
     description = InferenceClient(tmp_path).describe_models()
     assert (description["kind"], description["labels"]) == ("next word", [])

@@ -23,7 +23,7 @@ from p2pfl.protocol.messages import MAX_EXTENSION_BYTES, AdmissionRecord, Extens
 from p2pfl.protocol.participant import PeersAdmitted
 from tests.support.virtual import VirtualNetwork, identity
 
-REQUEST_KIND, BATCH_KIND, NOTICE_KIND, SUMMARY_KIND = ADMISSION_KINDS
+REQUEST_KIND, BATCH_KIND, SUMMARY_KIND = ADMISSION_KINDS
 
 
 def admission(peer: int, by: int, at: int = 0) -> AdmissionRecord:
@@ -158,11 +158,6 @@ def test_different_stores_exchange_only_differing_buckets() -> None:
     sent = admitted_peers(replies(complete, replies(behind, opening(complete))))
     assert "4095" in sent
     assert len(sent) < 32
-
-
-def test_earlier_release_receives_as_many_admissions_as_it_stores_with_members_first() -> None:
-    sent = admitted_peers(replies(large_store(4096), [Extension(REQUEST_KIND, bytes(16))]))
-    assert (len(sent), sent[0]) == (512, "4095")
 
 
 def test_admissions_are_not_exchanged_without_encryption() -> None:

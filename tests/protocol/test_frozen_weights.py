@@ -14,7 +14,7 @@ from p2pfl.protocol.rounds.served_shares import ServedShares
 from p2pfl.protocol.rounds.snapshots import SnapshotProvider
 from p2pfl.protocol.starting.joining import is_snapshot_compatible
 from p2pfl.protocol.starting.lobby import Lobby, LobbyConfig
-from p2pfl.protocol.starting.lobby_actions import KeepWaiting, StartDecision
+from p2pfl.protocol.starting.lobby_actions import StartDecision
 
 LOCAL_FROZEN = FrozenWeights("thin", "thick", 900, "weights")
 ME, OTHER = MemberRecord("aaaaaaaa", "0", "a"), MemberRecord("bbbbbbbb", "1", "b")
@@ -22,7 +22,7 @@ PRESENT = [(ME, {}), (OTHER, {})]
 
 
 def ready(trained: str = "", complete: str = "", layout: str = "") -> ModelReady:
-    """Return a peer's `ModelReady` message. Without `trained` and `complete`, it imitates release 0.1.0."""
+    """Return a peer's `ModelReady` message. Without `trained` and `complete`, it freezes nothing."""
     return ModelReady("recipe", layout or trained, (), "", 0, b"unsaid", b"", b"", b"", trained, complete)
 
 
@@ -44,49 +44,40 @@ def prepared(complete: bool) -> Prepared:
 
 
 @pytest.mark.parametrize(
-    ("other", "has_legacy", "is_sent"),
+    ("other", "is_sent"),
     [
-        (ready("thin", "thick"), False, False),
-        (ready("thinner", "thick"), False, True),
-        (ready("thick", "thick"), False, True),
-        (ready(layout="thick"), False, True),
-        (ready(layout="thick"), True, True),
-        (ready("thin", "thick"), True, True),
-        (ready("else", "another"), False, False),
+        (ready("thin", "thick"), False),
+        (ready("thinner", "thick"), True),
+        (ready("thick", "thick"), True),
+        (ready(layout="thick"), True),
+        (ready("else", "another"), False),
     ],
 )
-def test_frozen_weights_are_sent_if_trainable_sets_differ_or_peer_is_legacy(
-    other: ModelReady, has_legacy: bool, is_sent: bool
-) -> None:
-    assert LOCAL_FROZEN.must_be_sent([ready("thin", "thick"), other], has_old_release=has_legacy) == is_sent
-    assert not NO_FROZEN_WEIGHTS.must_be_sent([other], has_old_release=has_legacy)
+def test_frozen_weights_are_sent_if_trainable_sets_differ(other: ModelReady, is_sent: bool) -> None:
+    assert LOCAL_FROZEN.must_be_sent([ready("thin", "thick"), other]) == is_sent
+    assert not NO_FROZEN_WEIGHTS.must_be_sent([other])
 
 
 def make_lobby() -> Lobby:
     return Lobby(ME.peer, "home", LobbyConfig({}))
 
 
-def test_model_is_rebuilt_when_legacy_peer_joins_and_leaves() -> None:
+@pytest.mark.parametrize("other_trains_all", [False, True])
+def test_run_descriptor_records_whether_frozen_weights_are_omitted(other_trains_all: bool) -> None:
     lobby = make_lobby()
-    assert lobby.negotiate(PRESENT[:1], lambda peer: True, 0.0) == Prepare({})
-    assert lobby.accept_model(prepared(complete=False))
-    assert lobby.negotiate(PRESENT, lambda peer: True, 1.0, has_legacy_peer=True) == Prepare({}, include_frozen=True)
-    assert not lobby.accept_model(prepared(complete=False))  # this build was already in progress
-    assert lobby.accept_model(prepared(complete=True))
-    assert lobby.negotiate(PRESENT, lambda peer: True, 2.0, has_legacy_peer=True) == KeepWaiting()
-    assert lobby.negotiate(PRESENT[:1], lambda peer: True, 3.0) == Prepare({})
-
-
-@pytest.mark.parametrize("has_legacy", [False, True])
-def test_run_descriptor_records_whether_frozen_weights_are_omitted(has_legacy: bool) -> None:
-    lobby = make_lobby()
-    lobby.negotiate(PRESENT, lambda peer: True, 0.0, has_legacy_peer=has_legacy)
-    lobby.accept_model(prepared(complete=has_legacy))
-    lobby.record_ready(OTHER.peer, ready(layout="thick") if has_legacy else ready("thin", "thick"))
-    lobby.negotiate(PRESENT, lambda peer: True, 1.0, has_legacy_peer=has_legacy)
-    decision = lobby.negotiate(PRESENT, lambda peer: True, 9.0, has_legacy_peer=has_legacy)
+    lobby.negotiate(PRESENT, lambda peer: True, 0.0)
+    lobby.accept_model(prepared(complete=False))
+    lobby.record_ready(OTHER.peer, ready(layout="thick") if other_trains_all else ready("thin", "thick"))
+    request = lobby.negotiate(PRESENT, lambda peer: True, 1.0)
+    if other_trains_all:
+        assert request == Prepare({}, include_frozen=True)
+        assert not lobby.accept_model(prepared(complete=False))  # this build was already in progress
+        assert lobby.accept_model(prepared(complete=True))
+        lobby.negotiate(PRESENT, lambda peer: True, 2.0)
+    decision = lobby.negotiate(PRESENT, lambda peer: True, 9.0)
     assert isinstance(decision, StartDecision)
-    assert (decision.running.layout, decision.running.frozen) == (("thick", "") if has_legacy else ("thin", "weights"))
+    expected = ("thick", "") if other_trains_all else ("thin", "weights")
+    assert (decision.running.layout, decision.running.frozen) == expected
 
 
 @pytest.mark.parametrize("frozen", ["", "weights"])
@@ -95,20 +86,8 @@ def test_late_joiner_builds_model_with_layout_of_run(frozen: str) -> None:
     lobby.negotiate(PRESENT[:1], lambda peer: True, 0.0)
     lobby.accept_model(prepared(complete=False))
     running = RunDescriptor({}, "recipe", "thin" if frozen else "thick", (), 0, frozen=frozen)
-    request = Prepare({}, include_frozen=True, is_final=True, others_layout="thick")
+    request = Prepare({}, include_frozen=True, is_final=True)
     assert lobby.adopt_run(running) == (None if frozen else request)
-
-
-@pytest.mark.parametrize(("own", "of_run"), [("thin", "wrapped"), ("wrapped", "thin")])
-def test_late_joiner_names_its_tensors_as_the_run_does(own: str, of_run: str) -> None:
-    model = replace(prepared(complete=False), layout=own, wrapped_layouts=frozenset({"wrapped"}))
-    lobby = make_lobby()
-    lobby.negotiate(PRESENT[:1], lambda peer: True, 0.0)
-    lobby.accept_model(model)
-    request = lobby.adopt_run(RunDescriptor({}, "recipe", of_run, (), 0, frozen="weights"))
-    assert request == Prepare({}, is_final=True, others_layout=of_run)
-    assert not lobby.accept_model(model)
-    assert lobby.accept_model(replace(model, layout=of_run))
 
 
 def test_model_being_replaced_is_not_used_for_run() -> None:
@@ -117,7 +96,7 @@ def test_model_being_replaced_is_not_used_for_run() -> None:
     lobby.accept_model(prepared(complete=False))
     assert lobby.negotiate([(ME, {}), (OTHER, {"lr": 0.5})], lambda peer: True, 1.0) == Prepare({"lr": 0.5})
     request = lobby.adopt_run(RunDescriptor({}, "recipe", "thin", (), 0, frozen="weights"))
-    assert request == Prepare({}, is_final=True, others_layout="thin")
+    assert request == Prepare({}, is_final=True)
 
 
 def test_newcomer_with_different_frozen_weights_needs_complete_snapshot() -> None:

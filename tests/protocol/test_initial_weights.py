@@ -118,7 +118,7 @@ def test_private_start_admits_only_late_peers_with_same_weights() -> None:
     for index, at in enumerate((0.0, 0.0, 3.0, 3.0)):
         net.add(index, at=at, weights=FIRST, may_send_weights=False)
     without = net.add(4, at=3.0)
-    net.links.alter.append(  # an earlier release does not send the field
+    net.links.alter.append(  # a peer that asks to join although it lacks the weights
         lambda sender, _, message: (
             replace(message, has_init=False) if sender is net[3] and isinstance(message, Join) else message
         )
@@ -134,12 +134,12 @@ def test_weights_unknown_to_starter_are_reported_as_unused() -> None:
     net = VirtualNetwork(min_peers=2, rounds=1)
     net.add(0)
     net.add(1, weights=FIRST)
-    net.links.alter.append(  # an earlier release ignores the field
+    net.links.alter.append(
         lambda sender, _, message: replace(message, init="") if isinstance(message, ModelReady) else message
     )
     net.run()
     assert start_values(net) == [net[0].init.tolist()] * 2
-    assert mentions(warnings_of(net[1]), "not used", "earlier release")
+    assert mentions(warnings_of(net[1]), "not used", "lowest seat")
 
 
 @pytest.mark.slow

@@ -3,7 +3,6 @@
 from statistics import fmean, pstdev
 
 import pytest
-from msgspec.structs import replace
 
 from p2pfl.data.schema.schema import column_scales, decode_agreed_schema
 from p2pfl.events import RoundFinished, Started
@@ -53,17 +52,13 @@ def test_run_starts_after_lowest_seat_dies_in_lobby():
     assert {len(node.find_events(Started)[0].ids) for node in net.nodes[1:]} == {15}
 
 
-@pytest.mark.parametrize(("has_earlier_release", "group_size"), [(False, 16), (True, 32)])
 @pytest.mark.exhaustive
-def test_scales_of_all_rows_come_from_sums_in_bounded_groups(has_earlier_release, group_size):
+def test_scales_of_all_rows_come_from_sums_in_bounded_groups():
     net = large_network(32, rounds=1)
-    lobby = net[7].core._components.lobby
-    ready_message = lobby.ready_message
-    lobby.ready_message = lambda prepared: replace(ready_message(prepared), sums_in_groups=not has_earlier_release)
     for index, node in enumerate(net.nodes):
         node.ages = (20.0 + index, 30.0, 41.0 + 2 * index)
     net.run()
-    assert {len(effect.secure_sum.senders) for node in net.nodes for effect in node.scale_sums} == {group_size}
+    assert {len(effect.secure_sum.senders) for node in net.nodes for effect in node.scale_sums} == {16}
     ages = [age for node in net.nodes for age in node.ages]
     for node in net.nodes:
         assert column_scales(agreed_schema(node))["age"] == pytest.approx((fmean(ages), pstdev(ages)), rel=0.02)

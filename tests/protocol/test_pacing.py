@@ -1,11 +1,10 @@
 """Tests that a small run with a common model waits for the members that make progress, and only for those."""
 
 import pytest
-from msgspec.structs import replace
 
 from p2pfl.events import RoundFinished, Told, Warned
 from p2pfl.extensions.pacing.protocol import WORK_REPORT, HangDetector
-from p2pfl.protocol.messages import Extension, Hello
+from p2pfl.protocol.messages import Extension
 from p2pfl.recipe.from_settings import build_network_recipe
 from p2pfl.recipe.protocol_rules import build_protocol_rules
 from p2pfl.telemetry.peer_warnings import WarningLog
@@ -135,14 +134,6 @@ def test_other_runs_and_explicit_deadlines_limit_a_slow_member(settings):
     net[1].train_s = lambda round: 10.0 if round else 1.0
     net.run()
     assert steps_of(net[1])[-1] == 1
-
-
-def test_run_with_an_earlier_release_limits_a_slow_member():
-    net = common_run(2)
-    net.links.alter.append(lambda _, __, sent: replace(sent, reports_work=False) if isinstance(sent, Hello) else sent)
-    net[1].train_s = lambda round: 10.0
-    net.run()
-    assert steps_of(net[1]) == [10, 1, 1, 1]
 
 
 def test_malformed_reports_are_ignored():

@@ -63,8 +63,8 @@ def test_relabeled_topology_keeps_its_weights() -> None:
     original = Topology("mine", 3, [(0, 1), (1, 2)], weights=weights)
     relabeled = relabel_nodes(original, (2, 0, 1))
     assert relabeled.edges == ((0, 1), (0, 2))
-    assert relabeled.weights_on(0) == {1: 0.3, 2: 0.1}
-    assert relabeled.weights_on(2) == {0: 0.1}
+    assert relabeled.incoming_weights(0) == {1: 0.3, 2: 0.1}
+    assert relabeled.incoming_weights(2) == {0: 0.1}
 
 
 def test_weight_of_removed_edge_goes_to_its_endpoints() -> None:

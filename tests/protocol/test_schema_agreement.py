@@ -13,7 +13,6 @@ from p2pfl.protocol.starting.schema_agreement import schema_digest
 from p2pfl.vectors.layout_difference import describe_tensor_difference
 from tests.support.cores import initial_members
 from tests.support.messages import mentions
-from tests.support.schemas import omit_schema
 from tests.support.virtual import VirtualNetwork
 
 
@@ -269,48 +268,3 @@ def test_merging_runs_with_different_scales_do_not_average() -> None:
     net.run()
     assert [round(node.model_values()[0], 2) for node in net.nodes] == [0.0, 0.0, 1.0, 1.0]
     assert_one_run_has_stopped(net)
-
-
-@pytest.mark.slow
-def test_legacy_peer_without_schema_joins_with_warning() -> None:
-    for legacy_index in (0, 1):
-        net = VirtualNetwork()
-        peers = [net.add(index, classes=("cat", "dog")) for index in (0, 1)]
-        omit_schema(net, peers[legacy_index])
-        net.run()
-        assert initial_members(net) == [("n0", "n1")] * 2
-        assert any(mentions(text, "does not send", "data schema") for text in warnings(peers[1 - legacy_index]))
-
-
-@pytest.mark.slow
-def test_tables_with_different_ranges_train_with_legacy_peer() -> None:
-    net = VirtualNetwork(min_peers=3)
-    for ages in AGES:
-        net.add(len(net.nodes), ages=ages)
-    omit_schema(net, net[1])
-    net.run()
-    assert initial_members(net) == [("n0", "n1", "n2")] * 3
-
-
-@pytest.mark.slow
-def test_class_mismatch_is_rejected_with_legacy_peer_present() -> None:
-    net = VirtualNetwork(min_peers=3)
-    for classes in (("no", "yes"), ("krank", "wohl"), ("no", "yes"), ()):
-        net.add(len(net.nodes), classes=classes, prepare_s=1.0)
-    omit_schema(net, net[3])
-    net.run()
-    assert net[1].done is not None
-    assert mentions(net[1].done.error, "classes krank, wohl", "n0", "classes no, yes")
-    assert net[0].find_events(Started)[0].members == ("n0", "n2", "n3")
-
-
-@pytest.mark.slow
-def test_legacy_peer_joining_run_with_merged_classes_must_update() -> None:
-    net = VirtualNetwork(rounds=50)
-    net.add(0, classes=("cat", "dog"))
-    net.add(1, classes=("dog", "fox"))
-    late = net.add(2, at=5.0)
-    omit_schema(net, late)
-    net.run(until=30.0)
-    assert late.rounds() == []
-    assert any(mentions(text, "update", "older") for text in warnings(late))

@@ -24,7 +24,6 @@ from p2pfl.protocol.messages import (
 from p2pfl.recipe.recipe import NetworkRecipe
 from p2pfl.vectors.layout import Vector
 from tests.support.messages import mentions
-from tests.support.schemas import omit_schema
 from tests.support.virtual import VirtualNetwork, network
 from tests.support.virtual_peer import VirtualPeer
 
@@ -453,17 +452,3 @@ def test_late_joiner_with_unreachable_member_does_not_block_sums(restarted: bool
     survivors = [node for node in net.nodes if node.alive]
     assert all(mixing.total is not None for node in survivors for mixing in node.all_mixes[-10:])
     assert [len(node.all_mixes[-1].parties) for node in survivors] == [4, 5, 5, 5, 5, 4]
-
-
-@pytest.mark.system
-def test_legacy_peer_cannot_join_run_with_missing_links() -> None:
-    net = secure_network(5, rounds=60)
-    net.run_to_round(3)
-    late = net.add(5, at=net.now, asked={})
-    net.links.block(net[0], late)
-    net.run_to_round(20)
-    legacy = net.add(6, at=net.now, asked={})
-    omit_schema(net, legacy)
-    net.run()
-    assert legacy.rounds() == []
-    assert all(mixing.total is not None for mixing in net[0].all_mixes[-10:])

@@ -2,7 +2,6 @@
 
 import math
 
-import msgspec
 import pytest
 import torch
 
@@ -88,18 +87,6 @@ def test_whole_models_are_used_where_slices_do_not_apply(options):
     for node, other in zip(net.nodes, plain.nodes, strict=True):
         assert not sliced_rounds(node)
         assert torch.equal(node.saves[4], other.saves[4])
-
-
-@pytest.mark.slow
-def test_one_member_without_support_makes_all_use_whole_models():
-    net = make_network()
-    messenger = net[3].core._components.messenger
-    messenger._hello_template = msgspec.structs.replace(messenger._hello_template, slices=False)
-    net.run()
-    for node in net.nodes:
-        assert not sliced_rounds(node)
-        assert not node.count_rejections()
-        assert torch.allclose(node.saves[4], trained(net.nodes, 3).mean(0))
 
 
 @pytest.mark.slow

@@ -3,13 +3,12 @@
 import json
 import subprocess
 import sys
-from dataclasses import replace
 from typing import Any, get_args
 
 import msgspec
 import pytest
 
-from p2pfl.recipe.from_settings import RequestedSettings, build_network_recipe, build_run_recipe, effective_settings
+from p2pfl.recipe.from_settings import build_network_recipe, build_run_recipe
 from p2pfl.recipe.recipe import NetworkRecipe, Recipe
 from p2pfl.recipe.settings import SETTINGS, NetworkSettings
 from tests.support.slack import SLACK
@@ -94,20 +93,3 @@ def test_network_fingerprints_match_release_0_1_0(settings: dict[str, Any], fing
 def test_simulation_fingerprint_matches_release_0_1_0() -> None:
     settings = {"peers": 4, "attack": "sign-flip", "attackers": 2, "latency": "0.05"}
     assert build_run_recipe(settings).fingerprint == "f98fca2e56b2b3087008ba9c414a2979"
-
-
-def test_newer_setting_with_default_value_is_not_sent_or_fingerprinted(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
-    before = build_network_recipe({}).fingerprint
-    changed = build_network_recipe({"healing": "average"}).fingerprint
-    entry = SETTINGS["healing"]
-    monkeypatch.setitem(SETTINGS, "healing", replace(entry, about=replace(entry.about, since="0.2.0")))
-    assert build_network_recipe({}).fingerprint != before
-    assert build_network_recipe({"healing": "average"}).fingerprint == changed
-    assert "healing" not in effective_settings({"healing": str(entry.default)})
-    assert "healing" not in RequestedSettings.from_arguments(healing=entry.default).settings
-    assert (
-        effective_settings({"healing": "average"})["healing"]
-        == RequestedSettings.from_arguments(healing="average").settings["healing"]
-    )

@@ -46,7 +46,10 @@ def test_portable_form_uses_edges_for_objects_and_names_for_schedules() -> None:
     assert portable_topology(nx.path_graph(3)) == "graph:edges=0-1/1-2,directed=false,of=3"
     assert portable_topology(np.full((2, 2), 0.5)) == "graph:edges=0-1:0.5,directed=false,of=2"
     assert portable_topology(schedule("base:k=2", 5)) == "base:k=2"
-    assert portable_topology(Schedule.of(Topology("ring", 2, ((0, 1),)))) == "graph:edges=0-1,directed=false,of=2"
+    assert (
+        portable_topology(Schedule.from_topology(Topology("ring", 2, ((0, 1),))))
+        == "graph:edges=0-1,directed=false,of=2"
+    )
     assert all(portable_topology(name) == name for name in NAMES)
     with pytest.raises(TopologyError, match=naming("set", "as a topology", "networkx")):
         portable_topology({1, 2})

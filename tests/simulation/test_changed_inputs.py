@@ -16,9 +16,9 @@ import torch
 
 import p2pfl
 from p2pfl import plots
+from p2pfl.migrations.sweeps import released_keys
 from p2pfl.runtime.opened_files import OpenedFiles
 from p2pfl.simulation.identity import data
-from p2pfl.simulation.sweeps import released_keys
 from p2pfl.simulation.sweeps.plan import Plan
 from tests.support.messages import mentions
 

@@ -21,12 +21,12 @@ from torch import nn
 import p2pfl
 from p2pfl import plots
 from p2pfl.errors import UsageError
+from p2pfl.migrations.sweeps.released_names import hash_path, released_hash
 from p2pfl.recipe.recipe import Recipe
 from p2pfl.recipe.user_code.loading import unload_modified_files
 from p2pfl.simulation.identity.digests import UNKNOWN
 from p2pfl.simulation.identity.run import identify, identify_object
 from p2pfl.simulation.sweeps.plan import build_plan
-from p2pfl.simulation.sweeps.released_names import hash_path, released_hash
 from p2pfl.specs import plugins
 from tests.support.clients import PARTS, ROWS, X, Y
 from tests.support.messages import mentions

@@ -139,7 +139,7 @@ def test_other_models_use_vectorized_path_and_match_reference(
 
 @pytest.mark.slow
 def test_frozen_parameters_do_not_change() -> None:
-    case = problem(partly_frozen_mlp, rounds=3, share="*", schedule=Schedule.of(Topology("none", 6, ())))
+    case = problem(partly_frozen_mlp, rounds=3, share="*", schedule=Schedule.from_topology(Topology("none", 6, ())))
     first = module_layout(case.build()).tensors[0]
     size = int(np.prod(first[1]))
     final, _ = run(case)
@@ -229,7 +229,7 @@ def test_results_are_independent_of_worker_count(path: str, dtype: str) -> None:
 @pytest.mark.parametrize("graph", [nx.complete_graph(25), nx.complete_graph(12), nx.cycle_graph(12)])
 @pytest.mark.usefixtures("one_peer_per_block")
 def test_dense_mixing_is_independent_of_worker_count(graph: "nx.Graph[int]") -> None:
-    schedule = Schedule.of(Topology.from_networkx(graph, "dense"))
+    schedule = Schedule.from_topology(Topology.from_networkx(graph, "dense"))
     sizes = tuple(4 + node % 3 for node in graph)
     (one, one_recorder), *others = (
         run(problem(sizes=sizes, schedule=schedule, rounds=2, dtype="float32", workers=workers))
@@ -296,7 +296,7 @@ def test_stopped_run_finishes_current_round() -> None:
 
 
 def test_report_metrics_match_formulas() -> None:
-    case = problem(rounds=1, schedule=Schedule.of(Topology.from_networkx(nx.star_graph(5), "star")))
+    case = problem(rounds=1, schedule=Schedule.from_topology(Topology.from_networkx(nx.star_graph(5), "star")))
     final, recorder = run(case)
     (report,) = recorder.reports
     x = final.vectors.numpy()
@@ -377,7 +377,7 @@ def test_time_varying_schedule_mixes_with_each_rounds_topology(workers: int) -> 
 @pytest.mark.slow
 def test_mixing_weights_match_live_peers() -> None:
     topology = Topology.from_networkx(nx.path_graph(6), "path")
-    case = problem(rounds=1, schedule=Schedule.of(topology))
+    case = problem(rounds=1, schedule=Schedule.from_topology(topology))
     y = run(problem(rounds=1, algorithm="alone"))[0].vectors
     expected = [sum(w * y[j] for j, w in mixing_weights(topology, i).items()) for i in range(6)]
     # no sum is empty

@@ -133,7 +133,7 @@ for_each_method = pytest.mark.parametrize("method", METHODS, ids=lambda method: 
 def problem(method: dict[str, Any], **settings: Any) -> Problem:
     """Build a problem with unequal partitions. Robust rules and attacks need more neighbors than a ring provides."""
     topology = COMPLETE if "robust" in method or "attack" in method else RING
-    return classifying(schedule=Schedule.of(topology), overlap=True, lr=0.1, **settings, **method)
+    return classifying(schedule=Schedule.from_topology(topology), overlap=True, lr=0.1, **settings, **method)
 
 
 @pytest.mark.exhaustive

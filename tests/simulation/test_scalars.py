@@ -151,7 +151,7 @@ def test_early_stopping_does_not_affect_other_restarts() -> None:
 def test_weight_of_failed_neighbor_goes_to_self_as_in_live_peers() -> None:
     topology = named.build("star", 6)
     alive = np.array([True, True, False, True, False, True])
-    scheme = schemes.gossip(Schedule.of(topology))
+    scheme = schemes.gossip(Schedule.from_topology(topology))
     values = np.array([[1.0, 2.0, 4.0, 8.0, 16.0, 32.0]])
     mixed = scheme.estimate(scheme.step({"x": values}, 0, alive[None], []))[0]
     for node in range(6):
@@ -168,7 +168,7 @@ def test_push_sum_converges_to_average_while_raw_sums_are_biased() -> None:
     values = np.arange(25.0)
     result = average("push-sum", ring_and_tree(25), peers=25, rounds=400, values=values)
     np.testing.assert_allclose(result.values[0], 12.0, atol=1e-12)
-    scheme = schemes.push_sum(Schedule.of(ring_and_tree(25)))
+    scheme = schemes.push_sum(Schedule.from_topology(ring_and_tree(25)))
     state = scheme.init(values[None], [])
     for round in range(400):
         state = scheme.step(state, round, None, [])
@@ -178,7 +178,7 @@ def test_push_sum_converges_to_average_while_raw_sums_are_biased() -> None:
 @pytest.mark.parametrize("failure", [0.0, 0.3])
 def test_push_sum_conserves_sum_and_weight_in_every_round(failure: float) -> None:
     rng = np.random.default_rng(0)
-    scheme = schemes.push_sum(Schedule.of(ring_and_tree(25)))
+    scheme = schemes.push_sum(Schedule.from_topology(ring_and_tree(25)))
     values = rng.standard_normal((2, 25))
     state = scheme.init(values, [])
     for round in range(60):
@@ -281,7 +281,7 @@ def test_million_peer_torus_contracts_variance_as_predicted() -> None:
         ("gossip", "ring", 4, {"until": -1.0}, ("until", "-1", "variance")),
         ("gossip", "ring", 4, {"values": [1.0, 2.0]}, ("got [2]", "shape [4]", "[1, 4]")),
         ("gossip", "ring", 2, {"values": [1.0, np.inf]}, ("values", "finite")),
-        ("gossip", Schedule.of(named.build("ring", 5)), 4, {}, ("network", "4 peers")),
+        ("gossip", Schedule.from_topology(named.build("ring", 5)), 4, {}, ("network", "4 peers")),
     ],
 )
 def test_invalid_arguments_are_rejected(

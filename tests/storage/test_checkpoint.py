@@ -44,6 +44,7 @@ METADATA = CheckpointMetadata(
     incarnation=2 << 16,
     round=5,
     settings={"rounds": 3, "lr": 0.1},
+    recipe={"rounds": 3, "lr": 0.1, "topology": "ring"},
     members=("127.0.0.1:4000", "[::1]:4001"),
 )
 MOMENTUM = State({"0/exp_avg": torch.arange(3.0), "0/step": torch.tensor(7.0)}, {"lr": [0.1, None]})

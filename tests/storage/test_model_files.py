@@ -156,7 +156,14 @@ def test_load_model_fills_custom_module(tmp_path: Path) -> None:
 
 def test_checkpoint_round_trips(tmp_path: Path) -> None:
     metadata = CheckpointMetadata(
-        peer="a" * 26, seat="0", name="alice", network="home", incarnation=2, round=5, settings={"rounds": 3}
+        peer="a" * 26,
+        seat="0",
+        name="alice",
+        network="home",
+        incarnation=2,
+        round=5,
+        settings={"rounds": 3},
+        recipe={"rounds": 3, "lr": 0.1},
     )
     model = mlp(2)
     path = tmp_path / "alice.safetensors"

@@ -75,7 +75,7 @@ FAULTS: dict[int, tuple[str, str]] = {
     55: ("the clock is set to 1970", "L"),
     56: ("a peer is killed with SIGKILL after many rounds of recording metrics", "L"),
     57: ("the disk is full when the model is saved", ""),
-    58: ("peers of release 0.1.0 and of the current release train on the same ring", "L"),
+    58: ("a peer of another release connects", "L"),
 }
 TOOLS = {"N": "hosts", "L": "loopback", "P": "in process", "F": "properties"}
 

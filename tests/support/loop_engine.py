@@ -61,9 +61,9 @@ class LoopEngine:
                 trained.append(learner.train(round, None, lambda: False))
                 learner.parameters(row)
             topology = problem.schedule.at(round)
-            arcs = [(a, b) for a, b in topology.arcs] if recipe.averages else []
+            arcs = [(a, b) for a, b in topology.arcs] if recipe.averages_models else []
             mixed = x.clone()
-            if recipe.averages:
+            if recipe.averages_models:
                 for node in range(n):
                     weights = mixing_weights(topology, node)
                     received = [(w, x[other]) for other, w in weights.items() if other != node]

@@ -91,7 +91,7 @@ def problem(
             return model().to(torch.float64 if recipe.dtype == "float64" else torch.float32)
 
     names = tuple(map(str, range(n)))
-    return Problem(recipe, data, parts, data.test, schedule or Schedule.of(ring), build, loss, names)
+    return Problem(recipe, data, parts, data.test, schedule or Schedule.from_topology(ring), build, loss, names)
 
 
 def run(

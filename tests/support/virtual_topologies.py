@@ -13,7 +13,7 @@ from p2pfl.graphs.topology import Topology
 def one_way_ring(nodes: int) -> Schedule:
     """Return a directed ring, in which each peer sends only to the next peer."""
     arcs = tuple((i, (i + 1) % nodes) for i in range(nodes)) if nodes > 1 else ()
-    return Schedule.of(Topology("one-way-ring", nodes, arcs, directed=True))
+    return Schedule.from_topology(Topology("one-way-ring", nodes, arcs, directed=True))
 
 
 def strides(nodes: int) -> Schedule:

@@ -35,7 +35,6 @@ from p2pfl.analysis.plots.x_axes import COST_AXES
 from p2pfl.analysis.plots.x_axes import available_costs as available_costs
 from p2pfl.analysis.plots.x_axes import constant_round_costs as constant_round_costs
 from p2pfl.errors import DataError
-from p2pfl.old_names import renamed_getattr
 from p2pfl.telemetry.run_folder.outcome import SavedModel
 from p2pfl.telemetry.run_folder.quantities import QUANTITIES, quantity_of
 
@@ -394,11 +393,3 @@ def add_legend(fig: Figure, panel: Axes, always: bool = False) -> None:
     handles, labels = panel.get_legend_handles_labels()
     if always or len(labels) > 1:
         legend_below(fig, handles, labels)
-
-
-against = plot_curves  # name in release 0.1.0
-one_run = plot_peer_accuracy  # name in release 0.1.0
-
-
-if not TYPE_CHECKING:
-    __getattr__ = renamed_getattr(__name__)

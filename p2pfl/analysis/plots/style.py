@@ -264,7 +264,3 @@ class CaptionedFigure:
     name: str
     caption: str
     figure: "Figure"
-
-
-drawn = with_style  # name in release 0.1.0
-looks = line_styles  # name in release 0.1.0

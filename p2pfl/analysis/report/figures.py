@@ -38,7 +38,6 @@ from p2pfl.analysis.study import Study
 from p2pfl.errors import DataError
 from p2pfl.graphs.mixing import mixing_matrix
 from p2pfl.graphs.topology import Topology
-from p2pfl.old_names import renamed_getattr
 from p2pfl.printable import format_names
 from p2pfl.telemetry.run_folder.quantities import QUANTITIES
 
@@ -304,11 +303,3 @@ def _describe_rounds(rounds: npt.NDArray[np.int64]) -> str:
         return f"{len(rounds)} rounds"
     texts = [f"{span[0]}–{span[-1]}" if len(span) > 1 else str(span[0]) for span in spans]
     return f"{'rounds' if len(rounds) > 1 else 'round'} {format_names(texts, conjunction='and')}"
-
-
-of_run = plot_run  # name in release 0.1.0
-of_study = plot_study  # name in release 0.1.0
-
-
-if not TYPE_CHECKING:
-    __getattr__ = renamed_getattr(__name__)

@@ -150,8 +150,6 @@ class Algorithm:
         """The function that returns the correction for the next local steps. It is stored in the field `steer`."""
         return self.steer
 
-    plain = is_plain_averaging  # name in release 0.1.0
-
 
 _dataclass_init = Algorithm.__init__
 
@@ -185,7 +183,3 @@ def send_trained_model(local: LocalResult, memory: Memory) -> Shares:
 def use_mixed_model(local: LocalResult, local_share: Shares, mixed: Shares, memory: Memory) -> tuple[Tensor, Memory]:
     """Return the weighted average as the next model, leaving the algorithm state unchanged."""
     return mixed[0], memory
-
-
-Steering = StepCorrection  # name in release 0.1.0
-Local = LocalResult  # name in release 0.1.0

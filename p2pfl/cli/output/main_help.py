@@ -9,7 +9,6 @@ from typer.core import TyperGroup
 
 from p2pfl.cli.output.help import colored_usage_errors, print_help
 
-# Commands that are not listed here are hidden. These are the aliases in `LEGACY_ALIASES`, which still work.
 TOPICS: Mapping[str, Mapping[str, str]] = {
     "Train together with other peers": {
         "demo": "Watch five peers train together on this machine.",
@@ -52,13 +51,6 @@ TOPICS: Mapping[str, Mapping[str, str]] = {
         "privacy": "Show and limit the privacy budget (epsilon) spent on your data.",
         "audit": "Test what others could reconstruct from your model updates.",
     },
-}
-LEGACY_ALIASES: Mapping[str, str] = {
-    "approve": "requests approve",
-    "deny": "requests deny",
-    "revoke": "requests revoke",
-    "run": "runs show",
-    "chaos": "bench chaos",
 }
 
 _SUMMARIES = {name: summary for commands in TOPICS.values() for name, summary in commands.items()}

@@ -46,7 +46,7 @@ if TYPE_CHECKING:
     from p2pfl.data.images.folders import LabeledImages
     from p2pfl.data.text.reading import TextSource
 
-__all__ = ["Data", "Examples", "data_of", "load_data", "parts_of", "to_data"]
+__all__ = ["Data", "Examples", "load_data", "parts_of", "to_data"]
 
 _Declared: TypeAlias = Mapping[str, JSON] | None  # a preprocessing specification
 _TENSOR_KINDS = ("image", "array")
@@ -598,6 +598,3 @@ def _load_from_function(spec: str) -> Data:
             "Dataset or an (inputs, targets) pair."
         )
     return to_data(result[0], result[1], spec)
-
-
-data_of = to_data  # name in release 0.1.0

@@ -387,7 +387,6 @@ class Ending:
             partial_sums=_first_and_latest(history.partial_sums),
             private_sum=describe_sum(private_sum, self._context.me),
             sum_digest=digest_large_sum(offered_sum, self._context.me),
-            closes_by_seat=True,  # unlike earlier releases, this one keeps the agreed order of the closers
             closes_in_pairs=self._prefers_pairs,
             closing_round=None if self._closing is None else self._closing.round,
         )

@@ -224,7 +224,8 @@ class LiveAgreement(LiveExtension):
         has_common_model = self._protocol.ending is not None
         if has_common_model:
             settings[SETTING] = True
-        metadata = structs.replace(saved.metadata, settings=settings)
+        recipe = {**saved.metadata.recipe, SETTING: has_common_model}
+        metadata = structs.replace(saved.metadata, settings=settings, recipe=recipe)
         run, average = self._protocol.describe_for_checkpoint()
         return replace(saved, metadata=checkpoint_with_run(metadata, run), secure_average=average)
 

@@ -13,17 +13,14 @@ from p2pfl.extensions.agreement.consensus.notices import (
     STATUS_TOPIC,
     State,
     Status,
-    Tag,
     decode,
-    tag_of,
 )
 from p2pfl.extensions.agreement.consensus.timing import LONG_AGO, NEVER
 from p2pfl.extensions.agreement.runs.config import AgreementConfig
 from p2pfl.extensions.agreement.runs.handover import END
 from p2pfl.extensions.agreement.runs.identity import RunIdentity
 from p2pfl.extensions.agreement.runs.records import CheckpointedRun, Lineage, RunEnd
-from p2pfl.extensions.agreement.runs.setup import SETTING, RunSetup, is_started_by_earlier_release
-from p2pfl.extensions.agreement.runs.standing import recipe_digest
+from p2pfl.extensions.agreement.runs.setup import SETTING, RunSetup
 from p2pfl.extensions.agreement.stages.transfers import MODEL_ORIGIN, MODEL_REQUEST
 from p2pfl.protocol.extension.hooks import ProtocolExtension, RoundDecision, TransferStep
 from p2pfl.protocol.messages import Extension, ModelReady, RunDescriptor
@@ -224,7 +221,7 @@ class Agreement(ProtocolExtension):
         self._context = context
         self.identity.enter(running)
         self._restore_sums(context.history)
-        if (state := self._setup.initial_state(running)) is not None:
+        if (state := decode(running.agreement, State)) is not None:
             self._join_agreement(state)
 
     def _join_agreement(self, state: State) -> None:
@@ -245,51 +242,32 @@ class Agreement(ProtocolExtension):
         self.reviews_rounds = True  # enables the hook `review_round`
         self._schedule_update()
 
-    def _merge_runs(self, running: RunDescriptor) -> None:
+    def _merge_runs(self) -> None:
         """Continue in the larger run if two with the same recipe have met, unless this one has its result."""
         own = self._agreed_state
-        if not self._may_merge(own, running):
+        if own is None or own.record is not None:  # an agreed result is final
             return
-        target = self._merge_target(own, running)
+        target = self._merge_target(own)
         if target is not None:
             self._join_agreement(target)
 
-    def _merge_target(self, own: State | None, running: RunDescriptor) -> State | None:
+    def _merge_target(self, own: State) -> State | None:
         """Return the state of the agreement that should replace this peer's `own`, or None if there is none."""
         announced_end = self.identity.result_receiver.end
-        if own is not None and announced_end is not None:
+        if announced_end is not None:
             has_merged_without_this_peer = announced_end.state.run != own.run
             return announced_end.state if has_merged_without_this_peer else None
-        candidates = self._merge_candidates(own, running)
-        larger = [state for state in candidates if own is None or _merge_rank(state) > _merge_rank(own)]
+        candidates = self._merge_candidates(own)
+        larger = [state for state in candidates if _merge_rank(state) > _merge_rank(own)]
         return max(larger, key=_merge_rank, default=None)
 
-    def _may_merge(self, own: State | None, running: RunDescriptor) -> bool:
-        """Return whether this peer may join another agreement. `own` is the state of its current one, if any."""
-        if own is not None:
-            return own.record is None  # an agreed result is final
-        if self._config.requested is False:  # the user has turned the common model off
-            return False
-        return is_started_by_earlier_release(running)  # such a run may have an agreement that `running` omits
-
-    def _merge_candidates(self, own: State | None, running: RunDescriptor) -> list[State]:
+    def _merge_candidates(self, own: State) -> list[State]:
         """Return the published states of other runs that this peer's run could merge into."""
-        others = {tag: state for tag, state in self._board.states.items() if own is None or state.run != own.run}
-        if not others:
+        others = [state for state in self._board.states.values() if state.run != own.run]
+        larger = self.identity.tracker.larger_run() if others else None
+        if larger is None:
             return []
-        larger = self.identity.tracker.larger_run()
-        of_larger_run = [state for state in others.values() if larger is not None and state.run == larger.id]
-        # `larger_run` misses the runs of earlier releases, so those are recognized by their recipe. A peer without
-        # an agreement of its own gets here only if an earlier release has started its run.
-        legacy_authors = set(others) if own is None else self._linked_earlier_releases()
-        legacy_states = [state for tag, state in others.items() if tag in legacy_authors]
-        return of_larger_run + [state for state in legacy_states if state.recipe == recipe_digest(running)]
-
-    def _linked_earlier_releases(self) -> set[Tag]:
-        """Return the linked peers whose release is too old to state its run in the handshake."""
-        linked = {tag_of(peer) for peer in self._components.links.peers}
-        with_stated_run = {tag_of(contact.member.peer) for contact in self._components.separation.contacts.values()}
-        return linked - with_stated_run
+        return [state for state in others if state.run == larger.id]
 
     # During the run
 
@@ -461,7 +439,7 @@ class Agreement(ProtocolExtension):
     def _advance(self, running: RunDescriptor, context: RoundContext, now: float) -> list[Effect]:
         """Update the agreement or, after a run without one, the comparison. Poll again while it is in progress."""
         self._last_update_at = now
-        self._merge_runs(running)
+        self._merge_runs()
         if self.ending is not None:
             effects = self._update_ending(self.ending, now)
             deadline = self.ending.voter.deadline

@@ -19,7 +19,7 @@ from p2pfl.printable import format_names
 from p2pfl.protocol.extension.hooks import ProtocolExtension
 from p2pfl.protocol.membership.table import display_names
 from p2pfl.protocol.messages import ID_PREFIX_CHARS, MemberRecord, Milliseconds, ModelReady, RunDescriptor
-from p2pfl.protocol.participant import Effect, Emit, Mix, Prepare, Send, TrainRound
+from p2pfl.protocol.participant import Effect, Emit, Mix, Prepare, TrainRound
 from p2pfl.protocol.peer.components import PeerComponents
 from p2pfl.protocol.prepared import Prepared
 from p2pfl.seeds import derive_seed
@@ -108,9 +108,6 @@ class RunControl(ProtocolExtension):
         return [effect for effect in effects if not self._is_withheld(effect)]
 
     def _is_withheld(self, effect: Effect) -> bool:
-        if isinstance(effect, Send) and isinstance(effect.message, ModelReady) and self.delays_start:
-            # A peer of an earlier release knows of no hold, and would start the run with all that are ready.
-            return not self._components.messenger.supports_gossip(self._components.links.remote_peer(effect.link) or "")
         # While the members leave one by one, further rounds would fit each model to its own data.
         return self._own.heard == "ended" and isinstance(effect, TrainRound | Mix)
 
@@ -213,7 +210,6 @@ class RunControl(ProtocolExtension):
 
     def _compute_status(self, notices: dict[PeerId, _RunNotice], members: dict[PeerId, MemberRecord]) -> RunStatus:
         names, ready = display_names(members.values()), {peer for peer in notices if notices[peer].is_ready}
-        ready |= self._lobby.data_fingerprints.keys() - notices.keys()  # peers of earlier releases post no notices
         is_awaited = self._lobby.running is None and any(notice.heard == "held" for notice in notices.values())
         return RunStatus(
             state=self._own.heard or ("held" if is_awaited else ""),

@@ -77,7 +77,7 @@ class WeightSelection(ProtocolExtension):
         return running.init_from
 
     def join_refusal(self, request: Join, running: RunDescriptor) -> str:
-        # Only an earlier release sends such a request, because it cannot show that it has the initial weights.
+        # A newcomer without the weights stops by itself. This check keeps them private if it does not.
         return NEEDS_SAME_FILE_ERROR if running.init_private and not (request.has_init or request.round) else ""
 
     def before_entering(self, members: Sequence[PeerId] | None) -> tuple[list[Effect], bool]:
@@ -191,13 +191,10 @@ def _unused_weights_warning(local: InitialWeights, running: RunDescriptor, owner
     elif not local.may_send:
         reason = (
             "they would be sent to other peers without secure aggregation or noise. To allow that, add "
-            f"{PERMISSION}. Alternatively, give every peer the same file and the current release of p2pfl"
+            f"{PERMISSION}. Alternatively, give every peer the same file"
         )
     elif owner:
         reason = f"{owner} has other initial weights and a lower seat. Pass --init to only one peer"
     else:
-        reason = (
-            "a peer with an earlier release of p2pfl started the run from its own weights. Update that peer, or give "
-            "this peer the lowest seat"
-        )
+        reason = "another peer started the run from its own weights. Give this peer the lowest seat"
     return f"the initial weights of this peer (--init) are not used: {reason}."

@@ -103,12 +103,7 @@ class WorkReports(ProtocolExtension):
         return effects + self._report(context, rounds, now)
 
     def _do_all_members_wait(self, context: RoundContext, round: int) -> bool:
-        """Return whether the run waits. An earlier release would leave a waiting peer behind with the slow one."""
-        members = context.view(round).positions
-        if not context.rules.may_wait_for_progress(len(members)):
-            return False
-        hellos = map(self._components.links.latest_hello, members)
-        return all(hello.reports_work for hello in hellos if hello is not None)
+        return context.rules.may_wait_for_progress(len(context.view(round).positions))
 
     def _report(self, context: RoundContext, rounds: SynchronousRound, now: float) -> list[Effect]:
         is_under_review = self._components.lifecycle.attached.review is not None

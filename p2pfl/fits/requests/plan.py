@@ -95,11 +95,6 @@ class StudyPlan(msgspec.Struct, frozen=True, omit_defaults=True):
     derived: tuple[DerivedColumn, ...] = ()
     labels: tuple[tuple[str, str], ...] = ()
 
-    @property
-    def is_extended(self) -> bool:
-        """Whether the plan has reporting times or a duration with several ends, which earlier releases lack."""
-        return any(fit.report_at for fit in self.fits) or any(column.has_several_ends for column in self.derived)
-
     def describe(self, fit: FitRequest) -> str:
         """Describe one fit with all of its criteria, as the release log does."""
         with_all_criteria = msgspec.structs.replace(fit, include=self.include + fit.include)

@@ -2,8 +2,7 @@
 
 A query has two phases. First, the scientist sends `Question` to ask each owner whether it would take part. Then the
 willing owners receive `TakePart` with the list of all participants, and compute the answer together. A plan
-of fits has the same phases, with `StudyQuestion` and `TakePartInStudy`, which owners of earlier releases refuse as
-unknown. Scientists of earlier releases send `FitQuestion` and `TakePartInFit` instead.
+of fits has the same phases, with `StudyQuestion` and `TakePartInStudy`.
 """
 
 import base64
@@ -16,7 +15,7 @@ import msgspec
 from msgspec import Meta
 
 from p2pfl.fits.requests.plan import StudyPlan
-from p2pfl.fits.requests.request import FitReport, FitRequest, StudyReport
+from p2pfl.fits.requests.request import StudyReport
 from p2pfl.grid.catalog.cards import MAX_NAME_LENGTH, Name
 from p2pfl.grid.catalog.schemas import MAX_CLASSES, Word
 from p2pfl.grid.node.requests import Request
@@ -160,38 +159,6 @@ class TakePart(Request[tuple[ColumnStatistics, ...]], frozen=True, omit_defaults
         return _query_id(self, scientist)
 
 
-class FitQuestion(Request[ParticipationOffer], frozen=True):
-    """A request that asks a data owner whether it would take part in a fit.
-
-    Attributes:
-        dataset: The name of the owner's dataset.
-        fit: The method and the formula.
-    """
-
-    dataset: Name
-    fit: FitRequest
-
-
-class TakePartInFit(Request[FitReport], frozen=True):
-    """A request that asks data owners to compute a fit among themselves, and to return only its final result.
-
-    Attributes:
-        fit: The method and the formula.
-        parts: All participating owners, with their datasets.
-        nonce: Random bytes that make the ID of the fit unique.
-    """
-
-    max_response_bytes: ClassVar[int] = 1 << 21
-
-    fit: FitRequest
-    parts: Annotated[tuple[QueryParticipant, ...], Meta(max_length=MAX_OWNERS)]
-    nonce: Annotated[bytes, Meta(min_length=16, max_length=16)]
-
-    def query_id(self, scientist: PeerId) -> str:
-        """Return the ID of the fit, like `TakePart.query_id`."""
-        return _query_id(self, scientist)
-
-
 class Study(msgspec.Struct, frozen=True):
     """What an owner approves.
 
@@ -206,20 +173,6 @@ class Study(msgspec.Struct, frozen=True):
 
 class StudyQuestion(Request[ParticipationOffer], frozen=True):
     """A request that asks a data owner whether it would take part in a study.
-
-    Attributes:
-        dataset: The name of the owner's dataset.
-        study: The plan and the state of the data.
-    """
-
-    dataset: Name
-    study: Study
-
-
-class ExtendedStudyQuestion(Request[ParticipationOffer], frozen=True):
-    """A `StudyQuestion` for a plan with reporting times, or with a duration that has several ends.
-
-    An owner that would ignore these fields refuses the request as unknown.
 
     Attributes:
         dataset: The name of the owner's dataset.
@@ -250,7 +203,7 @@ class TakePartInStudy(Request[StudyReport], frozen=True):
         return _query_id(self, scientist)
 
 
-def _query_id(request: TakePart | TakePartInFit | TakePartInStudy, scientist: PeerId) -> str:
+def _query_id(request: TakePart | TakePartInStudy, scientist: PeerId) -> str:
     content = scientist.encode() + b"\n" + msgspec.msgpack.encode(request, order="sorted")
     digest = hashlib.blake2b(content, digest_size=16, person=b"p2pfl question").digest()
     return base64.b32encode(digest).decode().rstrip("=").lower()

@@ -391,7 +391,6 @@ class GridNode:
             on_answered=self._on_request_handled,
         )
         links, calls = connections.links, connections.calls
-        links.needs_models = not self._purpose  # the other peers of the training network do
         service = TransportHandlers(
             links.accept,
             calls.offered_body,

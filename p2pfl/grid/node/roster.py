@@ -139,7 +139,7 @@ class Roster:
             self._prober.restart_timeouts(now)
         effects = [
             *self._handle(event, now),
-            *(self._probe(now) if self.is_large else ()),
+            *(self._prober.poll(now, self._declare_dead) if self.is_large else ()),
             *self._membership.disseminator.refute_if_due(now),
             *self._membership.handover.apply_deferred_changes(now),
             *self._membership.poll(now),
@@ -151,12 +151,6 @@ class Roster:
         """Return the time at which `handle` must next be called with a `Tick`, or None if nothing is scheduled."""
         times = *self._membership.deadlines(now), self._prober.next_deadline()
         return min((time for time in times if time is not None), default=None)
-
-    def _probe(self, now: float) -> list[Effect]:
-        for peer in self._membership.links.peers:
-            if not self._membership.messenger.supports_gossip(peer):  # earlier releases do not answer pings
-                self._prober.record_activity(peer, now)
-        return self._prober.poll(now, self._declare_dead)
 
     def _handle(self, event: Event, now: float) -> Sequence[Effect]:
         match event:

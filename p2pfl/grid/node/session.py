@@ -68,5 +68,3 @@ class Session:
 
     def __repr__(self) -> str:
         return f"<network {self.node.network!r}, as {self.node.name}>"
-
-    do = run_coroutine  # name in release 0.1.0

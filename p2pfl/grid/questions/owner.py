@@ -4,26 +4,20 @@ import asyncio
 from collections.abc import Sequence
 from typing import Any, NoReturn
 
-from msgspec.structs import replace
-
 from p2pfl.errors import Denied, NetworkError, UsageError
 from p2pfl.events import Listening
-from p2pfl.fits.requests.plan import StudyPlan
-from p2pfl.fits.requests.request import FitReport, StudyReport
+from p2pfl.fits.requests.request import StudyReport
 from p2pfl.grid.child.jobs import FitJob, FitReply, JobFailed, StatisticsJob, StatisticsReply
 from p2pfl.grid.child.process import start_job
 from p2pfl.grid.child.rendezvous import Rendezvous
 from p2pfl.grid.messages.questions import (
     ColumnQuery,
     ColumnStatistics,
-    ExtendedStudyQuestion,
-    FitQuestion,
     ParticipationOffer,
     Question,
     Study,
     StudyQuestion,
     TakePart,
-    TakePartInFit,
     TakePartInStudy,
     format_column_names,
 )
@@ -41,9 +35,6 @@ def register_query_handlers(node: GridNode, rendezvous: Rendezvous) -> None:
     service = _QueryService(node, rendezvous)
     node.register_handler(Question, service.confirm_ready)
     node.register_handler(TakePart, service.participate)
-    node.register_handler(FitQuestion, service.confirm_ready)
-    node.register_handler(TakePartInFit, service.participate_in_fit)
-    node.register_handler(ExtendedStudyQuestion, service.confirm_ready)
     node.register_handler(StudyQuestion, service.confirm_ready)
     node.register_handler(TakePartInStudy, service.participate_in_study)
 
@@ -54,12 +45,8 @@ class _QueryService:
         self._rendezvous = rendezvous
         self._active_queries = 0
 
-    async def confirm_ready(
-        self, peer: PeerId, request: Question | FitQuestion | StudyQuestion | ExtendedStudyQuestion
-    ) -> ParticipationOffer:
+    async def confirm_ready(self, peer: PeerId, request: Question | StudyQuestion) -> ParticipationOffer:
         """Confirm that this owner is willing to answer a statistics query or a plan, or raise `Denied`."""
-        if isinstance(request, FitQuestion):
-            request = StudyQuestion(request.dataset, Study(StudyPlan((request.fit,))))
         asked = request.columns if isinstance(request, Question) else request.study
         return await self._review(peer, request.dataset, asked)
 
@@ -74,14 +61,6 @@ class _QueryService:
     async def participate_in_study(self, peer: PeerId, request: TakePartInStudy) -> StudyReport:
         """Compute the fits of a plan jointly with the other owners, in a child process."""
         return await self._run_study(FitJob(question=request, **await self._admit(peer, request, request.study)))
-
-    async def participate_in_fit(self, peer: PeerId, request: TakePartInFit) -> FitReport:
-        """Compute a fit for a scientist of an earlier release, who sees its patient flow as a note."""
-        study = TakePartInStudy(Study(StudyPlan((request.fit,))), request.parts, request.nonce)
-        order = FitJob(question=study, **await self._admit(peer, request, study.study))
-        report = (await self._run_study(order)).only_fit()
-        flow = (f"Excluded: {each.reason} ({each.rows})." for each in report.flow)
-        return replace(report, notes=(*flow, *report.notes))
 
     async def _run_study(self, order: FitJob) -> StudyReport:
         reply = await self._run_worker(order)
@@ -98,7 +77,7 @@ class _QueryService:
         self._node.info(f"sent {scientist} {answer} in {order.dataset}, as a secure sum over {owners} owners")
 
     async def _admit(
-        self, peer: PeerId, request: TakePart | TakePartInFit | TakePartInStudy, asked: Sequence[ColumnQuery] | Study
+        self, peer: PeerId, request: TakePart | TakePartInStudy, asked: Sequence[ColumnQuery] | Study
     ) -> dict[str, Any]:
         """Check a request, and return the fields of its `QueryJob`. Raises `Denied` if this owner takes no part."""
         node, owners = self._node, {part.owner for part in request.parts}

@@ -18,7 +18,6 @@ from p2pfl.grid.catalog.comparison import describe_range_mismatch
 from p2pfl.grid.messages.questions import (
     ColumnQuery,
     ColumnStatistics,
-    ExtendedStudyQuestion,
     ParticipationOffer,
     QueryParticipant,
     Question,
@@ -110,10 +109,9 @@ async def request_study(
     check_study(entries, plan)
     largest = {entry.owner: entry for entry in sorted(entries, key=lambda entry: -entry.samples)[::-1]}
     plan = replace(plan, labels=())  # a new label needs no new approval
-    question = ExtendedStudyQuestion if plan.is_extended else StudyQuestion
     study = Study(plan, {owner: entry.amendments for owner, entry in largest.items() if entry.amendments})
     subject = "the study" if plan.title else f"the {METHOD_TITLES[plan.fits[0].method]}"
-    state = _QueryState(node, entries, subject, lambda name: question(name, study), len(plan.fits))
+    state = _QueryState(node, entries, subject, lambda name: StudyQuestion(name, study), len(plan.fits))
     (report, *_), names = await state.run(partial(TakePartInStudy, study), StudyReport.agrees_with)
     return report, names, state.exclusion_reasons
 
@@ -272,8 +270,6 @@ def _check_revisions(revisions: Mapping[str, int]) -> None:
 
 
 def _error_message(error: P2pflError) -> str:
-    if isinstance(error, Denied) and error.reason == "unknown request":
-        return "the owner runs an earlier release of p2pfl, and must upgrade to answer this kind of request"
     return error.detail or error.reason if isinstance(error, Denied) else str(error)
 
 

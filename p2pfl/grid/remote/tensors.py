@@ -122,8 +122,6 @@ class RemoteTensor(torch.Tensor):
         _apply_pending_updates(self.held)
         return self.held
 
-    each = get_per_worker  # name in release 0.1.0
-
 
 def combine_into_group(tensors: Sequence[torch.Tensor], group: RemoteWorkerGroup) -> RemoteTensor:
     """Combine one tensor from each worker of a group into a single tensor located on that group.

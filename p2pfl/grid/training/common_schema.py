@@ -9,13 +9,11 @@ from collections.abc import Sequence
 
 import msgspec
 
-from p2pfl.errors import Denied, ProtocolError
+from p2pfl.errors import ProtocolError
 from p2pfl.grid.catalog.cards import DatasetCard
 from p2pfl.grid.catalog.comparison import common_schema, without_text
 from p2pfl.grid.catalog.schemas import Schema
 from p2pfl.grid.policy.proposal import Proposal
-from p2pfl.printable import without_period
-from p2pfl.reasons import explain_reason
 
 MAX_SCHEMA_LENGTH = 1 << 18  # in characters of JSON
 
@@ -55,17 +53,6 @@ def effective_schema(proposal: Proposal, local_schema: Schema) -> Schema:
             "the columns, ranges or classes of the proposal do not cover those of the owner's dataset",
         )
     return schema
-
-
-def explain_refusal(error: Denied, proposal: Proposal) -> str:
-    """Return an owner's reason for refusing a proposal, with the fix if it cannot use the merged schema."""
-    reason = error.detail or explain_reason(error.reason)
-    if error.reason != "shapes do not fit" or not proposal.schema:
-        return reason
-    return (
-        f"{without_period(reason)}. Earlier releases cannot add the other owners' classes to images or arrays. If "
-        "that is the cause, ask the owner to upgrade p2pfl, or to declare all classes with --classes."
-    )
 
 
 def schema_digest(schema: Schema) -> str:

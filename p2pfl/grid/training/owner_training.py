@@ -29,13 +29,11 @@ from p2pfl.learning.training.torch_learner import TorchLearner
 from p2pfl.live.peer import Peer
 from p2pfl.recipe.from_settings import build_network_recipe
 from p2pfl.recipe.recipe import NetworkRecipe
-from p2pfl.recipe.settings import SETTINGS
 from p2pfl.runtime.processes import nice
 from p2pfl.storage.run_layout import CHECKPOINTS_DIR
 from p2pfl.trust.identity import Identity
 
 _LOW_PRIORITY = 10
-_DATA_DEPENDENT_SETTINGS = ("classes",)  # settings that are determined by the data
 
 
 async def run_approved_training(job: TrainJob, emit: Callable[[RunEvent], None], listen: CommandListener) -> None:
@@ -120,16 +118,11 @@ def _test_outputs(model: torch.nn.Module, samples: Examples, batch_size: int) ->
 def check_recipe_approved(recipe: NetworkRecipe, request: TrainingRequest) -> NetworkRecipe:
     """Return the network's recipe after checking that no other peer changed a setting from its approved value.
 
-    Peers do not exchange the default values of settings added after release 0.1.0, so this peer cannot enforce these
-    defaults during recipe negotiation.
-
     Raises:
-        RecipeError: If such a setting differs from the approved value.
+        RecipeError: If a setting differs from the approved value.
     """
-    approved = build_network_recipe(request.proposal.recipe)
-    for name, entry in SETTINGS.items():
-        is_checked = hasattr(approved, name) and name not in _DATA_DEPENDENT_SETTINGS
-        if is_checked and entry.about.since and getattr(recipe, name) != getattr(approved, name):
+    for name, approved in run_settings(request.proposal, request.asked.graph).items():
+        if getattr(recipe, name) != approved:
             raise RecipeError(
                 f"the network uses {name} = {getattr(recipe, name)}, which differs from the value that the owner "
                 "approved",

@@ -20,11 +20,11 @@ from p2pfl.grid.messages.training import Ask, Hand, ProposalStatus, Propose
 from p2pfl.grid.node.node import GridNode
 from p2pfl.grid.policy.owner_errors import OwnersRefused
 from p2pfl.grid.policy.proposal import Proposal
-from p2pfl.grid.training.common_schema import explain_refusal
 from p2pfl.grid.training.contributions import Contributions
 from p2pfl.grid.training.scores import pool_scores
 from p2pfl.grid.training.training_records import ENDED_BEFORE_DECISION, ENDED_BEFORE_JOINING, display_reason
 from p2pfl.printable import format_names
+from p2pfl.reasons import explain_reason
 from p2pfl.storage.files import atomic_files
 from p2pfl.storage.files.home import explain_write_errors, home
 from p2pfl.storage.files.json_file import JsonFile, read_json_files
@@ -301,7 +301,7 @@ async def _send_proposal(
         if error.reason == "unknown request":  # the owner's node is still starting
             return msgspec.structs.replace(answer, unheard="the owner's node is not ready yet")
         state: Literal["failed", "denied"] = "failed" if error.reason in _CHECK_FAILED_REASONS else "denied"
-        status = ProposalStatus(state=state, why=explain_refusal(error, proposal))
+        status = ProposalStatus(state=state, why=error.detail or explain_reason(error.reason))
     except (NetworkError, UsageError) as error:  # UsageError: the weights file is missing; other owners still train
         return msgspec.structs.replace(answer, unheard=str(error))
     return msgspec.structs.replace(answer, standing=_normalize_status(status), unheard="", asked=True)

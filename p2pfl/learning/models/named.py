@@ -475,7 +475,3 @@ _BUILDERS: Mapping[str, tuple[Callable[[tuple[int, ...], int, Mapping[str, str]]
     "gru": (_build_gru, ("hidden", "words")),
     "transformer": (_build_transformer, ("hidden", "layers", "heads", "words")),
 }
-
-
-usual_for = default_model_for  # name in release 0.1.0
-fitted_to = adapt_model_spec  # name in release 0.1.0

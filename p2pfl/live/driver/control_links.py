@@ -16,15 +16,14 @@ from p2pfl.errors import LinkClosed, ProtocolError, Unreachable
 from p2pfl.events import Refusal, RunEvent, Warned
 from p2pfl.network.addresses.host_port import join_address, parse_host, split_address
 from p2pfl.network.addresses.origins import AddressOrigins
-from p2pfl.network.addresses.port_probe import probe_tcp_port
 from p2pfl.network.addresses.seed_addresses import SeedFailureReporter
 from p2pfl.network.addresses.setup_times import extra_time_s
 from p2pfl.network.http.websockets import CLOSED_BY_REMOTE
-from p2pfl.network.paths.dialing import MAX_ADDRESSES, connect_to_any, connect_to_peer
-from p2pfl.network.paths.finder import is_outdated, paths_of
+from p2pfl.network.paths.dialing import connect_to_any, connect_to_peer
+from p2pfl.network.paths.finder import paths_of
 from p2pfl.network.transport import Link, Transport
 from p2pfl.protocol.membership.overlay import LINK_UNNEEDED
-from p2pfl.protocol.messages import Ack, Hello, Message, Ping, RejectionNotice, decode, encode
+from p2pfl.protocol.messages import Ack, Hello, Message, Ping, decode, encode
 from p2pfl.protocol.participant import DialFailed, Event, LinkId, LinkLost, LinkOpened, MessageReceived, PeerDiscovered
 from p2pfl.types import PeerId
 
@@ -84,7 +83,6 @@ class _ControlLink:
     dial_key: str | None = None  # the dialed peer id, or address if the id is unknown (None for incoming connections)
     dialed: Sequence[str] = ()  # the addresses that were dialed
     address: str = ""  # the remote peer's listening address
-    accepts_unhashed: bool = False  # see `Hello`
 
 
 class ControlLinks:
@@ -126,7 +124,6 @@ class ControlLinks:
         self._all_closed.set()
         self.is_open = True  # whether new connections are accepted
         self.is_authenticated = False  # whether the transport authenticates peers, as its first connection shows
-        self.needs_models = False  # whether to reject peers whose models cannot be downloaded
         # The remote address of the latest connection to each peer. It is known to work, unlike an announced address.
         self.remote_addresses: dict[PeerId, str] = {}
 
@@ -231,11 +228,11 @@ class ControlLinks:
         }
 
     def needs_hash(self, recipients: Sequence[PeerId]) -> bool:
-        """Return whether a model share needs a hash, because TLS alone may not satisfy one of its recipients."""
+        """Return whether a model share needs a hash, because TLS may not protect it on its way to a recipient."""
         if not recipients or not self.is_authenticated:  # pairwise exchanges choose the recipient later
             return True
-        accepting = {connection.peer for connection in self._connections.values() if connection.accepts_unhashed}
-        return not accepting.issuperset(recipients)
+        connected = {connection.peer for connection in self._connections.values()}
+        return not connected.issuperset(recipients)
 
     async def wait_closed(self) -> None:
         """Wait until all control connections are closed."""
@@ -339,10 +336,7 @@ class ControlLinks:
             raise ProtocolError("too many messages", f"more than {self._limits.messages_per_s:g} messages per second")
         message = decode(data)
         if isinstance(message, Hello) and not connection.peer and link.authenticated_peer in ("", message.me.peer):
-            if self.needs_models and not connection.dialed and is_outdated(self._transport, message.me.peer):
-                await self._reject_if_outdated_behind_nat(link, message)
             connection.peer = message.me.peer
-            connection.accepts_unhashed = message.accepts_unhashed
             self._origins.mark_reached(connection.peer, connection.dialed)
             connection.address = _listening_address(message, link.remote, connection.dialed)
             self.remote_addresses[connection.peer] = connection.address
@@ -353,22 +347,6 @@ class ControlLinks:
         except Exception as error:  # a bug triggered by a remote message closes only this connection
             _log.exception("error while handling a message from %s", link.remote)
             raise ProtocolError("not understood", type(error).__name__) from error
-
-    async def _reject_if_outdated_behind_nat(self, link: Link, hello: Hello) -> None:
-        """Raise `ProtocolError` if a peer of an earlier release is behind NAT, where it can never deliver a model.
-
-        Such a peer does not display remote text. Before its run starts, this rejection makes it ask for an update.
-        """
-        name, addresses = hello.me.name, hello.me.addresses[:MAX_ADDRESSES]
-        if link.remote.partition("%")[0] in map(parse_host, addresses):
-            return
-        candidates = filter(parse_host, (_listening_address(hello, link.remote, ()), *addresses))
-        interface = getattr(self._transport, "interface", None)
-        if "open" in await asyncio.gather(*(probe_tcp_port(address, interface) for address in candidates)):
-            return
-        self._warn_once(f"{name} runs an earlier release, which cannot train from behind NAT. Upgrade p2pfl there.")
-        await link.send(encode(RejectionNotice("no common version")))
-        raise ProtocolError("no common version", "an earlier release cannot deliver models from behind NAT")
 
     async def _write_loop(self, connection: _ControlLink, outbox: asyncio.Queue[_Outgoing | str]) -> str:
         """Send queued messages until the connection is to be closed, and return the reason for closing it.

@@ -143,7 +143,6 @@ class PeerDriver:
         self.reporter = EventReporter(me, sink, lambda: self._worker.row_sum)
         traffic, emit = self.reporter.traffic, self.reporter.emit
         self._links = ControlLinks(me, transport, self.handle, traffic, emit, origins=origins, clearance=clearance)
-        self._links.needs_models = True
         self._transfer = ModelTransfer(
             me,
             transport,

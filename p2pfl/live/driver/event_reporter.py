@@ -8,7 +8,6 @@ from dataclasses import replace
 import msgspec
 
 from p2pfl.events import (
-    EARLIER_RELEASE,
     Finished,
     RoundFinished,
     RunEvent,
@@ -32,7 +31,6 @@ class EventReporter:
     Attributes:
         traffic: The bytes transferred since the start, updated by the users of the transport.
         failures: The counts of rejected or lost model shares, by reason.
-        release_warnings: The warnings about members whose release miscalculates the recipe.
         timed_out_peers: The peers whose last model was still being transferred at the round deadline.
         stopped_by: The source of the stop request, such as a signal, if known.
         is_stopped: Whether the peer has left before the end of the run.
@@ -51,7 +49,6 @@ class EventReporter:
         self._reported_traffic = TrafficCounters()  # counters at the end of the previous round
         self.traffic = TrafficCounters()
         self.failures: Counter[str] = Counter()
-        self.release_warnings: list[str] = []
         self.timed_out_peers: set[PeerId] = set()
         self.stopped_by = ""
         self.is_stopped = False
@@ -83,8 +80,6 @@ class EventReporter:
             self.failures[event.reason] += 1
         elif isinstance(event, ShareReceived):
             self.timed_out_peers.discard(event.other)
-        elif isinstance(event, Warned) and event.reason == EARLIER_RELEASE:
-            self.release_warnings.append(event.text)
         self._sink(msgspec.structs.replace(event, **fields))
 
     def warn(self, text: str, reason: str = "") -> None:
@@ -127,5 +122,5 @@ class RunCounters:
             received=restored.received + traffic.received,
             control_sent=restored.control_sent + traffic.control_sent,
             failures=dict(Counter(restored.failures) + self._reporter.failures),
-            release_warnings=tuple(sorted({*restored.release_warnings, *self._reporter.release_warnings})),
+            release_warnings=restored.release_warnings,
         )

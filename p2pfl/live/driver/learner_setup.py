@@ -104,9 +104,6 @@ class HasSchema(Protocol):
 class OpenEndedBuilder(Protocol):
     """A builder of a learner that decides when its training ends. See `ProtocolRules.is_open_ended`."""
 
-    others_layout: str  # set before a build; see `Prepare`
-    wrapped_layouts: set[str]  # set by a build; see `Prepared`
-
     def complete_settings(self, settings: Settings) -> Settings:
         """Return the network's settings with this learner's defaults, or raise `RecipeError` if it cannot use them."""
         ...
@@ -295,7 +292,6 @@ class LearnerSetup:
         *,
         include_frozen: bool = False,
         peers: int = 0,
-        others_layout: str = "",
     ) -> tuple[Prepared, Learner]:
         """Build the learner for the network's settings, and return it with the `Prepared` event for the protocol.
 
@@ -306,7 +302,6 @@ class LearnerSetup:
                 used.
             include_frozen: Whether to share frozen parameters too.
             peers: The number of peers that `auto` chooses for, if it exceeds `min_peers`.
-            others_layout: The digest of a layout that other members use, if it is known.
 
         Raises:
             RecipeError: If the model or data is incompatible with the settings.
@@ -314,9 +309,7 @@ class LearnerSetup:
         with DEFAULT_RNG_LOCK:  # a custom function may draw initial weights from the global random generator
             self.stop_workers()
             if isinstance(self.model, OpenEndedBuilder):  # as with `auto`, the defaults of the peer that starts win
-                self.model.others_layout = others_layout
                 prepared, learner = self._build(self.model.complete_settings(settings), include_frozen)
-                prepared = replace(prepared, wrapped_layouts=frozenset(self.model.wrapped_layouts))
                 fingerprint = build_network_recipe(settings).fingerprint
                 rules = replace(prepared.rules, is_open_ended=True)
                 return replace(prepared, settings=settings, request_fingerprint=fingerprint, rules=rules), learner
@@ -420,7 +413,7 @@ class LearnerSetup:
             frozen = replace(frozen, buffers=f"{QUANTIZED}:{quantized}")
         prepared = Prepared(
             settings=settings,
-            fingerprint=structs.replace(recipe, common_model=False).fingerprint,  # as earlier releases compute it
+            fingerprint=structs.replace(recipe, common_model=False).fingerprint,  # the agreement compares that
             rules=replace(build_protocol_rules(recipe), totals=learner.layout.digits, hides_size=hides_size),
             layout=shared.layout.digest,
             tensors=shared.layout.describe(),

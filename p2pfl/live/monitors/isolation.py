@@ -54,7 +54,6 @@ class PeerStatus:
         port: The result of probing `address`. The value "mute" means that connections are accepted but not answered.
         transfer_timed_out: Whether the peer's last model was still being transferred at the round deadline.
         banned: Whether the peer is banned from the network.
-        is_outdated: Whether the peer runs an earlier release, which neither calls back nor asks for it.
         has_finished: Whether the peer has finished its training, and only waits for the result.
     """
 
@@ -65,7 +64,6 @@ class PeerStatus:
     port: PortStatus = ""
     transfer_timed_out: bool = False
     banned: bool = False
-    is_outdated: bool = False
     has_finished: bool = False
 
 
@@ -288,8 +286,6 @@ class IsolationDetector:
                 f"no other peer has downloaded this peer's model for {self._unfetched.rounds} rounds. The other peers "
                 "are offered it too late, or have no path to this peer. Run  p2pfl doctor  to test both directions."
             )
-            if outdated := format_names([status.name for status in statuses.values() if status.is_outdated]):
-                text += f" If this peer cannot be dialed, upgrade p2pfl on {outdated}, so that it can be called back."
             messages += self._report_once(
                 "", "out", "", text, "other peers are downloading this peer's models again", now
             )
@@ -390,8 +386,6 @@ def diagnose_missing_models(status: PeerStatus, reasons: Counter[str]) -> tuple[
         )
     if status.port in ("closed", "silent"):
         fix = "Run  p2pfl doctor  on its machine."
-        if status.is_outdated:
-            fix = "It runs an earlier release, which cannot call back. Upgrade p2pfl on that machine."
         return "fetch", f"that peer is connected, but its models cannot be downloaded{at_address}. {fix}"
     if status.transfer_timed_out:
         return "slow link", "the connection to that peer is too slow to transfer its models before the round deadline."

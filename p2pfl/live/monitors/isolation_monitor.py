@@ -17,7 +17,6 @@ from p2pfl.live.monitors.isolation import MIN_FAILED_ROUNDS, IsolationDetector, 
 from p2pfl.network.addresses.port_probe import probe_tcp_port
 from p2pfl.network.http.tls import TlsCredentials
 from p2pfl.network.http.transport import fetch_status
-from p2pfl.network.paths.finder import is_outdated
 from p2pfl.network.transport import Transport
 from p2pfl.protocol.membership.table import display_names
 from p2pfl.protocol.peer.core import PeerCore
@@ -126,7 +125,6 @@ class IsolationMonitor:
                 next(iter(self._driver.known_addresses(member.peer)), self._last_addresses.get(member.peer, "")),
                 transfer_timed_out=member.peer in self._driver.reporter.timed_out_peers,
                 banned=member.peer in self._access.banned,
-                is_outdated=is_outdated(self._transport, member.peer),
                 has_finished=member.state == "member" and core.has_finished(member.peer),
             )
             for member in core.members

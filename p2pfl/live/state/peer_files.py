@@ -9,13 +9,14 @@ from itertools import islice, zip_longest
 from pathlib import Path
 
 import msgspec
+from msgspec import structs
 
 from p2pfl.errors import FolderInUse, ModelError, RecipeError, UsageError
 from p2pfl.events import Listening, Started, Warn, from_json
 from p2pfl.printable import pluralize, shell_quote
 from p2pfl.protocol.messages import MemberRecord
 from p2pfl.recipe.auto import without_auto
-from p2pfl.recipe.from_settings import build_network_recipe
+from p2pfl.recipe.from_settings import build_network_recipe, restore_settings
 from p2pfl.recipe.saved_rounds import BEST_ROUND_METRICS, BestRound
 from p2pfl.storage.files.file_lock import FileLock
 from p2pfl.storage.files.home import home, make_private_folder
@@ -214,6 +215,7 @@ class PeerFiles:
             self._check_no_other_run()
             return None
         checkpoint = self.generations.read_latest_metadata()
+        checkpoint = structs.replace(checkpoint, settings=restore_settings(checkpoint.settings, checkpoint.recipe))
         if checkpoint.network != network:
             raise UsageError(
                 f"the checkpoint belongs to network {checkpoint.network!r}. Add --network "

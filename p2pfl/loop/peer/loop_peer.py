@@ -35,7 +35,7 @@ from p2pfl.loop.peer.ranks import create_member
 from p2pfl.loop.report import report_other_weights, report_own_data, report_saved_files
 from p2pfl.loop.saved_files import SavedFiles
 from p2pfl.loop.settings import check_options, default_settings
-from p2pfl.loop.weights import as_module, find_uncounted_statistics, find_wrapper_names
+from p2pfl.loop.weights import as_module, find_uncounted_statistics
 from p2pfl.setting_references import LOOP
 from p2pfl.specs.arguments import FLAG
 
@@ -143,7 +143,7 @@ class LoopPeer:
         this = weakref.proxy(self)  # a reference cycle would delay the warning about an unused peer
         self.optimizers = OptimizerWatcher(self._model, optimizer, lambda steps: this._after_step(steps), self.warn)
         defaults = default_settings(self._model, every)
-        self._learner = LoopLearner(self._model, find_wrapper_names(model), defaults, self.optimizers)
+        self._learner = LoopLearner(self._model, defaults, self.optimizers)
         self._roster = self._learner.roster
         self._roster.shares_init = bool(options.get("share_init"))
         self._roster.chosen_weighting = weighting

@@ -15,9 +15,7 @@ from p2pfl.network.discovery.candidates import Announcement, PeerCandidate
 from p2pfl.network.discovery.library import DNSAddress, DNSCache, DNSPointer, DNSService, zeroconf
 
 PEER_SERVICE_TYPE = "_p2pfl._tcp.local."  # service type of peers
-INVITATION_SERVICE_TYPE = (
-    "_p2pfl-invite._tcp.local."  # service type of `p2pfl.invitation`; older releases do not query it
-)
+INVITATION_SERVICE_TYPE = "_p2pfl-invite._tcp.local."  # service type of `p2pfl.invitation`
 
 _INSTANCE_PATTERN = re.compile(r"[A-Za-z0-9_-]{1,63}")  # one label of a DNS name
 _MAX_TAG_BYTES = 128  # a TXT string holds at most 255 bytes, including its key

@@ -364,7 +364,7 @@ async def fetch_status(
         credentials: TLS credentials, or None for plain HTTP.
         interface: Name or address of the network interface to use, or None for all interfaces.
         send_bytes: Padding to add to the request, in order to test the path.
-        receive_bytes: Size to which the peer pads its response. Earlier releases ignore it.
+        receive_bytes: Size to which the peer pads its response.
 
     Raises:
         Unreachable: No peer answers at the address, or the peer belongs to another network.

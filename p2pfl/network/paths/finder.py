@@ -379,10 +379,3 @@ def paths_of(transport: Transport) -> PathFinder | None:
     """Return the `PathFinder` of a transport, or None if the transport has only direct connections."""
     paths = getattr(transport, "paths", None)
     return paths if isinstance(paths, PathFinder) else None
-
-
-def is_outdated(transport: Transport, peer: PeerId) -> bool:
-    """Return whether a peer that is or was connected runs an earlier release, which has only direct connections."""
-    paths = paths_of(transport)
-    path = paths.path_to(peer) if paths else None
-    return path is not None and path.is_outdated

@@ -38,12 +38,10 @@ class LinkPath:
     Attributes:
         kind: "direct" if each can dial the other, "called back" if only one can, and "forwarded" if neither can.
         forwarder: The member that forwards the control connection, or "".
-        is_outdated: Whether the other peer runs an earlier release, which can only be dialed directly.
     """
 
     kind: Literal["direct", "called back", "forwarded"]
     forwarder: PeerId = ""
-    is_outdated: bool = False
 
 
 @dataclass(eq=False)
@@ -125,7 +123,7 @@ class SignalLink:
     def path(self) -> LinkPath:
         if self.is_forwarded:
             return LinkPath("forwarded", self.forwarder)
-        return LinkPath("called back" if self.probed_address == "" else "direct", is_outdated=not self.has_signals)
+        return LinkPath("called back" if self.probed_address == "" else "direct")
 
     async def send(self, signal: Signal) -> None:
         """Send a signal, or raise `ConnectionError` if the link is closed."""

@@ -43,7 +43,7 @@ class ProtocolExtension:
         return ""
 
     def join_refusal(self, request: Join, running: RunDescriptor) -> str:
-        """Return why the run cannot admit a newcomer whose earlier release lacks the extension, or an empty string."""
+        """Return why the run cannot admit a newcomer, or an empty string."""
         return ""
 
     def before_entering(self, members: Sequence[PeerId] | None) -> tuple[list[Effect], bool]:

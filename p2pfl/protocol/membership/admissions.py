@@ -27,13 +27,12 @@ from p2pfl.protocol.participant import Effect, LinkId, Send
 from p2pfl.trust.identity import Identity, is_valid_signature, peer_id
 from p2pfl.types import PeerId
 
-# `Extension` kinds: a request with a digest, a batch, the notice that the sender reads summaries, and a summary.
-ADMISSION_KINDS = ("admissions wanted", "admissions", "admissions by difference", "admissions summary")
-_REQUEST_KIND, _BATCH_KIND, _NOTICE_KIND, _SUMMARY_KIND = ADMISSION_KINDS
+# `Extension` kinds: a request with a digest, a batch, and a summary.
+ADMISSION_KINDS = ("admissions wanted", "admissions", "admissions summary")
+_REQUEST_KIND, _BATCH_KIND, _SUMMARY_KIND = ADMISSION_KINDS
 MAX_ADMISSIONS = 8192  # maximum number stored; a higher limit lets a malicious member fill more disk space
 # Maximum per admitting member. A higher limit allows larger groups but leaves less room for other members.
 MAX_ADMISSIONS_PER_MEMBER = 4096
-_MAX_LEGACY_ADMISSIONS = 512  # storage limit of the releases that do not read summaries
 MAX_CLAIMS_PER_PEER = 4  # maximum number of members that may claim to have admitted the same peer
 MAX_ADMISSIONS_PER_MESSAGE = 128  # maximum batch size; this many admissions of maximum length fit in one message
 SIBLING = "sibling"  # the `way` of a record that only states that two peers are on one machine
@@ -179,7 +178,7 @@ class AdmissionSync:
         """Send a digest of the stored admissions on a new connection, so the remote peer replies if its set differs."""
         if not self._is_enabled or not self._links.authenticated_peer(link):
             return []
-        return [Send(link, Extension(_NOTICE_KIND, b"")), Send(link, Extension(_REQUEST_KIND, self._hashes.digest))]
+        return [Send(link, Extension(_REQUEST_KIND, self._hashes.digest))]
 
     def add_local(self, admissions: Sequence[AdmissionRecord]) -> list[Effect]:
         """Add the admissions stored on this machine, and disseminate the new ones to other members."""
@@ -204,7 +203,7 @@ class AdmissionSync:
         ]
 
     def _answer(self, link: LinkId, message: Extension) -> Iterable[Extension]:
-        """Return the replies to a notice, a digest or a summary.
+        """Return the replies to a digest or a summary.
 
         Each kind is answered once per connection, because a reply can be a thousand times larger than the request.
         """
@@ -215,14 +214,11 @@ class AdmissionSync:
         received = self._received_kinds.setdefault(link, set())
         is_repeated = message.kind in received
         received.add(message.kind)
-        if is_repeated or message.kind == _NOTICE_KIND or message.body == self._hashes.digest:
+        if is_repeated or message.body == self._hashes.digest:
             return ()
         if message.kind == _SUMMARY_KIND:
             return _batch_messages([entry for entry in self.known if self._hashes.differs(message.body, entry)])
-        if _NOTICE_KIND in received:
-            return (Extension(_SUMMARY_KIND, self._hashes.summary),)
-        members_first = sorted(self.known, key=lambda entry: not self._is_known_peer(entry.peer))
-        return _batch_messages(members_first[:_MAX_LEGACY_ADMISSIONS])
+        return (Extension(_SUMMARY_KIND, self._hashes.summary),)
 
     def _decode_and_verify(self, body: bytes, sender: PeerId, now: float) -> list[AdmissionRecord]:
         """Decode a batch of admissions, and return those that are new and within the storage and rate limits.

@@ -5,7 +5,7 @@ peers in batches, and they request the items that they lack. A few items at a ti
 two trips per link. The sum of all keys is the digest that handshakes and pings carry. If two digests differ, the peers
 list all their keys, so that only the difference is transferred.
 
-Only notices spread this way in a small network. Its peers, and those of earlier releases, exchange whole tables.
+Only notices spread this way in a small network. Its peers, and forwarders, exchange whole tables.
 
 Source: Leitão, Pereira and Rodrigues, "Epidemic broadcast trees", 2007, section 2 (eager and lazy push).
 """

@@ -14,7 +14,7 @@ from p2pfl.protocol.membership.links import LinkTable
 from p2pfl.protocol.membership.run_separation import RunSeparation
 from p2pfl.protocol.membership.table import DEPARTED_STATES, MemberTable
 from p2pfl.protocol.messages import (
-    MAX_LEGACY_MEMBERS,
+    MAX_MEMBERS_WITHOUT_GOSSIP,
     MAX_MESH_MEMBERS,
     MAX_REFUSAL_CHARS,
     PROTOCOL_VERSIONS,
@@ -164,7 +164,6 @@ class PeerMessenger:
             digest=digest,
             member_count=member_count if self._table.is_large else 0,
             standing=self.separation.own,
-            accepts_unhashed=True,
         )
         return [Send(link, self._sent_hellos[link])]
 
@@ -209,8 +208,8 @@ class PeerMessenger:
         self._links.validate_hello(link, hello)
         if hello.me.peer in self._banned():
             raise ProtocolError("banned")
-        if not hello.digest and self._table.active_count > MAX_LEGACY_MEMBERS:
-            raise ProtocolError("no common version", f"its release supports only {MAX_LEGACY_MEMBERS} members")
+        if not hello.digest and self._table.active_count > MAX_MEMBERS_WITHOUT_GOSSIP:
+            raise ProtocolError("no common version", f"a forwarder supports only {MAX_MEMBERS_WITHOUT_GOSSIP} members")
         self._check_record(hello.me)
         self.validate_settings(hello.asked)
         self.validate_settings(hello.running.settings if hello.running is not None else {})
@@ -289,7 +288,7 @@ class PeerMessenger:
         """Warn the user, once per remote peer, that the protocol versions are incompatible."""
         text = _version_mismatch_warning(hello.me.name, hello.versions)
         if hello.versions == PROTOCOL_VERSIONS:
-            text = f"{hello.me.name} runs a release that supports only {MAX_LEGACY_MEMBERS} members; update p2pfl there"
+            text = f"{hello.me.name} is a forwarder, which supports only {MAX_MEMBERS_WITHOUT_GOSSIP} members"
         if text in self.rejection_warnings or len(self.rejection_warnings) >= _MAX_VERSION_WARNINGS:
             return []
         self._warned_reasons.add("no common version")  # suppress the remote peer's less specific report
@@ -364,23 +363,13 @@ class PeerMessenger:
         return self._links.is_connected(peer)
 
     def supports_gossip(self, peer: PeerId) -> bool:
-        """Return whether a peer is connected and its release can work without a full mesh."""
+        """Return whether a peer is connected and works without a full mesh, unlike a forwarder."""
         hello = self._links.latest_hello(peer)
         return hello is not None and bool(hello.digest)
-
-    def supports_slices(self, peer: PeerId) -> bool:
-        """Return whether a peer is connected and its release can average by slices."""
-        hello = self._links.latest_hello(peer)
-        return hello is not None and hello.slices
 
     def gossip_peers(self) -> list[PeerId]:
         """Return the connected peers that support gossip."""
         return [peer for peer in self._links.peers if self.supports_gossip(peer)]
-
-    def is_release_0_1_0(self, peer: PeerId) -> bool:
-        """Return whether a connected peer runs release 0.1.0, whose hello has no start time."""
-        hello = self._links.latest_hello(peer)
-        return hello is not None and not hello.started_ms
 
     def requested_settings(self, peer: PeerId) -> Settings:
         """Return the training settings that a peer requested in its hello, or an empty dict if there is no hello.

@@ -114,8 +114,6 @@ class MembershipLayer:
             asked=config.requested_settings,
             started_ms=config.started_ms,
             keeps_identity=config.keeps_identity,
-            slices=True,
-            reports_work=True,
         )
         self.messenger = messenger = PeerMessenger(
             table, links, hello, settings_error, self.verifier.verify, lambda: rotation.banned, sign_offer, before_offer

@@ -113,14 +113,9 @@ class OfferSigner:
         return msgspec.structs.replace(offer, receiver="", incarnation=0, sequence=0, signature=b"")
 
     def _signed_bytes(self, sender: PeerId, offer: ModelOffer) -> bytes:
-        """Return the bytes that an offer's signature covers.
-
-        Fields are encoded by position, which is stable because new fields are only ever appended to a message.
-        """
+        """Return the bytes that an offer's signature covers. Fields are encoded by position."""
         unsigned = msgspec.structs.replace(
             offer, signature=b"", train_s=float(offer.train_s), usual_s=float(offer.usual_s)
         )
         fields = msgspec.structs.asdict(unsigned)
-        if offer.slice is None:
-            del fields["slice"]  # earlier releases do not know this field
         return msgspec.msgpack.encode((_DOMAIN, self._network, sender, *fields.values()))

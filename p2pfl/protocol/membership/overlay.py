@@ -55,7 +55,7 @@ class Overlay:
         self._me = table.me.peer
         self._rings: list[list[tuple[bytes, PeerId]]] = [[] for _ in range(_RINGS)]
         self._addresses: set[str] = set()  # of the active members
-        self._mesh_peers: set[PeerId] = set()  # peers whose release expects a link from every member
+        self._mesh_peers: set[PeerId] = set()  # peers without gossip, which expect a link from every member
         self._seat_rivals: set[PeerId] = set()  # peers with this peer's data partition; a handshake resolves that
         self._dead: deque[PeerId] = deque(maxlen=_MAX_DEAD_TARGETS)
         self._unneeded_since: dict[PeerId, float] = {}

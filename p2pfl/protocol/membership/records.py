@@ -133,8 +133,5 @@ def _signed_bytes(record: MemberRecord, network: str) -> bytes:
 
 
 def _unlinked_signed_bytes(record: MemberRecord, network: str) -> bytes:
-    """Return the bytes that the signature of a record's `unlinked` field covers.
-
-    The field is signed separately because release 0.1.0 does not know it.
-    """
+    """Return the bytes that the signature of a record's `unlinked` field covers."""
     return msgspec.msgpack.encode((_LINKS_DOMAIN, network, record.peer, record.incarnation, record.unlinked))

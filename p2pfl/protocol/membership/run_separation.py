@@ -116,7 +116,7 @@ class RunSeparation:
         closing: The connections that this component has closed, and whose remaining messages are ignored.
         on_change: Called when a contact has been added, changed or removed. It may call `publish`.
         on_bridge_message: Called with each other `Extension` message that arrives on a bridge.
-        refuses: Returns whether to reject the hello of an earlier release, which cannot keep a bridge.
+        refuses: Returns whether to reject a hello without a standing, whose sender cannot keep a bridge.
     """
 
     def __init__(self) -> None:
@@ -186,7 +186,7 @@ class RunSeparation:
         return contact.sent.id in contact.standing.ended or contact.standing.id in contact.sent.ended
 
     def peers_of_other_runs(self) -> set[PeerId]:
-        """Return the peers whose records must be ignored if a forwarder or an earlier release relays them."""
+        """Return the peers whose records must be ignored if a forwarder relays them."""
         if self.own is None or not self.own.recipe:
             return set()
         linked = {contact.member.peer for contact in self.contacts.values() if not contact.is_bridge}

@@ -223,7 +223,7 @@ class MemberTable:
 
     @property
     def digest(self) -> bytes:
-        """A 16-byte hash of the member table, as releases without gossip compute it."""
+        """A 16-byte hash of the member table, as peers without gossip compute it."""
         if self._digest is None:
             claims = [(m.peer, m.incarnation, m.state, m.since, m.until, m.signature) for m in self]
             self._digest = hashlib.blake2b(msgspec.msgpack.encode(sorted(claims)), digest_size=16).digest()

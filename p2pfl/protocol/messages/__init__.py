@@ -25,7 +25,7 @@ from p2pfl.protocol.messages.fields import (
     MAX_EXTENSION_BYTES,
     MAX_GOSSIP_KEYS,
     MAX_LEDGER_DIGESTS,
-    MAX_LEGACY_MEMBERS,
+    MAX_MEMBERS_WITHOUT_GOSSIP,
     MAX_MESH_MEMBERS,
     MAX_MESSAGE_BYTES,
     MAX_REFUSAL_CHARS,
@@ -76,7 +76,7 @@ __all__ = [
     "MAX_EXTENSION_BYTES",
     "MAX_GOSSIP_KEYS",
     "MAX_LEDGER_DIGESTS",
-    "MAX_LEGACY_MEMBERS",
+    "MAX_MEMBERS_WITHOUT_GOSSIP",
     "MAX_MESH_MEMBERS",
     "MAX_MESSAGE_BYTES",
     "MAX_REFUSAL_CHARS",
@@ -128,7 +128,7 @@ __all__ = [
     "encode",
 ]
 
-PROTOCOL_VERSIONS = (4, 4)  # lowest and highest supported protocol version
+PROTOCOL_VERSIONS = (5, 5)  # lowest and highest supported protocol version
 
 
 class Extension(msgspec.Struct, frozen=True, tag=12):

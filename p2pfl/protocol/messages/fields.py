@@ -8,7 +8,7 @@ from p2pfl.limits import MAX_MEMBERS
 
 MAX_MESSAGE_BYTES = 1 << 18
 MAX_EXTENSION_BYTES = 1 << 17  # maximum size of an `Extension` body
-MAX_LEGACY_MEMBERS = 512  # the limit of releases without gossip
+MAX_MEMBERS_WITHOUT_GOSSIP = 512  # a forwarder takes no part in gossip
 MAX_MESH_MEMBERS = 12  # in a network of up to this many members, every pair is linked
 ID_PREFIX_CHARS = 12  # 60 bits of a peer ID
 GOSSIP_KEY_BYTES = 8

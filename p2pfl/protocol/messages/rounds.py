@@ -74,7 +74,7 @@ class ModelOffer(msgspec.Struct, frozen=True, tag=8):
         train_s: Seconds that the sender needs for all local steps of a round, even if it ran fewer. It is ignored if
             `steps` is 0.
         payload: SHA-256 hash of the serialized payload. It is empty for a masked share. It may be empty for another
-            share if the receiver has announced `accepts_unhashed` over TLS.
+            share that is sent over TLS.
         receiver: ID of the peer that the offer is addressed to.
         incarnation: The sender's incarnation number.
         sequence: Counter of the offers that the sender's process has sent to this receiver, used to detect replays.

@@ -57,11 +57,11 @@ class RunDescriptor(msgspec.Struct, frozen=True):
         init_private: Whether the run starts from weights that all initial members have but none may send. A peer can
             then only join if it has them too.
         opener: ID of the member that held and started the run, and may end it, or empty.
-        buffers: Digest of the buffers of frozen layers, which all members must have. Empty for earlier releases.
+        buffers: Digest of the buffers of frozen layers, which all members must have.
         revision: The hub's `repository@commit` of the pretrained weights, or empty. It is reported, but not compared.
-        size: The number of initial members, or 0 if an earlier release has started or relayed the run.
+        size: The number of initial members.
         agreement: The encoded initial voters if the run ends with a common model, or empty.
-        id: The run's ID, or empty if an earlier release has started or relayed the run.
+        id: The run's ID.
         predecessor: The ID of the run that this one continues with more rounds, or empty.
     """
 
@@ -142,16 +142,13 @@ class Hello(msgspec.Struct, frozen=True, tag=1):
         members: The sender's member records. In a large network, only its record of the receiver.
         waited_s: Seconds since the sender started. If two peers claim the same seat, the one that started later leaves.
         started_ms: Time at which the sender's process joined, in milliseconds since the Unix epoch by its own clock.
-            Release 0.1.0 does not send it, so it is 0 for such peers.
+            It is 0 for a grid node.
         keeps_identity: Whether the sender must keep its identity, because its user chose it or it is resuming a run. If
             two processes have the same identity, the one without this flag switches to a new identity.
-        digest: Digest of the sender's member records and notices. It is empty for releases without gossip.
+        digest: Digest of the sender's member records and notices. It is empty for a peer without gossip.
         member_count: The number of members on the sender's side of a possible partition if its network is large,
             otherwise 0.
-        standing: The run that the sender belongs to, or None for an earlier release or a peer that never trains.
-        accepts_unhashed: Whether the sender accepts model shares without a hash if its connections use TLS.
-        slices: Whether the sender's release can average by slices.
-        reports_work: Whether the sender's release reports its progress within a round, and waits for members that do.
+        standing: The run that the sender belongs to, or None for a peer that never trains.
     """
 
     versions: tuple[Count, Count]
@@ -169,9 +166,6 @@ class Hello(msgspec.Struct, frozen=True, tag=1):
     digest: Digest = b""
     member_count: Count = 0
     standing: RunStanding | None = None
-    accepts_unhashed: bool = False
-    slices: bool = False
-    reports_work: bool = False
 
 
 class RejectionNotice(msgspec.Struct, frozen=True, tag=2):
@@ -196,7 +190,7 @@ class ModelReady(msgspec.Struct, frozen=True, tag=3):
         data: Fingerprint of the sender's training data, used to warn if two peers train on the same data. It is empty
             if the sender does not disclose it, for example with differential privacy.
         round: The round with which the sender can start. It is greater than 0 if the sender resumes from a checkpoint.
-        meaning: The encoded schema of the sender's data. It is empty for peers with release 0.1.0.
+        meaning: The encoded schema of the sender's data.
         common: Digest of the schema for which the model was built, or empty if the sender does not negotiate a schema.
         sum: Digest of the secure sum in which the sender takes part to compute common column scales. See
             `starting.scale_sum`.
@@ -209,7 +203,6 @@ class ModelReady(msgspec.Struct, frozen=True, tag=3):
             verify it.
         kept_proof: The same for the tensors of the sender's module that it can neither send nor draw again, or empty.
         frozen: Digest of the frozen parameters that belong to `init` or to the sender's checkpoint, or empty.
-        sums_in_groups: Whether the sender's release divides a secure sum of many members into groups.
         buffers: Digest of the buffers of frozen layers that belong to `init` or to the sender's checkpoint, or empty.
         votes: Whether the sender's release can vote on a common model.
         common_model: The value of that setting if the sender's user chose it. Earlier releases would reject it in
@@ -240,7 +233,6 @@ class ModelReady(msgspec.Struct, frozen=True, tag=3):
     init_proof: Digest = b""
     kept_proof: Digest = b""
     frozen: ShortText = ""
-    sums_in_groups: bool = False
     buffers: ShortText = ""
     votes: bool = False
     common_model: bool | None = None
@@ -276,7 +268,7 @@ class Join(msgspec.Struct, frozen=True, tag=5):
         layout: Digest of the tensor layout of the sender's model, which must match that of the run.
         data: Fingerprint of the sender's training data, as in `ModelReady`.
         round: The earliest acceptable round, which is the round that the sender has already reached.
-        common: Digest of the schema for which the sender's model was built. It is empty for peers with release 0.1.0.
+        common: Digest of the schema for which the sender's model was built.
         has_init: Whether the sender has the model with which the run started. See `RunDescriptor.init_private`.
     """
 

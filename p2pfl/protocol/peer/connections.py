@@ -3,12 +3,9 @@
 from collections.abc import Sequence
 
 from p2pfl.errors import ProtocolError
-from p2pfl.events import Warned
-from p2pfl.protocol.frozen_weights import old_release_warning
 from p2pfl.protocol.membership.dissemination import MembershipChanges
 from p2pfl.protocol.membership.handshake import HelloAccepted
 from p2pfl.protocol.messages import (
-    MAX_ROUND,
     Join,
     MemberRecord,
     MembershipUpdate,
@@ -17,7 +14,7 @@ from p2pfl.protocol.messages import (
     RejectionNotice,
     RunDescriptor,
 )
-from p2pfl.protocol.participant import Effect, Emit, LinkId, Send
+from p2pfl.protocol.participant import Effect, LinkId, Send
 from p2pfl.protocol.peer.components import PeerComponents
 from p2pfl.protocol.recipe_agreement import has_noise
 from p2pfl.protocol.starting.joining import assign_first_round
@@ -37,9 +34,6 @@ def handle_handshake(components: PeerComponents, handshake: HelloAccepted, now: 
     effects: list[Effect] = [] if changes is None else apply_membership_changes(components, changes, now)
     effects += merge_member_records(components, (hello.me, *hello.members), handshake.link, now, running=hello.running)
     effects += [Send(handshake.link, message) for message in _catch_up_messages(components, handshake)]
-    run = components.lobby.running
-    if run is not None and run.frozen and not hello.started_ms:
-        effects.append(Emit(Warned(peer=components.table.me.peer, text=old_release_warning(hello.me.name))))
     effects += components.admissions.request_admissions(handshake.link)
     effects += components.introducer.on_connected(peer)
     effects += components.frontier.send_to(peer) + components.prober.verdicts.inform_accused(peer)
@@ -82,14 +76,12 @@ def _catch_up_messages(components: PeerComponents, handshake: HelloAccepted) -> 
     elif not table.is_large and sent_hello.members != table.records_to_send():
         messages.append(MembershipUpdate(table.records_to_send()))
     prepared = components.lobby.prepared
-    # otherwise it is rebuilt soon
-    is_compatible = prepared is not None and (handshake.hello.started_ms > 0 or not prepared.frozen.digest)
     # Without noise, the schema is measured on the data. This peer is about to adopt noise and rebuild, so withhold it.
     remote_settings = handshake.hello.asked if handshake.hello.running is None else handshake.hello.running.settings
     is_measured = prepared is not None and has_noise(remote_settings) and not has_noise(prepared.settings)
     if prepared is not None and prepared.initial is not None and remote_settings.get("secure"):
         is_measured |= not prepared.settings.get("secure")  # the schema has the scales of the initial model
-    if prepared is not None and is_compatible and not is_measured and components.lifecycle.state == "lobby":
+    if prepared is not None and not is_measured and components.lifecycle.state == "lobby":
         messages.append(components.lobby.ready_message(prepared))
     return [*messages, *components.key_changes_for(handshake.link)]
 
@@ -217,16 +209,11 @@ def handle_join_request(components: PeerComponents, peer: PeerId, request: Join)
         return []
     if request.layout != prepared.layout:
         return messenger.send(peer, RejectionNotice("schema mismatch"))
-    run, members = components.lobby.running, table.view(MAX_ROUND)
-    needs_later_release = run is not None and any((run.joined, run.places, run.unlinked, members.unlinked))
-    if needs_later_release and not request.common:
-        # The newcomer runs release 0.1.0, so it cannot know this run's schema or neighbor assignment. That release
-        # prints only the reason code.
-        return messenger.send(peer, RejectionNotice("no common version"))
-    refusals = () if run is None else (extension.join_refusal(request, run) for extension in components.extensions)
-    if refusal := next(filter(None, refusals), ""):
-        text = f"{member.name} cannot join with its earlier release of p2pfl: {refusal}"
-        return [*lifecycle.warnings.warn(text), *messenger.send(peer, RejectionNotice("no common version"))]
+    run = components.lobby.running
+    for extension in components.extensions:
+        if run is not None and (refusal := extension.join_refusal(request, run)):
+            warning = lifecycle.warnings.warn(f"{member.name} cannot join: {refusal}")
+            return [*warning, *messenger.send(peer, RejectionNotice("other run"))]
     if member.state in ("dead", "left"):
         # Only the peer itself can refute this state. It then repeats its request.
         return messenger.send(peer, MembershipUpdate((member,)))

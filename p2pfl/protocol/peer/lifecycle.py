@@ -15,7 +15,7 @@ events, member records and join requests.
 
 from collections.abc import Sequence
 
-from p2pfl.events import EARLIER_RELEASE, Finished, Started, StateChanged, Warned
+from p2pfl.events import Finished, Started, StateChanged, Warned
 from p2pfl.protocol.extension.hooks import ProtocolExtension
 from p2pfl.protocol.extension.review import AttachedExtensions
 from p2pfl.protocol.frozen_weights import FROZEN_MISMATCH_WARNING
@@ -551,8 +551,6 @@ class Lifecycle:
             self.announcer.received_start = None
         self._frontier.record_own_round(rounds.round, now)
         self._layer.overlay.invalidate(is_urgent=True)
-        for text in self._members.release_warnings():
-            effects = effects + self.warnings.warn(text, EARLIER_RELEASE)
         status = self.finish(now) if rounds.finished else self._messenger.broadcast(ProgressUpdate(rounds.round))
         return effects + status
 

@@ -32,7 +32,7 @@ class ProvenanceExchange:
         self.adopt(decode_provenance(body))
 
     def on_offer(self, link: LinkId) -> None:
-        if link not in self._stating_links:  # an earlier release, or a peer without a ledger
+        if link not in self._stating_links:  # a peer without a ledger
             self.adopt(UNKNOWN_ORIGIN)
 
     def adopt(self, provenance: Provenance) -> None:

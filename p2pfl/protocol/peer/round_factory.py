@@ -89,7 +89,7 @@ class RoundFactory:
             lambda: self._table.other_active_peers,
             self.history,
             finished_peers if prepared.rules.is_open_ended else frozenset,
-            supports_slices=self._messenger.supports_slices,
+            is_connected=self._messenger.is_connected,
             working=self._working,
             tally=self.tally,
         )

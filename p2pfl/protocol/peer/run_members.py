@@ -75,19 +75,6 @@ class RunMembers:
         """Return whether members are connected, and all of them have finished the run."""
         return bool(members := self.connected_members()) and self._progress.all_done(members)
 
-    def release_warnings(self) -> list[str]:
-        """Return a warning for each connected member whose release miscalculates the run's recipe."""
-        prepared = self._lobby.prepared
-        if prepared is None or not prepared.rules.earlier_faults:
-            return []
-        # The release that added slices also corrected these faults.
-        return [
-            f"{member.name} runs an earlier release of p2pfl, which miscalculates {prepared.rules.earlier_faults}. "
-            f"Averaging spreads the error to all models. Upgrade p2pfl on {member.name}, and repeat the run."
-            for member in self._messenger.connected_members()
-            if member.since is not None and not self._messenger.supports_slices(member.peer)
-        ]
-
     def is_needed(self, rounds: int | None) -> bool:
         """Return whether a connected peer has neither finished nor trained past this peer's synchronous `rounds`."""
         for member in self._messenger.connected_members():

@@ -95,7 +95,6 @@ class RunStarter:
             unreachable={} if is_large else self._introducer.unreachable_by_peer,
             is_connectivity_known=is_connectivity_known,
             is_delayed=any(extension.delays_start for extension in self._extensions),
-            has_legacy_peer=any(self._messenger.is_release_0_1_0(member.peer) for member in present),
         )
         self._announcer.publish_readiness(now)
         warning_effects: list[Effect] = [*map(Emit, self._lobby.pop_warnings())]
@@ -198,11 +197,6 @@ class RunStarter:
         ]
         if self._lobby.running is not None:
             return effects + self._lifecycle.enter_run(now)
-        linked = self._messenger.connected_members() if prepared.frozen.digest else ()
-        if any(self._messenger.is_release_0_1_0(member.peer) for member in linked):
-            effects += self.update_lobby(now)
-            if self._lobby.prepared is None:
-                return effects  # it is rebuilt with its frozen parameters, and that release would report a mismatch
         return [*effects, *self._messenger.broadcast(self._lobby.ready_message(prepared)), *self.update_lobby(now)]
 
     def broadcast_masked_scales(self, contribution: ScalesMasked, now: float) -> list[Effect]:
@@ -223,7 +217,7 @@ class RunStarter:
     def _meet_other_run(self, own: RunDescriptor, other: RunDescriptor, name: str, difference: str) -> list[Effect]:
         """Stop if this peer's run is the smaller of two that cannot average their models.
 
-        This happens only with earlier releases. Otherwise, `run_separation` keeps such runs apart.
+        `run_separation` usually keeps such runs apart, but a peer without a standing can connect them.
         """
         met = f"this run has met {name} of another run, which was started separately, with {difference}."
         if self._lobby.prepared is not None and self._lobby.prepared.rules.is_robust:  # one liar must not stop the run
@@ -233,9 +227,7 @@ class RunStarter:
         if run_rank(own) < run_rank(other):
             advice = "Start this peer again without --resume to join the other run, or add --run NAME to stay apart."
             return self._lifecycle.fail(f"{met} The other run continues. {advice}", "run differs")
-        return self._lifecycle.warnings.warn(
-            f"{met} Its peers stop, unless they have an earlier release of p2pfl. In that case, stop them yourself."
-        )
+        return self._lifecycle.warnings.warn(f"{met} Its peers stop.")
 
     def adopt_run(self, running: RunDescriptor, sender: PeerId, now: float) -> list[Effect]:
         """Adopt the training settings of a run that is starting or already in progress."""

@@ -39,7 +39,7 @@ class RoundContext:
     history: ModelHistory = field(default_factory=ModelHistory)  # retained across rejoins
     # Returns the members that have finished an open-ended run before this round, and so neither send nor need a model.
     finished_peers: Callable[[], frozenset[PeerId]] = frozenset
-    supports_slices: Callable[[PeerId], bool] = lambda peer: True  # whether a peer's release can average by slices
+    is_connected: Callable[[PeerId], bool] = lambda peer: True
     working: WorkingMembers = field(default_factory=WorkingMembers)  # retained across rejoins
     tally: RoundTally | None = None  # likewise; None if nothing is counted
 

@@ -3,8 +3,7 @@
 Topology positions are assigned at the start of a run so that models are routed around missing connections. A missing
 connection is only detected after a connection attempt fails, which takes seconds if the host does not respond. The peer
 that is about to start the run therefore queries all connected peers. Each replies once it has connected to, or been
-introduced to, every other member. If all peers can connect, the check finishes before the run would start anyway. Peers
-of release 0.1.0 are not queried, and a run that includes them assigns positions in seat order.
+introduced to, every other member. If all peers can connect, the check finishes before the run would start anyway.
 """
 
 from collections import defaultdict
@@ -15,14 +14,14 @@ from msgspec import Meta
 
 from p2pfl.errors import ProtocolError
 from p2pfl.protocol.membership.handshake import PeerMessenger
-from p2pfl.protocol.messages import MAX_LEGACY_MEMBERS, Extension, Id
+from p2pfl.protocol.messages import MAX_MEMBERS_WITHOUT_GOSSIP, Extension, Id
 from p2pfl.protocol.participant import Effect
 from p2pfl.protocol.starting.introducer import Introducer
 from p2pfl.types import PeerId
 
 CONNECTIVITY_QUERY, CONNECTIVITY_REPLY = "meet", "met"  # kinds of `Extension` message: the query and its reply
 
-_peer_list_decoder = msgspec.msgpack.Decoder(Annotated[tuple[Id, ...], Meta(max_length=MAX_LEGACY_MEMBERS)])
+_peer_list_decoder = msgspec.msgpack.Decoder(Annotated[tuple[Id, ...], Meta(max_length=MAX_MEMBERS_WITHOUT_GOSSIP)])
 
 
 class ConnectivityCheck:

@@ -4,7 +4,7 @@ Two subnets may be joined by a machine that belongs to both but does not route b
 learn of peers in the other but cannot reach them. Each peer reports its unreachable peers to the peers that it is
 connected to. A recipient that can reach such a peer forwards its membership record. Before a run starts, it also
 forwards the peer's requested settings and the description of its model. All peers thus count the same members and use
-the same view in a round. Peers of release 0.1.0 ignore these messages.
+the same view in a round.
 
 Introductions are trusted, because a Byzantine peer gains no more from a false introduction than from running the
 introduced peers itself.
@@ -25,7 +25,7 @@ from p2pfl.protocol.membership.links import LinkTable
 from p2pfl.protocol.membership.table import DEPARTED_STATES, MemberTable, is_active
 from p2pfl.protocol.messages import (
     MAX_EXTENSION_BYTES,
-    MAX_LEGACY_MEMBERS,
+    MAX_MEMBERS_WITHOUT_GOSSIP,
     Extension,
     Id,
     MemberRecord,
@@ -58,7 +58,7 @@ class Introduction(msgspec.Struct, frozen=True):
     ready: ModelReady | None = None
 
 
-_peer_list_decoder = msgspec.msgpack.Decoder(Annotated[tuple[Id, ...], Meta(max_length=MAX_LEGACY_MEMBERS)])
+_peer_list_decoder = msgspec.msgpack.Decoder(Annotated[tuple[Id, ...], Meta(max_length=MAX_MEMBERS_WITHOUT_GOSSIP)])
 _introduction_decoder = msgspec.msgpack.Decoder(Introduction)
 
 
@@ -132,7 +132,7 @@ class Introducer:
         if (
             has_left
             or peer in unreachable
-            or len(unreachable) >= MAX_LEGACY_MEMBERS
+            or len(unreachable) >= MAX_MEMBERS_WITHOUT_GOSSIP
             or not self._links.is_unreachable(peer)
         ):
             return []

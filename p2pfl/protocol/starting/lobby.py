@@ -67,9 +67,8 @@ class Lobby:
         self._model_mismatch = ""
         self._has_sent_ready = False  # whether a model was built while another peer was present
         self.schema_negotiation = SchemaNegotiation(network)
-        self._summed_columns: tuple[str, ...] = ()  # this and the next three attributes are passed to `Prepare`
+        self._summed_columns: tuple[str, ...] = ()  # this and the next two attributes are passed to `Prepare`
         self._shares_frozen_parameters = False
-        self._others_layout = ""
         self._common_schema = b""  # schema of the model that is built or being built; empty for the local schema
         self._present: list[PeerId] = []
         self._last_change_time = 0.0  # time at which a peer last joined or left
@@ -90,13 +89,7 @@ class Lobby:
 
     def forget(self, peer: PeerId) -> None:
         """Discard the `ModelReady` message of a peer that is no longer reachable."""
-        has_failed = self.ready_messages.pop(peer, None) is None and peer in self._present and self.running is None
-        if has_failed and (self.target_settings or {}).get("model") == AUTO:
-            self._pending_warnings.append(
-                "a peer left before it had built its model. If it runs an earlier release, which does not know "
-                "--model auto, update"
-                " p2pfl there or name a model."
-            )
+        self.ready_messages.pop(peer, None)
 
     def detect_duplicate_data(self, peer: PeerId, fingerprint: str) -> bool:
         """Record a peer's dataset fingerprint, and return whether it is newly found to equal the local fingerprint.
@@ -125,7 +118,6 @@ class Lobby:
         run_has_started: bool = False,
         unreachable: UnreachableByPeer | None = None,
         is_connectivity_known: Callable[[frozenset[PeerId]], bool] = lambda peers: True,
-        has_legacy_peer: bool = False,
         is_delayed: bool = False,
     ) -> LobbyAction:
         """Negotiate the settings with the waiting peers, and return the next action toward starting the run.
@@ -141,7 +133,6 @@ class Lobby:
             unreachable: The unreachable peers of this peer and of each connected peer.
             is_connectivity_known: A function that returns whether each of the given peers knows which of the others it
                 can connect to.
-            has_legacy_peer: Whether any waiting peer runs release 0.1.0.
             is_delayed: Whether an extension delays the start.
         """
         startable_since = self._startable_since
@@ -154,7 +145,7 @@ class Lobby:
         settings = merge_settings(requests)
         if conflict := find_conflict(self._config.required_settings, settings, requests):
             return LobbyConflict(str(conflict), conflict)
-        if request := self._request_model(settings, now, run_has_started, has_legacy_peer):
+        if request := self._request_model(settings, now, run_has_started):
             return request
         prepared = self.prepared
         if prepared is None or prepared.settings != settings:
@@ -163,9 +154,7 @@ class Lobby:
         ready[self._me] = self.ready_message(prepared)
         self._has_sent_ready |= len(order) > 1
         peers = ReadyPeers(self._me, settings, prepared, [member for member, _ in accepted], ready)
-        if request := self._agree_on_tensor_names(peers):
-            return request
-        if action := self._agree_on_frozen_parameters(peers, has_legacy_peer) or self._agree_on_code(peers, now):
+        if action := self._agree_on_frozen_parameters(peers) or self._agree_on_code(peers, now):
             return action
         refused = self._agree_on_schema(peers, now, is_delayed)
         if not isinstance(refused, set):
@@ -180,22 +169,20 @@ class Lobby:
             self.prepared = None
             return replace(self._build_request(settings), peers=len(chosen))
         self._startable_since = now if startable_since is None else startable_since
-        is_checked = None if peers.has_legacy_peer(chosen) else partial(is_connectivity_known, frozenset(chosen))
+        is_checked = partial(is_connectivity_known, frozenset(chosen))
         if now < (start_at := self._earliest_start(self._startable_since, now, run_has_started, is_checked)):
             self.next_check_time = start_at
             return KeepWaiting()
         return self._start(peers, chosen, unreachable or {})
 
-    def _request_model(
-        self, settings: Settings, now: float, run_has_started: bool, has_legacy_peer: bool
-    ) -> Prepare | None:
+    def _request_model(self, settings: Settings, now: float, run_has_started: bool) -> Prepare | None:
         """Request a model if the settings have changed, or if the wait for a missing setting is over."""
         if settings != self.target_settings:
             self._discard_data_statistics(settings)
             if settings.get("model") != (self.target_settings or {}).get("model"):
                 self._common_schema = b""  # only some models can use the encoding of `auto`
             self.target_settings, self.prepared = settings, None
-            self._summed_columns, self._shares_frozen_parameters = (), has_legacy_peer
+            self._summed_columns, self._shares_frozen_parameters = (), False
             return self._build_request(settings)
         if self._deferred is not None:
             is_decided = len(self._present) >= self._deferred.min_peers and not run_has_started
@@ -205,20 +192,11 @@ class Lobby:
             self.next_check_time = final_at
         return None
 
-    def _agree_on_tensor_names(self, peers: ReadyPeers) -> Prepare | None:
-        """Request a new model if an earlier release has the same wrappers, because it cannot omit their names."""
-        for _, ready in peers.with_same_recipe():
-            if ready.layout in peers.prepared.wrapped_layouts and peers.prepared.needs_other_names(ready.layout):
-                self._others_layout = ready.layout
-                self.prepared = None
-                return self._build_request(peers.settings)
-        return None
-
-    def _agree_on_frozen_parameters(self, peers: ReadyPeers, has_legacy_peer: bool) -> Prepare | None:
+    def _agree_on_frozen_parameters(self, peers: ReadyPeers) -> Prepare | None:
         """Request a new model if the decision whether frozen parameters are sent has changed."""
         frozen, messages = peers.prepared.frozen, [ready for _, ready in peers.with_same_recipe()]
         is_shared = self._shares_frozen_parameters
-        if not frozen.complete or frozen.must_be_sent(messages, has_old_release=has_legacy_peer) == is_shared:
+        if not frozen.complete or frozen.must_be_sent(messages) == is_shared:
             return None
         self._shares_frozen_parameters, self.prepared = not is_shared, None
         return self._build_request(peers.settings)
@@ -267,17 +245,15 @@ class Lobby:
         return {order[index] for index in step.refused_indices}
 
     def _earliest_start(
-        self, startable_since: float, now: float, run_has_started: bool, is_checked: Callable[[], bool] | None
+        self, startable_since: float, now: float, run_has_started: bool, is_checked: Callable[[], bool]
     ) -> float:
         """Return the time before which the run must not start.
 
         Args:
-            is_checked: Starts the connectivity check and returns whether it is complete. None if there is no check.
+            is_checked: Starts the connectivity check and returns whether it is complete.
         """
         stable_at = inf if run_has_started else self._last_change_time + QUIET_PERIOD_S
         start_at = min(stable_at, startable_since + _MAX_QUIET_WAIT_S)
-        if is_checked is None:
-            return start_at
         query_at = min(start_at, self._last_change_time + QUIET_PERIOD_S / 3)  # one query if many peers join together
         if now < query_at:
             return query_at
@@ -375,8 +351,7 @@ class Lobby:
 
     def _build_request(self, settings: Settings, *, is_final: bool = False) -> Prepare:
         self._deferred = None
-        request = Prepare(settings, self._common_schema, self._summed_columns, self._shares_frozen_parameters, is_final)
-        return replace(request, others_layout=self._others_layout)
+        return Prepare(settings, self._common_schema, self._summed_columns, self._shares_frozen_parameters, is_final)
 
     def defer_model(self, deferred: PrepareDeferred) -> None:
         """Wait without a model until the settings change, enough peers are present, or the time is up."""
@@ -427,7 +402,6 @@ class Lobby:
         if (
             prepared.settings != self.target_settings
             or has_other_schema
-            or prepared.needs_other_names(self._others_layout)
             or (frozen.complete and bool(frozen.digest) == self._shares_frozen_parameters)
         ):
             return False  # the requirements changed while the model was being built
@@ -445,7 +419,6 @@ class Lobby:
         local_schema = prepared.local_schema
         ready = partial(
             ModelReady,
-            sums_in_groups=True,
             frozen=prepared.frozen.digest if prepared.round else "",
             buffers=prepared.frozen.buffers if prepared.round else "",
         )
@@ -502,7 +475,6 @@ class Lobby:
         self.prepared = None
         self._summed_columns = ()
         self._shares_frozen_parameters = not running.frozen
-        self._others_layout = running.layout
         return self._build_request(running.settings, is_final=True)
 
     def code_mismatch_error(self) -> str:
@@ -519,7 +491,7 @@ class Lobby:
             prepared.local_schema.common if prepared.local_schema is not None and running.meaning else running.meaning
         )
         matches = (prepared.fingerprint, schema) == (running.fingerprint, running.meaning)
-        return matches and prepared.frozen.matches_run(running) and not prepared.needs_other_names(running.layout)
+        return matches and prepared.frozen.matches_run(running)
 
     # Timeout
 

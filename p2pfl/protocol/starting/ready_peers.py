@@ -12,7 +12,7 @@ from p2pfl.protocol.messages import MAX_UNLINKED_PAIRS, MemberRecord, ModelReady
 from p2pfl.protocol.prepared import Prepared
 from p2pfl.protocol.recipe_agreement import code_mismatch_message
 from p2pfl.protocol.rounds.placement import UnreachableByPeer, choose_placement, unlinked_seats
-from p2pfl.protocol.starting.schema_agreement import have_same_schema, is_legacy_peer
+from p2pfl.protocol.starting.schema_agreement import have_same_schema
 from p2pfl.types import PeerId
 
 
@@ -48,10 +48,6 @@ class ReadyPeers:
                 groups.setdefault(ready.layout, []).append(member.peer)
         return max(groups.values(), key=len)  # the groups are in the order of their lowest seats
 
-    def has_legacy_peer(self, chosen: Sequence[PeerId]) -> bool:
-        """Return whether one of the given peers runs release 0.1.0, which supports only the order of the seats."""
-        return any(is_legacy_peer(self.ready[peer]) for peer in chosen)
-
     def describe_run(self, chosen: Sequence[PeerId], unreachable: UnreachableByPeer, is_merged: bool) -> RunDescriptor:
         """Return the description of a run with the chosen members. `is_merged` is as in `SchemaNegotiation`."""
         prepared, ready = self.prepared, {peer: self.ready[peer] for peer in chosen}
@@ -62,12 +58,11 @@ class ReadyPeers:
         is_in_sync = prepared.seats == tuple(sorted(seats)) and len(rounds) == 1
         placement: tuple[str, ...] = ()
         unlinked: tuple[tuple[str, str], ...] = ()
-        if not self.has_legacy_peer(chosen):
-            with suppress(UsageError):  # the caller rejects a run whose topology is invalid
-                topology = partial(prepared.rules.topology_for, seats)
-                placement = choose_placement(lambda r: topology(start_round + r), members, unreachable)
-                if prepared.rules.secure and not prepared.rules.totals:
-                    unlinked = unlinked_seats(topology(start_round), members, placement, unreachable)
+        with suppress(UsageError):  # the caller rejects a run whose topology is invalid
+            topology = partial(prepared.rules.topology_for, seats)
+            placement = choose_placement(lambda r: topology(start_round + r), members, unreachable)
+            if prepared.rules.secure and not prepared.rules.totals:
+                unlinked = unlinked_seats(topology(start_round), members, placement, unreachable)
         running = RunDescriptor(
             # With the defaults, a later peer that requests another value is notified even if no user set that value.
             prepared.effective_settings or self.settings,

@@ -74,7 +74,7 @@ class ScaleSum:
             return False
         question = ColumnStatisticsQuery(dict.fromkeys(columns))
         masked_senders = tuple(SecureSumSender(member.peer, member.exchange, 1.0) for member, _ in senders)
-        count = max(1, len(senders) // _MIN_GROUP_SIZE) if all(ready.sums_in_groups for _, ready in senders) else 1
+        count = max(1, len(senders) // _MIN_GROUP_SIZE)
         groups = (masked_senders[len(senders) * i // count : len(senders) * (i + 1) // count] for i in range(count))
         specs = [SecureSumSpec(self._network, ALL_MEMBERS, 0, str(question), group) for group in groups]
         spec_by_peer = {sender.peer: spec for spec in specs for sender in spec.senders}

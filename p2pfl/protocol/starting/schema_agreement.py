@@ -83,14 +83,7 @@ class SchemaNegotiation:
             is_stable: Whether no peer has joined or left recently. A secure sum starts only then, because it is tied to
                 the current members.
         """
-        legacy_peer_name = next((member.name for member, ready in members if is_legacy_peer(ready)), None)
-        if legacy_peer_name is not None:
-            self._warn(
-                f"{legacy_peer_name} runs release 0.1.0, which does not send its data schema. Check that all peers "
-                "have the same columns and classes, or update p2pfl on that peer.",
-                CHECK_DATA,
-            )
-        agreement = _merge_schemas(local_schema, members, allow_sums=legacy_peer_name is None)
+        agreement = _merge_schemas(local_schema, members, allow_sums=True)
         refused = agreement.refused.keys()
         if agreement.differences or has_enough_peers:  # otherwise, keep the reasons of peers that left for the timeout
             names = [members[index][0].name for index in agreement.differing_members]
@@ -105,9 +98,6 @@ class SchemaNegotiation:
             return NegotiationStep(refusal=own_reason and f"this peer{own_reason}")
         for text in agreement.remarks:
             self._warn(text, CHECK_DATA)
-        if legacy_peer_name is not None:
-            self.is_merged, self._agreed_schema = False, b""
-            return NegotiationStep(local_schema.standalone, refused_indices=frozenset(refused))
         if not agreement.common and not has_enough_peers:
             return NegotiationStep()
         if agreement.summed:
@@ -184,11 +174,6 @@ def run_recipe_id(running: RunDescriptor) -> str:
     This is the recipe's fingerprint, followed by the schema's digest if the members have merged different schemas.
     """
     return f"{running.fingerprint}+{schema_digest(running.meaning).hex()}" if running.joined else running.fingerprint
-
-
-def is_legacy_peer(ready: ModelReady) -> bool:
-    """Return whether a `ModelReady` message comes from a peer of release 0.1.0, which sends no data schema."""
-    return not ready.meaning
 
 
 def have_same_schema(first: ModelReady, second: ModelReady) -> bool:

@@ -2,7 +2,7 @@
 
 `p2pfl.Recipe`, the command-line flags, the TOML template of `p2pfl recipe new` and their validation are all derived
 from this table. To add a setting, add a field in `network` or `run`, and read it where it takes effect. If
-some runs do not use it, declare that in `unused_if`.
+some runs do not use it, declare that in `unused_if`. Its value in earlier runs belongs in `migrations/settings.py`.
 """
 
 from collections.abc import Mapping
@@ -11,6 +11,7 @@ from typing import Any
 
 import msgspec
 
+from p2pfl.migrations.settings import FROZEN_DEFAULTS
 from p2pfl.recipe.settings.info import (
     ATTACK,
     AVERAGING,
@@ -44,7 +45,6 @@ __all__ = [
     "RunSettings",
     "SettingDefinition",
     "SettingInfo",
-    "drop_new_defaults",
     "settings_in_group",
 ]
 
@@ -53,12 +53,16 @@ __all__ = [
 class SettingDefinition:
     """The definition of one setting: its name, type, default value and metadata.
 
-    `kind` is str, int, float, bool or a `Literal` of strings.
+    Attributes:
+        kind: str, int, float, bool or a `Literal` of strings.
+        default: The value that a new run gets.
+        neutral: The value with which the setting asks for nothing. It stays the same if the default changes.
     """
 
     name: str
     kind: Any
     default: Setting
+    neutral: Setting
     about: SettingInfo
 
 
@@ -66,20 +70,12 @@ def _collect_definitions(settings: type[msgspec.Struct]) -> dict[str, SettingDef
     definitions = {}
     for field in msgspec.structs.fields(settings):
         about = next(annotation for annotation in field.type.__metadata__ if isinstance(annotation, SettingInfo))
-        definitions[field.name] = SettingDefinition(field.name, field.type.__origin__, field.default, about)
+        neutral = FROZEN_DEFAULTS[field.name]
+        definitions[field.name] = SettingDefinition(field.name, field.type.__origin__, field.default, neutral, about)
     return definitions
 
 
 SETTINGS: Mapping[str, SettingDefinition] = _collect_definitions(RunSettings)
-
-
-def drop_new_defaults(settings: Mapping[str, Setting]) -> dict[str, Setting]:
-    """Drop settings added after release 0.1.0 that have their default value, for compatibility with older peers."""
-    return {
-        name: value
-        for name, value in settings.items()
-        if not (SETTINGS[name].about.since and value == SETTINGS[name].default)
-    }
 
 
 def settings_in_group(group: str) -> tuple[str, ...]:

@@ -58,8 +58,6 @@ class SettingInfo:
         any_names: Whether those names may contain commas, as column names can. Each name then needs a separate flag.
         reads: Whether the setting controls how this machine reads its data file, and is an argument of `load_data`.
         metavar: The placeholder for the value in `--help`, or "" to derive it from the type.
-        since: The release that introduced the setting, or "" for 0.1.0. For compatibility with earlier releases, a
-            newer setting that has its default value is not sent to other peers or included in fingerprints.
         unused_if: The conditions under which the setting has no effect. A run in which one holds warns the user.
     """
 
@@ -74,5 +72,4 @@ class SettingInfo:
     any_names: bool = False
     reads: bool = False
     metavar: str = ""
-    since: str = ""
     unused_if: tuple[Condition, ...] = ()

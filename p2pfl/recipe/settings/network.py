@@ -114,7 +114,6 @@ class NetworkSettings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_
             shown=("start", "simulate"),
             headline=True,
             needs_neighbors=True,
-            since="0.2.0",
         ),
     ] = False
     weighting: Annotated[
@@ -136,7 +135,6 @@ class NetworkSettings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_
             AVERAGING,
             LIVE_COMMANDS,
             needs_neighbors=True,
-            since="0.2.0",
         ),
     ] = False
     share: Annotated[
@@ -190,7 +188,6 @@ class NetworkSettings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_
             "models/tuned/ if its validation samples show a gain. That model is not sent to other peers.",
             TRAINING,
             LIVE_COMMANDS,
-            since="0.2.0",
         ),
     ] = False
     rounds: Annotated[
@@ -212,7 +209,6 @@ class NetworkSettings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_
             "round. The setting rounds is then the maximum. With 0, all rounds run and the last is kept.",
             TRAINING,
             LIVE_COMMANDS,
-            since="0.2.0",
         ),
     ] = 0
     common_model: Annotated[
@@ -223,7 +219,6 @@ class NetworkSettings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_
             TRAINING,
             LIVE_COMMANDS,
             changeable=("live", "simulated"),
-            since="0.2.1",
         ),
     ] = False
     rollback: Annotated[
@@ -232,7 +227,6 @@ class NetworkSettings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_
             "If training diverges, return to the last good model and continue with a lower learning rate.",
             TRAINING,
             LIVE_COMMANDS,
-            since="0.2.0",
         ),
     ] = False
     seed: Annotated[
@@ -306,7 +300,6 @@ class NetworkSettings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_
             "to .001.",
             TRAINING,
             LIVE_COMMANDS,
-            since="0.2.0",
         ),
     ] = "sgd"
     reset_optimizer: Annotated[
@@ -316,7 +309,6 @@ class NetworkSettings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_
             "federated learning do. The learning rate schedule continues.",
             TRAINING,
             LIVE_COMMANDS,
-            since="0.3.0",
             unused_if=(STATELESS_OPTIMIZER,),
         ),
     ] = False
@@ -327,7 +319,6 @@ class NetworkSettings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_
             "privacy. Use 0 to disable it.",
             TRAINING,
             LIVE_COMMANDS,
-            since="0.3.0",
         ),
     ] = 0.0
     lr_schedule: Annotated[
@@ -337,7 +328,6 @@ class NetworkSettings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_
             "steps:every=30,factor=.1, milestones:at=150-225,warmup=5, or package.module:function.",
             TRAINING,
             LIVE_COMMANDS,
-            since="0.2.0",
         ),
     ] = "constant"
     loss: Annotated[
@@ -347,7 +337,6 @@ class NetworkSettings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_
             "mine.py:function, which receives outputs and targets.",
             TRAINING,
             ("simulate", "sweep", "start", "demo"),
-            since="0.2.0",
         ),
     ] = "auto"
     class_weight: Annotated[
@@ -357,7 +346,6 @@ class NetworkSettings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_
             "yes=5,no=1. Other classes have weight 1.",
             TRAINING,
             ("simulate", "sweep", "start", "demo"),
-            since="0.2.0",
         ),
     ] = ""
     batch_size: Annotated[PositiveInt, SettingInfo("Number of samples per batch.", TRAINING, PROPOSAL_COMMANDS)] = 32
@@ -367,7 +355,6 @@ class NetworkSettings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_
             "Skip the last batch of an epoch if it is incomplete. A few leftover samples give a noisy step.",
             TRAINING,
             LIVE_COMMANDS,
-            since="0.2.0",
         ),
     ] = False
     alpha: Annotated[
@@ -399,7 +386,6 @@ class NetworkSettings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_
             "live peers only.",
             DATA,
             (*SIMULATION_COMMANDS, "start"),
-            since="0.2.0",
             unused_if=(CLASSES_FROM_DATA,),
         ),
     ] = ""
@@ -440,7 +426,6 @@ class NetworkSettings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_
             NETWORK,
             (*SIMULATION_COMMANDS, "start"),
             changeable=("live",),
-            since="0.2.1",
             unused_if=(SYNCHRONOUS_ENGINE, BASELINE_WAITS),
         ),
     ] = False

@@ -54,7 +54,6 @@ def _reading(
         any_names=listed,
         reads=True,
         metavar=metavar,
-        since="0.2.0",
         unused_if=unused_if,
     )
 
@@ -147,7 +146,6 @@ class RunSettings(NetworkSettings, frozen=True, kw_only=True, forbid_unknown_fie
             DATA,
             LIVE_COMMANDS,
             reads=True,
-            since="0.2.1",
             unused_if=(NO_TABLE_OR_TEXT,),
         ),
     ] = False
@@ -160,7 +158,6 @@ class RunSettings(NetworkSettings, frozen=True, kw_only=True, forbid_unknown_fie
             DATA,
             LIVE_COMMANDS,
             reads=True,
-            since="0.4.0",
             unused_if=(NO_TABLE_OR_TEXT,),
         ),
     ] = 0
@@ -186,7 +183,6 @@ class RunSettings(NetworkSettings, frozen=True, kw_only=True, forbid_unknown_fie
             "on the seed. With 2/5:by=patient, all rows of a patient stay in the same fold. To run all folds, use "
             "p2pfl sweep --folds.",
             DATA,
-            since="0.2.0",
         ),
     ] = ""
     validation: Annotated[
@@ -196,7 +192,6 @@ class RunSettings(NetworkSettings, frozen=True, kw_only=True, forbid_unknown_fie
             "Fraction of the training samples to hold out for selecting the best round and settings, such as 0.1. "
             "The test set is then used only for the final evaluation.",
             DATA,
-            since="0.2.0",
         ),
     ] = 0.0
     clients: Annotated[
@@ -210,7 +205,6 @@ class RunSettings(NetworkSettings, frozen=True, kw_only=True, forbid_unknown_fie
             shown=("topology compare",),
             listed=True,
             metavar="FILES|KEY",
-            since="0.2.1",
         ),
     ] = ""
     participation: Annotated[
@@ -220,7 +214,6 @@ class RunSettings(NetworkSettings, frozen=True, kw_only=True, forbid_unknown_fie
             "Fraction of the simulated peers that take part in each round, drawn from the seed. The others keep "
             "their models, and count as missing neighbors. With fedavg, a server samples them as its clients.",
             NETWORK,
-            since="0.2.1",
             unused_if=(ALL_PEERS_DRAWN,),
         ),
     ] = 1.0
@@ -230,7 +223,6 @@ class RunSettings(NetworkSettings, frozen=True, kw_only=True, forbid_unknown_fie
             "Compare with the baselines at equal cost: pooled trains on as many samples as all peers together, alone "
             "and fedavg keep the participation, and fedavg reports the traffic of a server.",
             SIMULATOR,
-            since="0.3.0",
             unused_if=(NO_BASELINES,),
         ),
     ] = False
@@ -275,7 +267,6 @@ class RunSettings(NetworkSettings, frozen=True, kw_only=True, forbid_unknown_fie
             "weights remain float32.",
             SIMULATOR,
             changeable=("simulated",),
-            since="0.2.0",
         ),
     ] = ""
     workers: Annotated[
@@ -301,7 +292,6 @@ class RunSettings(NetworkSettings, frozen=True, kw_only=True, forbid_unknown_fie
             "averaged model. A measurement takes a pass over all training data, and does not affect training.",
             SIMULATOR,
             changeable=("simulated",),
-            since="0.2.1",
         ),
     ] = True
     test_samples: Annotated[
@@ -342,12 +332,11 @@ class RunSettings(NetworkSettings, frozen=True, kw_only=True, forbid_unknown_fie
             "Simulated upload limit of a peer in MB/s, which its concurrent transfers share: a number (0 is "
             "unlimited), or a distribution sampled once per peer.",
             NETWORK,
-            since="0.2.1",
         ),
     ] = "0"
     download_limit: Annotated[
         str,
-        SettingInfo("Simulated download limit of a peer in MB/s, in the form of upload_limit.", NETWORK, since="0.2.1"),
+        SettingInfo("Simulated download limit of a peer in MB/s, in the form of upload_limit.", NETWORK),
     ] = "0"
     network_file: Annotated[
         str,
@@ -356,7 +345,6 @@ class RunSettings(NetworkSettings, frozen=True, kw_only=True, forbid_unknown_fie
             "p2pfl topology measure writes one from a live run.",
             NETWORK,
             metavar="FILE",
-            since="0.2.1",
         ),
     ] = ""
     server_limit: Annotated[
@@ -365,7 +353,6 @@ class RunSettings(NetworkSettings, frozen=True, kw_only=True, forbid_unknown_fie
             "Simulated limit of the server of fedavg in MB/s, in each direction (0 is unlimited). With auto, the "
             "server has the highest upload and download limits of any peer.",
             NETWORK,
-            since="0.4.0",
             unused_if=(NO_SERVER,),
         ),
     ] = "auto"
@@ -375,7 +362,6 @@ class RunSettings(NetworkSettings, frozen=True, kw_only=True, forbid_unknown_fie
             "Simulated seconds to run for, instead of a number of rounds. Peers that never wait for each other then "
             "all train until the end.",
             NETWORK,
-            since="0.4.0",
         ),
     ] = 0.0
     loss_rate: Annotated[
@@ -412,7 +398,6 @@ class RunSettings(NetworkSettings, frozen=True, kw_only=True, forbid_unknown_fie
             "a function's first parameter selects its input: model, models (of all peers), average or outputs. In "
             "p2pfl start, the flag also takes a Prometheus port.",
             SIMULATOR,
-            since="0.2.0",
             listed=True,
         ),
     ] = ""
@@ -423,7 +408,6 @@ class RunSettings(NetworkSettings, frozen=True, kw_only=True, forbid_unknown_fie
             "the round with the best validation score.",
             SIMULATOR,
             changeable=("simulated",),
-            since="0.2.0",
             listed=True,
         ),
     ] = ""

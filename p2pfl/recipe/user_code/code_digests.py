@@ -9,7 +9,7 @@ from typing import Any
 
 import msgspec
 
-from p2pfl.old_names import released_name, released_path
+from p2pfl.migrations.names import released_name, released_path
 
 _ADDRESS = re.compile(r" at 0x[0-9a-f]+")
 # The methods that these classes had in release 0.1.0, in order. They are hashed instead of the current methods, so that

@@ -74,11 +74,11 @@ def identify(
 
 
 def _setting_inputs(recipe: Recipe, hasher: Callable[[], FileHasher]) -> dict[str, _RunInput]:
-    """Return an input for each setting that can name a file or function, and that differs from its default."""
+    """Return an input for each setting that can name a file or function, and that asks for something."""
     inputs = {}
     for key in PATH_SETTINGS:
         text = getattr(recipe, key)
-        if text != SETTINGS[key].default:
+        if text != SETTINGS[key].neutral:
             inputs[key] = _RunInput(text, partial(_identify_setting, key, text, recipe, hasher))
     return inputs
 

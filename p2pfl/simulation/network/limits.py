@@ -144,7 +144,7 @@ class NetworkLimits:
         """Return each peer's own value in the file, or else a changed setting, the file's default or the default."""
         text, own = getattr(self._settings, key), [getattr(entry, key) for entry in self._entries]
         distribution, default = parse_distribution(text, key), getattr(self._default, key)
-        is_changed = distribution.constant != float(str(SETTINGS[key].default))
+        is_changed = distribution.constant != float(str(SETTINGS[key].neutral))
         if is_changed and None not in own:
             raise RecipeError(
                 f"{key} is {text}, but {self._settings.network_file} gives every peer its own value. Remove the "

@@ -153,9 +153,6 @@ class Recommendation:
         chosen = ", ".join(f"{name} {value}" for name, value in self.settings.items())
         return "\n".join([chosen, *self.forecast_lines, *self.reasons])
 
-    data_in_words = heterogeneity_summary  # name in release 0.1.0
-    expected = forecast_lines  # name in release 0.1.0
-
 
 @dataclass(frozen=True)
 class RoundCostModel:

@@ -65,7 +65,7 @@ def build_summary(
     lowest, lowest_unknown, curvature = record.optimality.minimum_info
     summary: SimulationSummary = {
         "version": installed_version(),
-        "revision": 4,  # see `sweeps.corrected_runs`
+        "revision": 4,  # see `migrations.sweeps.corrected_runs`
         "peers": problem.peers,
         "rounds": outcome.rounds,
         # Inline edge lists and file paths are not suitable as display names.

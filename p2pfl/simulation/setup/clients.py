@@ -57,7 +57,7 @@ def resolve_clients(
         RecipeError, DataError, UsageError: The clients are invalid, or another setting contradicts them.
     """
     for name in ("split", "alpha", "samples"):
-        if getattr(recipe, name) != SETTINGS[name].default:
+        if getattr(recipe, name) != SETTINGS[name].neutral:
             raise RecipeError(f"clients and {name} both define each peer's data. Remove one of them.")
     if given is None and recipe.clients == OWN:
         raise RecipeError("the clients were Python objects, which a recipe cannot store. Pass them again as clients=.")

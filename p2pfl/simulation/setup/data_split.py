@@ -265,6 +265,3 @@ def _read_split_column(recipe: Recipe, data: Data, spec: ParsedSpec) -> npt.NDAr
 def _training_targets(data: Data) -> npt.NDArray[Any]:
     targets: npt.NDArray[Any] = data.train.targets.numpy()
     return targets
-
-
-part_counts = partition_class_counts  # name in release 0.1.0

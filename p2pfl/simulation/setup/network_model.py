@@ -75,7 +75,7 @@ class NetworkModel:
 
 def _latency_setting(recipe: Recipe, limits: NetworkLimits) -> str:
     """Return the recipe's latency, or that of the network file if the recipe has the default."""
-    is_default = recipe.latency == SETTINGS["latency"].default
+    is_default = recipe.latency == SETTINGS["latency"].neutral
     return str(limits.file.latency_s) if is_default and limits.file.latency_s is not None else recipe.latency
 
 

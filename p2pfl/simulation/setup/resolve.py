@@ -49,7 +49,6 @@ from p2pfl.learning.step.dry_run import DryRun, try_first_batch
 from p2pfl.learning.step.loss import BatchLoss, FixedDeviceLoss, InputConversion, check_mixed_precision
 from p2pfl.learning.step.model_data import initialize_lazy_layers, select_examples, with_input_form
 from p2pfl.learning.training.converged import validation_fraction
-from p2pfl.old_names import lazy_getattr
 from p2pfl.optimization.losses import NamedLoss, loss_for_model, named_loss
 from p2pfl.printable import format_names, pluralize
 from p2pfl.recipe.auto import is_auto
@@ -78,12 +77,6 @@ from p2pfl.specs import is_function_reference
 from p2pfl.specs.matching import respell
 from p2pfl.torch_fallbacks import is_batch_norm
 from p2pfl.vectors.layout import ModelLayout
-
-__getattr__ = lazy_getattr(
-    __name__,
-    dict.fromkeys(("SPLITS", "labels_of", "part_counts"), "p2pfl.simulation.setup.data_split"),
-    deprecated=True,
-)
 
 
 @explain_device_errors()

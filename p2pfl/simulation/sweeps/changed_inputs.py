@@ -17,17 +17,24 @@ from p2pfl.recipe.recipe import Recipe
 from p2pfl.recipe.user_code.loading import files_read_on_import, import_user_function, register_function
 from p2pfl.runtime.opened_files import FileState, OpenedFiles, read_state
 from p2pfl.simulation.identity.data import DataReading, DataSource, read_data
+from p2pfl.simulation.identity.digests import WEIGHTS
 from p2pfl.simulation.identity.files import MAX_READ_BYTES
 from p2pfl.simulation.identity.model import ModelCall, hash_model, is_repeatable
 from p2pfl.simulation.identity.observed import ObservedInputs, read_inputs, write_inputs
 from p2pfl.simulation.identity.run import DATA_ARGUMENTS
 from p2pfl.simulation.setup.clients import partition_arguments
-from p2pfl.simulation.sweeps.earlier_runs import recorded_folders
 from p2pfl.simulation.sweeps.jobs import SweepJob, model_function
+from p2pfl.simulation.sweeps.plan import Cell
 from p2pfl.specs import create_from_spec, is_function_reference, plugins
 from p2pfl.storage.run_lock import lock_run_folder
 from p2pfl.telemetry.run_folder.folder import RunFolder
-from p2pfl.telemetry.run_folder.sweep_record import SweepRecord, mark_outdated, read_record, write_record
+from p2pfl.telemetry.run_folder.sweep_record import (
+    SweepRecord,
+    mark_outdated,
+    read_record,
+    recorded_folders,
+    write_record,
+)
 
 
 def check_observed_inputs(jobs: Sequence[SweepJob], out: Path, note: Callable[[str], None]) -> list[SweepJob]:
@@ -226,3 +233,33 @@ def set_aside(folder: Path, record: SweepRecord) -> None:
         folder.rename(target)
     except OSError as error:
         raise UsageError(f"cannot rename the outdated run {folder}: {error.strerror}. Delete the folder.") from error
+
+
+def mark_outdated_runs(cells: Sequence[Cell], out: Path, note: Callable[[str], None]) -> None:
+    """Mark the recorded runs that used another version of one of the cells' inputs, and say which input has changed."""
+    current = {Path(cell.job.folder) for cell in cells}
+    by_settings = {_settings_key(cell.settings): cell.job.identity for cell in cells}
+    digests = {
+        (key, cell.settings.get(key)): digest
+        for cell in cells
+        for key, digest in cell.job.identity.items()
+        if key != WEIGHTS  # a module is usually created anew for each call
+    }
+    changed: list[list[str]] = []
+    for folder in set(recorded_folders(out)) - current:
+        if (record := read_record(folder)) and record.settings and not record.is_outdated:
+            identity = by_settings.get(_settings_key(record.settings))
+            now = {key: digests.get((key, record.settings.get(key)), old) for key, old in record.identity.items()}
+            if identity is not None or now != record.identity:
+                changed.append([key for key, new in (identity or now).items() if new != record.identity.get(key)])
+                mark_outdated(folder, record)
+    if changed:
+        inputs = format_names(sorted({key for keys in changed for key in keys}), conjunction="and") or "an input"
+        note(
+            f"{inputs} changed since {pluralize(len(changed), 'earlier run')}, which the results and the "
+            "analysis now leave out. The folders are kept."
+        )
+
+
+def _settings_key(settings: object) -> bytes:
+    return msgspec.json.encode(settings, order="sorted")

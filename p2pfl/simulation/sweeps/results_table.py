@@ -10,7 +10,6 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 from p2pfl.errors import UsageError
 from p2pfl.simulation.baselines import baseline_scores
-from p2pfl.simulation.sweeps.earlier_runs import recorded_folders
 from p2pfl.simulation.sweeps.jobs import Row, SweepJob
 from p2pfl.simulation.sweeps.plan import Cell
 from p2pfl.storage.files import atomic_files
@@ -20,7 +19,7 @@ from p2pfl.telemetry.run_folder.folder import RunFolder
 from p2pfl.telemetry.run_folder.outcome_from_summary import read_outcome
 from p2pfl.telemetry.run_folder.quantities import recorded_final_values
 from p2pfl.telemetry.run_folder.sweep_plan import PlannedRun, SweepCall, add_call, read_plan
-from p2pfl.telemetry.run_folder.sweep_record import SweepRecord, read_record, write_record
+from p2pfl.telemetry.run_folder.sweep_record import SweepRecord, read_record, recorded_folders, write_record
 from p2pfl.telemetry.run_folder.tables import OBJECTIVE_COLUMNS
 from p2pfl.telemetry.run_folder.training_devices import describe_mixed_devices, training_device
 

@@ -293,6 +293,3 @@ def _parse_stored_token(path: Path, token: str, name: str) -> KeyRing:
             path,
         )
     return ring
-
-
-ring_of = load_key_ring  # name in release 0.1.0

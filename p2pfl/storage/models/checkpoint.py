@@ -27,7 +27,7 @@ from p2pfl.storage.models.model_files import (
     check_tensors_match,
     constant_buffers,
     constant_tensors,
-    decode_metadata,
+    decode_checkpoint_metadata,
     encode_metadata,
     encode_non_vector_names,
     load_frozen_parameters,
@@ -194,7 +194,7 @@ def _verify_checkpoint(path: Path) -> CheckpointMetadata:
     """Verify the hash of a checkpoint file and return the checkpoint's metadata."""
     with open_tensor_file(path, _MAX_HEADER_BYTES) as file:
         _read_and_verify(path, file, {})
-        return decode_metadata(path, file.framing.metadata, CheckpointMetadata)
+        return decode_checkpoint_metadata(path, file.framing.metadata)
 
 
 def _read_contents(path: Path, layout: ModelLayout) -> CheckpointContents:
@@ -211,7 +211,7 @@ def _read_contents(path: Path, layout: ModelLayout) -> CheckpointContents:
         with load_frozen_parameters(layout) as frozen:
             _read_and_verify(path, file, {**layout.views(vector), **frozen, **constants, **state_tensors})
         metadata = file.framing.metadata
-        checkpoint = decode_metadata(path, metadata, CheckpointMetadata)
+        checkpoint = decode_checkpoint_metadata(path, metadata)
         for name, values in constants.items():
             # They came from the --init file, or belong to frozen weights whose source may have changed since.
             if (checkpoint.pretrained or layout.frozen) and values.shape == buffers[name].shape:

@@ -15,6 +15,7 @@ import torch
 
 from p2pfl.averaging.shares.frozen_weights import complete_tensors
 from p2pfl.errors import ModelError
+from p2pfl.migrations.settings import complete_settings, recipe_of_requests
 from p2pfl.storage.files import atomic_files
 from p2pfl.storage.models.model_metadata import METADATA_KEY
 from p2pfl.storage.models.model_metadata import MODEL_METADATA_KEY as MODEL_METADATA_KEY
@@ -69,7 +70,8 @@ class CheckpointMetadata(msgspec.Struct, frozen=True, kw_only=True):
     network: str
     incarnation: int
     round: int
-    settings: dict[str, str | int | float | bool]  # the settings of the network's recipe
+    settings: dict[str, str | int | float | bool]  # those that the members requested, or all of a simulation
+    recipe: dict[str, str | int | float | bool] = {}  # all settings of a live run
     run: str = ""  # the run's ID in the privacy ledger, or empty if it has none
     members: tuple[str, ...] = ()  # addresses of the other members, for reconnecting
     given: tuple[str, ...] = ()  # user-provided addresses, which may also work from other locations
@@ -305,4 +307,13 @@ def check_tensors_match(path: Path, file: TensorFile, layout: ModelLayout) -> No
 def read_checkpoint_metadata(path: Path) -> CheckpointMetadata:
     """Read the metadata of a checkpoint file. Raises ModelError if the file is invalid."""
     with open_tensor_file(path) as file:
-        return decode_metadata(path, file.framing.metadata, CheckpointMetadata)
+        return decode_checkpoint_metadata(path, file.framing.metadata)
+
+
+def decode_checkpoint_metadata(path: Path, metadata: Mapping[str, str]) -> CheckpointMetadata:
+    """Decode the metadata of a checkpoint file, with all settings of its run. Raises ModelError if it is invalid."""
+    checkpoint = decode_metadata(path, metadata, CheckpointMetadata)
+    if "peers" in checkpoint.settings:  # a simulation
+        return msgspec.structs.replace(checkpoint, settings=complete_settings(checkpoint.settings))
+    recipe = complete_settings(checkpoint.recipe) or recipe_of_requests(checkpoint.settings)
+    return msgspec.structs.replace(checkpoint, recipe=recipe)

@@ -14,6 +14,7 @@ import msgspec
 
 from p2pfl.errors import DataError
 from p2pfl.events import RunEvent, from_json
+from p2pfl.migrations.settings import complete_settings
 from p2pfl.recipe.text_files import parse_toml
 from p2pfl.storage.files import atomic_files
 from p2pfl.storage.files.rotation import rotated_files
@@ -94,7 +95,7 @@ class RunFolder:
 
         A file larger than `max_bytes` is treated as corrupt.
         """
-        return self._read_document(RECIPE_FILE, lambda data: parse_toml(data.decode()), max_bytes)
+        return complete_settings(self._read_document(RECIPE_FILE, lambda data: parse_toml(data.decode()), max_bytes))
 
     def read_summary(self, max_bytes: int | None = None) -> dict[str, Any]:
         """Return the run's summary without validating it, because earlier releases wrote fewer keys."""

@@ -1,5 +1,6 @@
 """Reads and writes the record that a sweep keeps in the folder of each of its runs."""
 
+from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path
 from typing import Any
@@ -7,7 +8,7 @@ from typing import Any
 import msgspec
 
 from p2pfl.storage.files import atomic_files
-from p2pfl.storage.run_layout import SWEEP_RECORD_FILE
+from p2pfl.storage.run_layout import BASELINES_DIR, SWEEP_RECORD_FILE
 from p2pfl.telemetry.run_folder.endings import EndReason
 
 
@@ -52,3 +53,8 @@ def mark_outdated(folder: Path, record: SweepRecord) -> None:
     """Mark a run as outdated, unless another shard has replaced it since `record` was read."""
     if read_record(folder) == record:
         write_record(folder, msgspec.structs.replace(record, is_outdated=True))
+
+
+def recorded_folders(out: Path) -> Iterator[Path]:
+    """Yield the folders of the sweep's runs and baselines that have a record."""
+    return (file.parent for root in (out, out / BASELINES_DIR) for file in root.glob(f"*/{SWEEP_RECORD_FILE}"))

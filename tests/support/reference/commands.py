@@ -16,7 +16,7 @@ from typing import Any, Literal, get_args, get_origin
 from typer.main import get_command
 
 from p2pfl.cli.app import app
-from p2pfl.cli.output.main_help import LEGACY_ALIASES, TOPICS
+from p2pfl.cli.output.main_help import TOPICS
 from p2pfl.recipe.settings import SETTINGS
 from tests.support.reference.formatting import (
     anchor,
@@ -89,7 +89,6 @@ def render_index() -> str:
     for topic, summaries in TOPICS.items():
         rows = [(f"[`p2pfl {name}`](commands/{name}.md)", from_plain_text(text)) for name, text in summaries.items()]
         blocks += [f"## {topic}", table(("Command", "Purpose"), rows)]
-    renamed = [(f"`p2pfl {old}`", f"[`p2pfl {new}`]({_link_target(new)})") for old, new in LEGACY_ALIASES.items()]
     return page(
         "Commands",
         *blocks,
@@ -109,9 +108,6 @@ def render_index() -> str:
             "p2pfl start --help-all  # all options, with their full descriptions\n"
             "p2pfl network --help    # the subcommands of a group",
         ),
-        "## Renamed commands",
-        "The old names of these commands still work, and accept the same arguments and options.",
-        table(("Old name", "Current name"), renamed),
         "## Index of flags",
         paragraph(
             "A flag can have different meanings in different commands, so follow the link of the command that you "
@@ -145,12 +141,11 @@ def _root() -> Any:
 
 @cache
 def _commands() -> dict[str, Any]:
-    """Return all commands and subcommands except the renamed ones, by their words after `p2pfl`."""
+    """Return all commands and subcommands, by their words after `p2pfl`."""
     commands = {}
     for name, command in _root().commands.items():
-        if name not in LEGACY_ALIASES:
-            commands[name] = command
-            commands |= {f"{name} {word}": child for word, child in getattr(command, "commands", {}).items()}
+        commands[name] = command
+        commands |= {f"{name} {word}": child for word, child in getattr(command, "commands", {}).items()}
     return commands
 
 

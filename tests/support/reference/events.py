@@ -35,7 +35,7 @@ The following rules apply to all events:
 - A *map* is a JSON object, and a *float* is a JSON number. Python's `None` is written as `null`.
 - NaN is written as `null`. In `events.jsonl`, infinity is written as `1e999` or `-1e999`.
 - p2pfl always writes all fields. A field with a default can be missing from the files of an
-  [earlier release](compatibility.md).
+  earlier release.
 - Later releases may add events and fields, but never rename or remove them. A parser should ignore unknown names.
 
 ## List of events"""

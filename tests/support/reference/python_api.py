@@ -170,9 +170,7 @@ def render_index() -> str:
         "## Public import paths",
         paragraph(
             "Import only from the following modules, each of which lists its public names in `__all__`. All other "
-            "modules are internal and may move. Import paths that appeared in the examples of an "
-            "[earlier release](compatibility.md) "
-            "continue to work."
+            "modules are internal and may move."
         ),
         table(("Module", "Contents"), [("`p2pfl`", "The classes and functions listed below"), *modules]),
     ]
@@ -331,23 +329,14 @@ def _describe_class(entry: _Entry, aliases: str, member_level: str) -> Iterator[
         if text is None and cls is p2pfl.TorchLearner and name in (protocol := _methods(p2pfl.Learner)):
             text = ast.get_docstring(protocol[name][0])
         member = _class_attribute(cls, name)
-        others = [key for key in dir(cls) if key not in methods and _is_alias(_class_attribute(cls, key), member)]
         label = f"{cls.__name__}.{name}"
         yield f"{member_level} `{label}`"
         yield fence("py", _function_signature(label, member, method, module))
-        yield from _docstring_blocks([text], _alias_note([key for key in others if not key.startswith("_")]))
+        yield from _docstring_blocks([text])
 
 
 def _class_attribute(cls: type, name: str) -> object:
     return next((vars(base)[name] for base in cls.__mro__ if name in vars(base)), None)
-
-
-def _is_alias(attribute: object, member: object) -> bool:
-    # A cached property cannot have two names, so its alias is a plain property with the same docstring.
-    has_same_docstring = (
-        isinstance(attribute, property) and bool(member.__doc__) and attribute.__doc__ == member.__doc__
-    )
-    return attribute is member or has_same_docstring
 
 
 def _methods(cls: type) -> dict[str, tuple[Function, str]]:

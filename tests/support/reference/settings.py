@@ -81,7 +81,6 @@ def _describe_setting(setting: SettingDefinition) -> list[str]:
         f"**Default:** `{default}`",
         f"**Scope:** {scope}" + (f". Can be changed when you resume a {run_kinds}." if run_kinds else ""),
         f"**No effect** (with a warning) if {reasons}." if reasons else "",
-        f"**Added in:** release {about.since}" if about.since else "",
     ]
     return [f"### `{setting.name}`", paragraph(text), bullets(facts)]
 

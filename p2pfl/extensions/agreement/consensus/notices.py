@@ -133,7 +133,6 @@ class Status(msgspec.Struct, frozen=True, array_like=True):
         is_satisfied: Whether the member has the signatures of all that it waits for.
         finished_in: In an open-ended run, the first round that the finished member has not taken part in.
         rounds_alone: In an open-ended run, the number of the finished member's last rounds without averaging.
-        closes_by_seat: Whether the member's release keeps the order of `State.closers` instead of sorting them.
         cannot_save: Whether the member has failed to save the agreed model, and so will not sign.
         is_indispensable: In an open-ended run, whether the result should be from the finished member's last round.
         closes_in_pairs: Whether the member asks for closing rounds in pairs, which are used if all closers do.
@@ -155,7 +154,6 @@ class Status(msgspec.Struct, frozen=True, array_like=True):
     is_satisfied: bool = False
     finished_in: Count = 0
     rounds_alone: Count = 0
-    closes_by_seat: bool = False
     cannot_save: bool = False
     is_indispensable: bool = False
     closes_in_pairs: bool = False

@@ -170,7 +170,7 @@ def propose_result(state: State, statuses: Mapping[Tag, Status], *, may_average:
     models_differ = len({model.hash for model in models.values()}) > 1
     has_had_closing_rounds = bool(state.closers)
     if models_differ and may_average and not has_had_closing_rounds:
-        return state.followed_by(closers=_encode_closers(models.keys(), statuses))
+        return state.followed_by(closers=_encode_closers(models.keys()))
     chosen = _choose_model(models.values())
     return state.followed_by(closers="", record=_with_all_contributors(chosen, models.values()))
 
@@ -201,11 +201,9 @@ def _most_offered_round(models: Collection[Record]) -> int:
     return max(counts, key=lambda round: (counts[round], round))
 
 
-def _encode_closers(members: Collection[Tag], statuses: Mapping[Tag, Status]) -> Tags:
+def _encode_closers(members: Collection[Tag]) -> Tags:
     """Concatenate the tags of the members that average in the closing rounds, in an order that all of them use."""
-    closers = list(members)[:MAX_VOTERS]
-    all_keep_order = all(statuses[tag].closes_by_seat for tag in closers)  # earlier releases sort by tag
-    return "".join(closers if all_keep_order else sorted(closers))
+    return "".join(list(members)[:MAX_VOTERS])
 
 
 def _candidate_models(state: State, statuses: Mapping[Tag, Status]) -> dict[Tag, Record]:

@@ -43,7 +43,7 @@ _MAX_SENT_MEMBERS = 256  # so that an end fits into one message
 class _Transfer(msgspec.Struct, array_like=True):
     run: ShortText
     token: ShortText = ""  # in a reply; empty for a refusal
-    provenance: Provenance = UNKNOWN_ORIGIN  # in a reply; earlier releases omit it
+    provenance: Provenance = UNKNOWN_ORIGIN  # in a reply
 
 
 class ResultSender:

@@ -15,7 +15,7 @@ from p2pfl.extensions.agreement.runs.other_runs import OtherRuns
 from p2pfl.extensions.agreement.runs.records import Lineage, ResumedFolder, RunEnd
 from p2pfl.extensions.agreement.runs.restart import latest_state, voters_missing_for_majority
 from p2pfl.extensions.agreement.runs.resumption import Resumption, list_members
-from p2pfl.extensions.agreement.runs.standing import StandingTracker, run_id
+from p2pfl.extensions.agreement.runs.standing import StandingTracker
 from p2pfl.printable import without_period
 from p2pfl.protocol.membership.table import display_names
 from p2pfl.protocol.messages import Extension, Hello, ModelReady, RunDescriptor, RunStanding
@@ -70,7 +70,7 @@ class RunIdentity:
         self.tracker = StandingTracker(components, config.memory, lineage)
         self._separation.on_change = self._on_contacts_changed
         self._separation.on_bridge_message = self.on_message
-        self._separation.refuses = self._refuses_earlier_release
+        self._separation.refuses = self._refuses_peer_without_standing
         self._publish(self._describe_waiting_peer())
 
     @property
@@ -136,9 +136,9 @@ class RunIdentity:
             return True
         return any(signer in known for signer in end.valid_signatures(end.signatures))
 
-    def _refuses_earlier_release(self, hello: Hello) -> bool:
-        """Return whether a peer of an earlier release would take this one back into a run that has ended."""
-        other_run = "" if hello.running is None else run_id(hello.running)
+    def _refuses_peer_without_standing(self, hello: Hello) -> bool:
+        """Return whether a peer that never trains would take this one back into a run that has ended."""
+        other_run = "" if hello.running is None else hello.running.id
         if other_run != self.tracker.lineage.id and self.tracker.has_ended(other_run):
             return True
         if not self._is_serving:

@@ -4,7 +4,7 @@ from collections.abc import Mapping
 
 import msgspec
 
-from p2pfl.extensions.agreement.consensus.notices import State, decode, join_tags, short_digest, tag_of
+from p2pfl.extensions.agreement.consensus.notices import State, join_tags, short_digest, tag_of
 from p2pfl.extensions.agreement.runs.config import AgreementConfig
 from p2pfl.extensions.agreement.runs.identity import RunIdentity
 from p2pfl.extensions.agreement.runs.records import Lineage
@@ -20,11 +20,6 @@ _UNSAFE_ERROR = (
     "with --secure on this topology, a member could subtract its own sum from any common model and be left with one "
     "peer's model. Choose the topology complete, or use --no-common-model."
 )
-
-
-def is_started_by_earlier_release(running: RunDescriptor) -> bool:
-    """Return whether a run was started by a release that describes neither the run's size nor its agreement."""
-    return running.size == 0
 
 
 class RunSetup:
@@ -43,7 +38,7 @@ class RunSetup:
     def describe_run(self, running: RunDescriptor, members: Mapping[PeerId, ModelReady]) -> RunDescriptor:
         """Return the description of a run that this peer starts, with its ID and the state of its agreement, if any.
 
-        `common_model` is removed from the settings, because earlier releases would reject it.
+        `common_model` is removed from the settings, because the agreement expresses it.
         """
         settings = {name: value for name, value in running.settings.items() if name != SETTING}
         process_id = self._components.config.member.instance
@@ -82,7 +77,7 @@ class RunSetup:
     def _would_every_result_leak(self, running: RunDescriptor) -> bool:
         """Return whether every possible result, together with a member's secure sum, would reveal one peer's model."""
         prepared = self._components.lobby.prepared
-        if prepared is None or not prepared.rules.secure or is_started_by_earlier_release(running):
+        if prepared is None or not prepared.rules.secure:
             return False
         from p2pfl.extensions.agreement.consensus.proposals import has_safe_model
 
@@ -92,7 +87,7 @@ class RunSetup:
         """Return why this peer's `common_model` contradicts the run, or an empty string."""
         running = self._components.lobby.running
         requested = self._config.requested
-        if running is None or is_started_by_earlier_release(running):  # whose description omits the common model
+        if running is None:
             return ""
         has_common_model = bool(running.agreement)
         if requested is None or requested == has_common_model:
@@ -100,17 +95,3 @@ class RunSetup:
         if requested and self._would_every_result_leak(running):
             return _UNSAFE_ERROR
         return _CONFLICT_ERROR.format("false" if requested else "true")
-
-    def initial_state(self, running: RunDescriptor) -> State | None:
-        """Return the run's first state. If an earlier release has started the run, each initial member derives it."""
-        table = self._components.table
-        lobby = self._components.lobby
-        is_initial_member = table.me.since == running.start
-        must_derive = is_started_by_earlier_release(running) and is_initial_member
-        if not must_derive or lobby.prepared is None:
-            return decode(running.agreement, State)
-        ready = {**lobby.ready_messages, table.me.peer: lobby.ready_message(lobby.prepared)}
-        members = [member for member in table.view(running.start).members if member.peer in ready]
-        announcements = {member.peer: ready[member.peer] for member in members}
-        exchange_keys = [member.exchange for member in members]  # known to all members, and new in each process
-        return self._create_first_state(running, announcements, salt=exchange_keys)

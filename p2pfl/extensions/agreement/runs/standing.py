@@ -24,12 +24,6 @@ def recipe_digest(running: RunDescriptor) -> str:
     return short_digest(running.fingerprint, running.layout, running.frozen, running.meaning)
 
 
-def run_id(running: RunDescriptor) -> str:
-    """Return the ID of a run. That in its agreement comes first, because earlier releases omit `running.id`."""
-    state = decode(running.agreement, State)
-    return running.id if state is None else state.run
-
-
 class StandingTracker:
     """The identity of one peer's run, and what the peer has observed about it.
 
@@ -145,11 +139,8 @@ class StandingTracker:
         self._running = running
         state = decode(running.agreement, State)
         self.size = running.size if state is None else state.size
-        run = run_id(running)
-        is_resumed_by_earlier_release = not running.id and running.start > 0  # those releases omit `running.id`
-        if run and is_resumed_by_earlier_release:  # such a release gives the same run a new ID
-            self.merge_into(run, self.size)
-        elif run != self.lineage.id:
+        run = running.id
+        if run != self.lineage.id:
             self.lineage = Lineage(run, running.predecessor)
 
     def merge_into(self, run: str, size: int) -> None:

@@ -62,7 +62,7 @@ class SlicedRound(SynchronousRound):
             return ()
         if others & self._missed_peers:  # the slice of a member that keeps failing would never be averaged
             return ()
-        if any(map(context.withholds, others)) or not all(map(context.supports_slices, others)):
+        if any(map(context.withholds, others)) or not all(map(context.is_connected, others)):
             return ()
         return tuple(peer for peer in current.view.positions if peer in others or peer == context.me)
 

@@ -1,7 +1,7 @@
-"""Relates the jobs of a sweep to the runs that its folder already has, including those of earlier releases."""
+"""Finds the runs that earlier releases have started in a sweep's folder."""
 
 import csv
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from functools import cache
@@ -11,30 +11,29 @@ import msgspec
 
 from p2pfl.errors import P2pflError
 from p2pfl.graphs.named import is_generator_spec
+from p2pfl.migrations.sweeps.released_names import hash_path, released_hash
 from p2pfl.printable import format_names, pluralize
 from p2pfl.recipe.from_settings import convert_types
 from p2pfl.recipe.read_options import option_entries
 from p2pfl.recipe.recipe import Recipe
-from p2pfl.simulation.identity.digests import WEIGHTS
 from p2pfl.simulation.setup.data_split import client_key
 from p2pfl.simulation.state.checkpoints import is_legacy_run
 from p2pfl.simulation.sweeps.jobs import HASH_CHARS, SweepJob, add_identity
 from p2pfl.simulation.sweeps.plan import Cell
-from p2pfl.simulation.sweeps.released_names import hash_path, released_hash
 from p2pfl.specs.matching import find_name
 from p2pfl.storage.run_layout import BASELINES_DIR, SWEEP_RECORD_FILE, SWEEP_RESULTS_FILE
 from p2pfl.telemetry.csv_text import read_records
 from p2pfl.telemetry.run_folder.folder import RunFolder
 from p2pfl.telemetry.run_folder.sweep_plan import read_plan
-from p2pfl.telemetry.run_folder.sweep_record import SweepRecord, mark_outdated, read_record, write_record
+from p2pfl.telemetry.run_folder.sweep_record import (
+    SweepRecord,
+    read_record,
+    recorded_folders,
+    write_record,
+)
 
 _RESOLVED_SETTINGS = ("topology", "model", "data")  # recipe.toml may spell these differently than the user did
 _UNCHECKED_SETTINGS = ("preparation", "latency", "bandwidth")  # earlier releases ignored the files that these name
-
-
-def recorded_folders(out: Path) -> Iterator[Path]:
-    """Yield the folders of the sweep's runs and baselines that have a record."""
-    return (file.parent for root in (out, out / BASELINES_DIR) for file in root.glob(f"*/{SWEEP_RECORD_FILE}"))
 
 
 def find_earlier_runs(cells: Sequence[Cell], out: Path, note: Callable[[str], None]) -> list[Cell]:
@@ -76,36 +75,6 @@ def find_earlier_runs(cells: Sequence[Cell], out: Path, note: Callable[[str], No
             "With buffers = mix, its consensus distance also includes buffers. To repeat a run, delete its folder."
         )
     return located
-
-
-def mark_outdated_runs(cells: Sequence[Cell], out: Path, note: Callable[[str], None]) -> None:
-    """Mark the recorded runs that used another version of one of the cells' inputs, and say which input has changed."""
-    current = {Path(cell.job.folder) for cell in cells}
-    by_settings = {_settings_key(cell.settings): cell.job.identity for cell in cells}
-    digests = {
-        (key, cell.settings.get(key)): digest
-        for cell in cells
-        for key, digest in cell.job.identity.items()
-        if key != WEIGHTS  # a module is usually created anew for each call
-    }
-    changed: list[list[str]] = []
-    for folder in set(recorded_folders(out)) - current:
-        if (record := read_record(folder)) and record.settings and not record.is_outdated:
-            identity = by_settings.get(_settings_key(record.settings))
-            now = {key: digests.get((key, record.settings.get(key)), old) for key, old in record.identity.items()}
-            if identity is not None or now != record.identity:
-                changed.append([key for key, new in (identity or now).items() if new != record.identity.get(key)])
-                mark_outdated(folder, record)
-    if changed:
-        inputs = format_names(sorted({key for keys in changed for key in keys}), conjunction="and") or "an input"
-        note(
-            f"{inputs} changed since {pluralize(len(changed), 'earlier run')}, which the results and the "
-            "analysis now leave out. The folders are kept."
-        )
-
-
-def _settings_key(settings: object) -> bytes:
-    return msgspec.json.encode(settings, order="sorted")
 
 
 def _is_released(run: RunFolder) -> bool:

@@ -7,8 +7,8 @@ from typing import Any
 import torch
 
 from p2pfl.errors import P2pflError
+from p2pfl.migrations.sweeps.earlier_faults import find_update_faults
 from p2pfl.printable import format_names, pluralize
-from p2pfl.recipe.earlier_faults import find_update_faults
 from p2pfl.recipe.from_settings import convert_types
 from p2pfl.recipe.protocol_rules import build_protocol_rules
 from p2pfl.recipe.recipe import Recipe
@@ -16,12 +16,11 @@ from p2pfl.simulation.event.peers import waits_for_slow_peers
 from p2pfl.simulation.results.weight_decay import optimizer_decay
 from p2pfl.simulation.setup.baseline_checks import obstacle_to_global_model
 from p2pfl.simulation.sweeps.changed_inputs import set_aside
-from p2pfl.simulation.sweeps.earlier_runs import recorded_folders
 from p2pfl.simulation.sweeps.jobs import SweepJob
 from p2pfl.specs import plugins
 from p2pfl.storage.run_layout import METRICS_FILE
 from p2pfl.telemetry.run_folder.folder import RunFolder
-from p2pfl.telemetry.run_folder.sweep_record import SweepRecord, mark_outdated, read_record
+from p2pfl.telemetry.run_folder.sweep_record import SweepRecord, mark_outdated, read_record, recorded_folders
 
 _IGNORED_DECAY = "f* and the gradient norm under a custom optimizer's weight decay"
 _COMMON_MODEL_REVISION = 2  # which has corrected runs with a common model

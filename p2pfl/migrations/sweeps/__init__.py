@@ -1,0 +1,1 @@
+"""Adopts the finished runs of sweeps that earlier releases have stored."""

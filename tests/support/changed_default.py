@@ -1,0 +1,80 @@
+"""Prints what stored files mean to a p2pfl in which one default is changed.
+
+    python -m tests.support.changed_default FOLDER [NAME VALUE]
+
+FOLDER has the formats 1, 2 and 7 of `stored_files`. VALUE is a Python literal.
+"""
+
+import ast
+import contextlib
+import json
+import sys
+import warnings
+from importlib.machinery import SourceFileLoader
+from pathlib import Path
+
+import msgspec
+
+from tests.support import stored_files
+
+
+def change_default(name: str, value: object) -> dict[str, object]:
+    """Import p2pfl anew as if its source had another default, and return the original setting."""
+    original = {}
+    get_code = SourceFileLoader.get_code
+
+    def get_changed_code(loader, module):
+        if module not in ("p2pfl.recipe.settings.network", "p2pfl.recipe.settings.run"):
+            return get_code(loader, module)
+        tree = ast.parse(loader.get_source(module))
+        for node in ast.walk(tree):
+            if isinstance(node, ast.AnnAssign) and ast.unparse(node.target) == name:
+                node.value = ast.copy_location(ast.Constant(value), node.value)
+        return compile(tree, loader.path, "exec", dont_inherit=True)
+
+    from p2pfl.recipe.settings import SETTINGS
+
+    original[name] = SETTINGS[name].default
+    for module in [module for module in sys.modules if module.partition(".")[0] == "p2pfl"]:
+        del sys.modules[module]
+    SourceFileLoader.get_code = get_changed_code
+
+    from p2pfl.recipe.settings import SETTINGS
+
+    assert SETTINGS[name].default == value != original[name]
+    return original
+
+
+def describe(parent: Path, original: dict[str, object]) -> dict[str, object]:
+    import p2pfl
+    from p2pfl.live.state.peer_files import PeerFiles
+    from p2pfl.recipe.from_settings import convert_types
+    from p2pfl.recipe.recipe import NetworkRecipe
+
+    def final_loss(recipe, **settings):
+        return p2pfl.simulate(recipe, **settings).summary["mean_model"]["loss"]
+
+    facts = {}
+    with contextlib.chdir(parent / "1"):
+        facts["first recipe"] = msgspec.structs.asdict(p2pfl.load_run("sim").recipe)
+    with contextlib.chdir(parent / "2"):
+        facts["run"] = msgspec.structs.asdict(p2pfl.load_run("table-a").recipe.network)
+        for run in ("table-a", "private-a"):
+            checkpoint = PeerFiles(Path(run), "a", print).latest_checkpoint("wards")
+            facts[f"checkpoint of {run}"] = msgspec.structs.asdict(convert_types(checkpoint.settings, NetworkRecipe))
+        facts["resumed"] = final_loss("resumable/recipe.toml", rounds=6, out="resumable", resume=True)
+    with contextlib.chdir(parent / "7"):
+        facts["repeated"] = final_loss("timed/recipe.toml")
+        arguments = stored_files.sweep_arguments(7)
+        restored = {"attack": ""}  # which `attackers` needs
+        restored |= {name: value for name, value in original.items() if name not in arguments["grid"]}
+        events = stored_files.sweep_events()
+        p2pfl.sweep(**(restored | arguments))
+        facts["sweep is recognized"] = stored_files.sweep_events() == events
+    return facts
+
+
+if __name__ == "__main__":
+    warnings.simplefilter("ignore")
+    original = change_default(sys.argv[2], ast.literal_eval(sys.argv[3])) if sys.argv[2:] else {}
+    print(json.dumps(describe(Path(sys.argv[1]), original)))
