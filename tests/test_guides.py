@@ -76,8 +76,8 @@ def _marks(page: str) -> list[pytest.MarkDecorator]:
 def test_readme_starts_with_demo_and_test_commands() -> None:
     demo, tests, windows = read_blocks("README.md")[:3]
     assert (demo.text, shell_commands(demo)) == (f"{INSTALL_PREFIX}p2pfl demo", ["p2pfl demo"])
-    assert tests.text == "python3.14 -m venv .venv && .venv/bin/pip install '.[test]' && .venv/bin/pytest"
-    posix = f"{demo.text}\n{tests.text}".replace("python3.14", "py -3.14")
+    assert tests.text == "python3 -m venv .venv && .venv/bin/pip install '.[test]' && .venv/bin/pytest"
+    posix = f"{demo.text}\n{tests.text}"
     assert windows.text == posix.replace("python3", "python").replace("/bin/", "\\Scripts\\").replace("'", '"')
 
 

@@ -26,6 +26,7 @@ from p2pfl.privacy.aggregation.homomorphic import (
     generate_secret,
 )
 from tests.support.messages import naming
+from tests.support.platforms import needs_tenseal
 
 SIZE = 3000  # two ciphertexts
 
@@ -40,6 +41,7 @@ def random_models(count: int, size: int = SIZE) -> np.ndarray:
 
 
 @pytest.mark.slow
+@needs_tenseal
 def test_weighted_average_matches_integer_arithmetic() -> None:
     weights, values, group = np.array([1, 70, 400]), random_models(3), make_members(3)
     shares = [member.encrypt(model, int(weight)) for member, model, weight in zip(group, values, weights, strict=True)]
@@ -52,6 +54,7 @@ def test_weighted_average_matches_integer_arithmetic() -> None:
 
 
 @pytest.mark.exhaustive
+@needs_tenseal
 def test_largest_sum_with_max_members_is_exact() -> None:
     group = make_members(MAX_MEMBERS)
     extremes = np.random.default_rng(1).choice([RANGE / MAX_MEMBERS, -RANGE / MAX_MEMBERS, STEP, 0.0], SIZE)
@@ -60,6 +63,7 @@ def test_largest_sum_with_max_members_is_exact() -> None:
 
 
 @pytest.mark.slow
+@needs_tenseal
 def test_sum_without_each_model_exactly_once_is_rejected() -> None:
     group = make_members(3)
     a, b, c = (member.encrypt(model) for member, model in zip(group, random_models(3), strict=True))
@@ -85,6 +89,7 @@ def test_sum_without_each_model_exactly_once_is_rejected() -> None:
 
 
 @pytest.mark.slow
+@needs_tenseal
 def test_constant_added_by_relay_is_detected() -> None:
     constant = np.zeros(CIPHERTEXT_BYTES // 8, dtype="<u8")
     constant[: len(constant) // 2] = 1 << 16  # the constant polynomial 1, at the scale of the ciphertexts
@@ -100,6 +105,7 @@ def test_constant_added_by_relay_is_detected() -> None:
         group[0].decrypt(add_ciphertexts(reduce(add_ciphertexts, shares), constant.tobytes()), 100)
 
 
+@needs_tenseal
 def test_masks_hide_model_from_key_holder_and_cancel_in_sum() -> None:
     secret, values = generate_secret(secrets.token_bytes(32)), random_models(3)
     group = [EncryptedSumMember(secret, index, 3) for index in range(3)]
@@ -144,12 +150,14 @@ def test_adding_ciphertexts_of_different_sizes_fails() -> None:
         (1.0, 1_000_000, ("smaller weights",)),
     ],
 )
+@needs_tenseal
 def test_unrepresentable_value_is_rejected_with_fix(value: float, weight: int, facts: tuple[str, ...]) -> None:
     with pytest.raises(ModelError, match=naming(*facts)):
         make_members(3)[0].encrypt(np.array([0.0, value]), weight)
 
 
 @pytest.mark.slow
+@needs_tenseal
 def test_cost_estimate_matches_measurement(monkeypatch: pytest.MonkeyPatch) -> None:
     """Use a fake clock that advances by 1 per encrypted byte and by 2 per decrypted byte."""
     now, encrypt, decrypt = [0], EncryptedSumMember.encrypt, EncryptedSumMember.decrypt
@@ -176,6 +184,7 @@ def test_cost_estimate_matches_measurement(monkeypatch: pytest.MonkeyPatch) -> N
     assert 8 <= encrypted_size_bytes(100_000) / 400_000 <= 15
 
 
+@needs_tenseal
 def test_addition_works_without_tenseal_and_keygen_names_extra(monkeypatch: pytest.MonkeyPatch) -> None:
     share = make_members(1)[0].encrypt(random_models(1)[0])
     monkeypatch.setitem(sys.modules, "tenseal", None)

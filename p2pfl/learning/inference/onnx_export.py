@@ -32,7 +32,7 @@ try:
     onnxruntime = import_onnxruntime()
     from onnxscript import ir
 except ImportError as error:
-    raise MissingExtra("onnx", "the packages for ONNX export") from error
+    raise MissingExtra("onnx", "the packages for ONNX export, which need Python 3.14,") from error
 
 _TOLERANCE = 1e-5
 _LETTER_CASES = (str, str.lower, str.upper, str.title, str.capitalize)  # ONNX needs a key for each spelling

@@ -146,5 +146,5 @@ def _import_tenseal() -> "types.ModuleType | Any":
     try:
         import tenseal
     except ImportError as error:
-        raise MissingExtra("privacy", "the packages for homomorphic encryption") from error
+        raise MissingExtra("privacy", "the packages for homomorphic encryption, which need Python 3.14,") from error
     return tenseal
