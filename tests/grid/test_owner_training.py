@@ -2,10 +2,13 @@
 
 import msgspec
 import pytest
+import torch
 
 from p2pfl.errors import RecipeError
 from p2pfl.grid.training.owner_loop import run_settings
 from p2pfl.grid.training.owner_training import check_recipe_approved
+from p2pfl.learning.training.torch_learner import TorchLearner
+from p2pfl.live.driver.learner_setup import LearnerSetup
 from p2pfl.recipe.from_settings import RequestedSettings, build_network_recipe
 from p2pfl.recipe.recipe import NetworkRecipe
 from tests.support.messages import naming
@@ -19,6 +22,17 @@ def test_approved_settings_are_complete() -> None:
     # Steps override epochs, noise can only be added, and the classes come from the proposal.
     assert unspecified == {"epochs", "min_peers", "epsilon", "noise", "classes"}
     assert dict(RequestedSettings.from_arguments(**settings).settings) == settings  # a peer can request all of them
+
+
+def test_approved_secure_run_builds_its_learner() -> None:
+    approved = request(NO_NOISE_POLICY, proposal(secure=True, topology="complete", min_peers=3))
+
+    def build(recipe: NetworkRecipe) -> TorchLearner:
+        check_recipe_approved(recipe, approved)
+        return TorchLearner(torch.nn.Linear(2, 1), None)
+
+    prepared, _ = LearnerSetup(build, has_real_data=True).build(run_settings(approved.proposal, approved.asked.graph))
+    assert prepared.rules.secure
 
 
 @pytest.mark.parametrize(

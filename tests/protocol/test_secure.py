@@ -407,7 +407,9 @@ def test_live_secure_runs_use_different_seeds() -> None:
     first, second, simulated, explicit = seen
     assert first.seed != second.seed
     assert (first.seed_for("data"), first.seed_for("topology")) == (0, 0)  # all peers must agree on these
-    assert (simulated.seed, explicit.seed) == (0, 5)
+    assert simulated.seed == 0
+    assert explicit.seed != 5
+    assert explicit.seed_for("topology") == NetworkRecipe(seed=5).seed_for("topology")
 
 
 @pytest.mark.parametrize("min_peers", [3, 4])

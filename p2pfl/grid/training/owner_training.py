@@ -34,6 +34,7 @@ from p2pfl.storage.run_layout import CHECKPOINTS_DIR
 from p2pfl.trust.identity import Identity
 
 _LOW_PRIORITY = 10
+_SEED_SETTINGS = ("seed", "data_seed", "topology_seed")  # a secure run builds its learner with a secret seed
 
 
 async def run_approved_training(job: TrainJob, emit: Callable[[RunEvent], None], listen: CommandListener) -> None:
@@ -122,7 +123,8 @@ def check_recipe_approved(recipe: NetworkRecipe, request: TrainingRequest) -> Ne
         RecipeError: If a setting differs from the approved value.
     """
     for name, approved in run_settings(request.proposal, request.asked.graph).items():
-        if getattr(recipe, name) != approved:
+        is_drawn_locally = recipe.secure and name in _SEED_SETTINGS
+        if not is_drawn_locally and getattr(recipe, name) != approved:
             raise RecipeError(
                 f"the network uses {name} = {getattr(recipe, name)}, which differs from the value that the owner "
                 "approved",
