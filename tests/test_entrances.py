@@ -19,6 +19,9 @@ from torch import nn
 import p2pfl
 from p2pfl.cli import app
 from p2pfl.errors import UsageError
+from p2pfl.recipe.recipe import NetworkRecipe
+from p2pfl.recipe.toml import states_seed
+from p2pfl.telemetry.run_folder.writer import format_recipe_file
 from tests.support.commands import run_command
 from tests.support.entry_points import PREPARATION, SIZES, draw_patients, propose
 from tests.support.live import LOOPBACK, TIMEOUT_S, Live
@@ -271,6 +274,12 @@ def usual_umask():
 @pytest.mark.usefixtures("usual_umask")
 def test_entrance_keeps_rule(rule, entrance, tmp_path, monkeypatch, capsys):
     rule(Entrances(tmp_path, monkeypatch, capsys), entrance)
+
+
+def test_default_seed_of_a_live_run_with_noise_does_not_determine_simulated_noise(tmp_path):
+    recipe = tmp_path / "recipe.toml"
+    recipe.write_bytes(format_recipe_file(NetworkRecipe(epsilon=1.0)))
+    assert not states_seed({}, recipe)
 
 
 @pytest.mark.slow
