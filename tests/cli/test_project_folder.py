@@ -10,7 +10,13 @@ import pytest
 import typer
 
 from p2pfl.cli.app import app
-from p2pfl.cli.options.project_folder import ProjectSettings, is_project_path, read_project, table_setting_overrides
+from p2pfl.cli.options.project_folder import (
+    ProjectSettings,
+    is_project_path,
+    read_project,
+    read_project_with,
+    table_setting_overrides,
+)
 from p2pfl.cli.options.suggested_commands import join_command, predict_command
 from p2pfl.data.sources.load import load_data
 from p2pfl.errors import DataError, RecipeError
@@ -20,6 +26,7 @@ from p2pfl.network.discovery.candidates import MemoryDiscovery, MemoryLan
 from p2pfl.network.memory import MemoryNetwork
 from p2pfl.recipe.from_settings import build_network_recipe
 from p2pfl.recipe.read_options import READ_SETTINGS, read_options
+from p2pfl.recipe.recipe import NetworkRecipe, to_toml
 from tests.support.commands import run_command
 from tests.support.messages import mentions, naming
 from tests.support.shell import native_quotes
@@ -243,3 +250,9 @@ def test_join_command_names_recipe_file_without_slash(tmp_path):
     (recipe := tmp_path / "recipe.toml").touch()
     command = join_command("home", "a.csv", None, "", None, ["--target", "y"], project=recipe)
     assert command == "p2pfl start recipe.toml --data ITS-OWN-DATA --target y"
+
+
+def test_private_project_leaves_other_defaults_to_the_network(tmp_path: Path) -> None:
+    (tmp_path / "recipe.toml").write_text(to_toml(NetworkRecipe(epsilon=2.0)), encoding="utf-8")
+    requested = read_project_with(tmp_path, {}, {}).settings
+    assert requested.keys() == {"epsilon", "delta", "clip", "dp_unit", "model", "lr", "batch_size"}

@@ -24,6 +24,7 @@ ProjectFolderArgument = Annotated[
         show_default=False,
     ),
 ]
+_PRIVATE_RUN_SETTINGS = ("delta", "clip", "dp_unit")  # a peer with noise never adopts these
 _EVALUATION_SETTINGS = ("metrics", "validation", "keep")
 _LIVE_SETTINGS = {"data", "peers", *READ_SETTINGS, *_EVALUATION_SETTINGS, *NetworkSettings.__struct_fields__}
 
@@ -147,18 +148,19 @@ def _network_settings(project_settings: Mapping[str, Setting], overrides: Mappin
     """Return the project's network-wide settings without default values, so that other peers can set those."""
     from p2pfl.recipe.from_settings import dependent_defaults
 
-    defaults, changed_defaults = NetworkSettings(), dependent_defaults({**project_settings, **overrides})
-    is_private = bool(project_settings.get("epsilon") or project_settings.get("noise"))  # privacy changes the defaults
-    excluded = {"steps"} if "epochs" in overrides else {"epochs"} if overrides.get("steps") else set()
-    return {
-        name: value
-        for name, value in project_settings.items()
-        if name in NetworkSettings.__struct_fields__
-        and name not in excluded
-        and (
-            value != getattr(defaults, name)
-            or name in changed_defaults
-            or (name in AUTOMATIC_SETTINGS and is_auto({**project_settings, **overrides}.get("model")))
-            or (is_private and name not in ("epsilon", "noise"))
-        )
-    }
+    combined = {**project_settings, **overrides}
+    requested_anyway = set(dependent_defaults(combined))  # the stated value overrides another default
+    if is_auto(combined.get("model")):
+        requested_anyway.update(AUTOMATIC_SETTINGS)
+    if project_settings.get("epsilon") or project_settings.get("noise"):
+        requested_anyway.update(_PRIVATE_RUN_SETTINGS)
+    settings = {}
+    for name, value in project_settings.items():
+        is_requested = value != SETTINGS[name].default or name in requested_anyway
+        if name in NetworkSettings.__struct_fields__ and is_requested:
+            settings[name] = value
+    if "epochs" in overrides:
+        settings.pop("steps", None)
+    elif overrides.get("steps"):
+        settings.pop("epochs", None)
+    return settings
