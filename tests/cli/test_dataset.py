@@ -164,22 +164,52 @@ def test_dataset_is_updated_listed_and_removed(run: Run) -> None:
 
 @pytest.mark.slow
 def test_update_publishes_a_private_column_only_if_it_is_named(run: Run) -> None:
-    def write_table(header: str) -> None:
-        rows = (",".join([str(row)] * header.count(",") + [str(row % 2)]) for row in range(40))
-        Path("ward.csv").write_text("\n".join([header, *rows]), encoding="utf-8")
-
     def update(*flags: str) -> list[str]:
         status, out, err = run("update", "ward", *flags, "--json")
         assert status == 0, err
         return [column["name"] for column in json.loads(out)["schema"]["columns"]]
 
-    write_table("age,income,debt,days,ill")
+    write_numbers("age,income,debt,days,ill")
     assert run("add", "ward", "ward.csv", "--target", "ill", "--ignore", "income,debt")[0] == 0
     assert update("--ignore", "days", "--rename", "age=years") == ["years"]
     assert update("--rename", "age=alter") == ["alter"]
-    write_table("age,income,debt,days,viral_load,ill")
+    write_numbers("age,income,debt,days,viral_load,ill")
     assert mentions(run("update", "ward")[2], "viral_load", "private")
     assert update("--column", "debt=0:50") == ["alter", "debt"]
+
+
+def write_numbers(header: str) -> None:
+    rows = (",".join([str(row)] * header.count(",") + [str(row % 2)]) for row in range(40))
+    Path("ward.csv").write_text("\n".join([header, *rows]), encoding="utf-8")
+
+
+def published_columns() -> list[str]:
+    return [column.name for column in get_published_dataset("ward").schema.columns]
+
+
+@pytest.mark.slow
+def test_update_rejects_a_column_that_is_both_declared_and_ignored(run: Run) -> None:
+    write_numbers("age,salary,ill")
+    flags = ("--column", "salary=0:100", "--ignore", "salary")
+    refused_status, _, refusal = run("add", "ward", "ward.csv", "--target", "ill", *flags)
+    assert run("add", "ward", "ward.csv", "--target", "ill", "--ignore", "salary")[0] == 0
+    status, _, err = run("update", "ward", *flags)
+    assert (status, err) == (refused_status, refusal)
+    assert published_columns() == ["age"]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("declared", ["age", "AGE"])
+def test_update_keeps_a_new_column_private_that_differs_only_in_case(declared: str, run: Run) -> None:
+    write_numbers("age,ill")
+    assert run("add", "ward", "ward.csv", "--target", "ill", "--column", f"{declared}=0:100")[0] == 0
+    write_numbers("AGE,age,ill")
+    for flags in ((), ("--column", "age=0:99")):
+        assert run("update", "ward", *flags)[0] == 0
+        assert published_columns() == ["age"]
+    write_numbers("AGE,days,ill")
+    run("update", "ward", "--ignore", "days")
+    assert "AGE" not in published_columns()
 
 
 @pytest.mark.slow

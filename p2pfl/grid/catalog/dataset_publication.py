@@ -33,7 +33,7 @@ from p2pfl.grid.catalog.published_datasets import (
 from p2pfl.grid.catalog.published_models import check_catalog_size, read_published_models
 from p2pfl.grid.catalog.schema_inference import infer_schema, infer_schema_without_target
 from p2pfl.grid.catalog.source import DatasetSource
-from p2pfl.grid.catalog.source_options import keep_columns_private, with_options
+from p2pfl.grid.catalog.source_options import keep_columns_private, stop_ignoring, with_options
 from p2pfl.grid.catalog.table_rows import with_row_version
 from p2pfl.grid.policy.policy import DatasetPolicy, parse_policy, policy_text
 from p2pfl.printable import pluralize
@@ -126,9 +126,10 @@ def update_dataset(
         UsageError: If the data or an argument is invalid. The published dataset is then unchanged.
     """
     previous = get_published_dataset(name)
-    source = with_options(previous.source, options, columns or {}, classes, image_shape)
+    chosen = [*(columns or {}), *filter(None, [options.get("target")])]
+    # Only inherited entries are lifted, so a column that this call both names and ignores is rejected.
+    source = with_options(stop_ignoring(previous.source, chosen), options, columns or {}, classes, image_shape)
     if previous.schema.columns:
-        chosen = [*(columns or {}), *filter(None, [options.get("target")])]
         source = keep_columns_private(source, previous, chosen, on_note)
     return _validate_and_save(
         name,

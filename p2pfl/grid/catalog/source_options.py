@@ -1,6 +1,6 @@
 """Applies an owner's flags and preparation file to the record of a dataset."""
 
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -8,7 +8,7 @@ import msgspec
 from msgspec.structs import replace
 
 from p2pfl.data.images.loading import declared_shape, has_shape
-from p2pfl.data.tables.declarations.column import ColumnDeclaration
+from p2pfl.data.tables.declarations.column import Column, ColumnDeclaration
 from p2pfl.data.tables.declarations.declared_preprocessing import declared_classes, resolve_preparation
 from p2pfl.data.tables.declarations.schema_file import column_options, decode_table_schema
 from p2pfl.data.tables.interpreting.reading import read_with_schema
@@ -52,28 +52,30 @@ def with_options(
     )
 
 
-def keep_columns_private(
-    source: DatasetSource, previous: PublishedDataset, chosen: Iterable[str], on_note: Callable[[str], None] | None
-) -> DatasetSource:
-    """Return the updated record of a table such that it publishes only the earlier columns and the `chosen` ones."""
-    chosen = list(chosen)
+def stop_ignoring(source: DatasetSource, chosen: Sequence[str]) -> DatasetSource:
+    """Return the record without the `chosen` columns among its ignored ones."""
     ignore: list[str] = []
     for entry in source.ignore:
+        if find_name(entry, chosen):
+            continue
         names = split_names(entry)
-        if any(find_name(name, chosen) for name in (entry, *names)):
-            ignore += [name for name in names if not find_name(name, chosen) and not find_name(entry, chosen)]
-        else:
-            ignore.append(entry)
-    source = replace(source, ignore=tuple(ignore))
-    allowed = [*chosen, *source.ranges, *source.values, previous.schema.target]
-    allowed += [column.name for column in previous.schema.columns]
-    renames = [option for option in column_options(previous.source.options) if option.flag == "--rename"]
-    allowed += [option.column for option in renames if find_name(option.changes["name"], allowed)]
+        remaining = [name for name in names if not find_name(name, chosen)]
+        ignore += [entry] if remaining == names else remaining
+    return replace(source, ignore=tuple(ignore))
+
+
+def keep_columns_private(
+    source: DatasetSource, previous: PublishedDataset, chosen: Sequence[str], on_note: Callable[[str], None] | None
+) -> DatasetSource:
+    """Return the updated record of a table such that it publishes only the earlier columns and the `chosen` ones."""
     table = read_with_schema(Path(source.data), source.options, legacy=source.reading is None)
+    inherited = {*previous.source.ranges, *previous.source.values}
+    declared = [name for name in (*source.ranges, *source.values) if name not in inherited]  # by a preparation file
+    allowed = _allowed_headers(table.schema.columns, previous, [*chosen, *declared])
     unpublished = [
         column.file_name
         for column in table.schema.columns
-        if column.role == "input" and not (find_name(column.name, allowed) or find_name(column.file_name, allowed))
+        if column.role == "input" and column.file_name not in allowed
     ]
     if unpublished and on_note is not None:
         on_note(
@@ -81,6 +83,29 @@ def keep_columns_private(
             "range or values."
         )
     return replace(source, ignore=(*source.ignore, *unpublished))
+
+
+def _allowed_headers(columns: Sequence[Column], previous: PublishedDataset, chosen: Sequence[str]) -> set[str]:
+    """Return the file's headers of the columns that are already published or `chosen`.
+
+    Each name claims at most one column, and an exact match wins, so that `age` does not also publish `AGE`.
+    """
+    headers = [column.file_name for column in columns]
+    header_by_name = {header: header for header in headers} | {column.name: column.file_name for column in columns}
+    renames = [option for option in column_options(previous.source.options) if option.flag == "--rename"]
+    earlier_headers = {option.changes["name"]: option.column for option in renames}
+
+    def find_header(name: str) -> str | None:
+        found = find_name(name, header_by_name)
+        return None if found is None else header_by_name[found]
+
+    claimed = [find_header(name) for name in chosen]
+    private = {name for entry in previous.source.ignore for name in (entry, *split_names(entry))}
+    for name in (previous.schema.target, *(column.name for column in previous.schema.columns)):
+        header = find_name(earlier_headers.get(name, name), headers) or find_header(name)
+        if header not in private:  # a private `AGE` must not take the place of an `age` that has left the file
+            claimed.append(header)
+    return {header for header in claimed if header is not None}
 
 
 def _with_declarations(
