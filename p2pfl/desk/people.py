@@ -5,6 +5,7 @@ import socket
 import threading
 import time
 from collections.abc import Mapping, Sequence
+from functools import partial
 from math import ceil
 from typing import TYPE_CHECKING, Any
 
@@ -145,7 +146,7 @@ class PeopleTab:
         peer = peer_to_ban(ring, _string_field(payload, "id"))
         context = self._context
         key_change, updated_peers = asyncio.run(
-            change_and_distribute_key(ring.name, lambda: change_key(ring, peer), context.interface, context.peers)
+            change_and_distribute_key(ring.name, partial(change_key, ring, peer), context.interface, context.peers)
         )
         messages = [
             f"{key_change.banned[peer]} was banned from {ring.name}.",

@@ -21,6 +21,7 @@ from p2pfl.grid.policy.queue import RequestQueue, TrainingRequest
 from p2pfl.grid.policy.study_queue import StudyRequest, read_study_requests, require_approval
 from p2pfl.grid.training.status import build_proposal_status
 from p2pfl.grid.training.training_records import TrainingRecord
+from p2pfl.storage.keys.identities import load_or_create_identity
 from p2pfl.storage.keys.network_keys import create_network
 from tests.support.bans import store_ban
 from tests.support.messages import mentions, naming
@@ -36,9 +37,9 @@ def queue(nonce: int, policy: str = MANUAL_APPROVAL_POLICY, **overrides) -> Trai
     return RequestQueue().put(request(policy, proposal(nonce), data=data, now=datetime.now(UTC), **overrides), WEIGHTS)
 
 
-def send_plan() -> StudyRequest:
+def send_plan(network: str = "") -> StudyRequest:
     plan = StudyPlan((FitRequest(method="linear", formula="age ~ ill"),), "Age and illness")
-    names = {"scientist": SCIENTIST, "scientist_name": "sue", "dataset": "scans"}
+    names = {"scientist": SCIENTIST, "scientist_name": "sue", "dataset": "scans", "network": network}
     study = StudyRequest(plan=plan, amendments={}, policy=DatasetPolicy(), received=datetime.now(UTC), **names)
     with pytest.raises(Denied, match="not approved"):
         require_approval(study)
@@ -76,6 +77,32 @@ def test_open_requests_are_closed_for_good(cause: str, tmp_path: Path, run: Run)
     assert build_proposal_status(RequestQueue().get(approved.id), None, now).state == "failed"
     gate = ApprovedRun(RequestQueue(), approved.id, approved.proposal, SCIENTIST, 1000)
     assert mentions(gate.refusal(None, [], None), "closed")
+
+
+def test_only_a_ban_in_its_own_network_closes_a_request(tmp_path: Path) -> None:
+    publish_scans(tmp_path)
+    owners = {}
+    for network in ("class", "hospital"):
+        create_network(network)
+        owners[network] = load_or_create_identity(network, "ann").peer
+    in_class, in_hospital = queue(0, owner_id=owners["class"]), queue(1, NO_NOISE_POLICY, owner_id=owners["hospital"])
+    earlier = queue(2)
+    path = RequestQueue().weights_path(earlier.id).with_suffix(".json")
+    stored = json.loads(path.read_text())
+    del stored["network"]  # as stored by an earlier release
+    path.write_text(json.dumps(stored))
+    send_plan("hospital")
+
+    def states() -> list[str]:
+        (study,) = read_study_requests()
+        return [*map(state_of, (in_class, in_hospital, earlier)), study.state(datetime.now(UTC))]
+
+    store_ban("class", SCIENTIST)
+    assert states() == ["closed", "approved", "waiting", "waiting"]
+    token = RequestQueue().change_token
+    store_ban("hospital", SCIENTIST)
+    assert states() == ["closed"] * 4
+    assert RequestQueue().change_token != token
 
 
 def test_approved_plan_needs_a_new_decision_after_a_withdrawal(tmp_path: Path) -> None:

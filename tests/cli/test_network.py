@@ -363,6 +363,23 @@ def test_ban_includes_the_peers_that_are_linked_to_the_same_machine(named: str, 
     assert require_key_ring("home").banned == {sci.peer, scientist.peer, standby.peer}
 
 
+@pytest.mark.parametrize(("earlier_bans", "new_bans"), [(0, 16), (253, 3), (255, 1)])
+def test_ban_of_a_machine_with_many_peers_is_capped(earlier_bans: int, new_bans: int) -> None:
+    earlier = {Identity(bytes([number, 1]) * 16).peer for number in range(earlier_bans)}
+    ring = store_ring(create_network("home").rotated(NetworkKey("home", bytes(32)), earlier))
+    *idle, seen, connected, named = sorted(
+        (Identity(bytes([number]) * 32) for number in range(10, 30)), key=lambda identity: identity.peer
+    )
+    for number, other in enumerate((*idle, seen, connected)):
+        store_link("home", ("eve", named), (f"eve-{number}", other))
+    store_known_peers("home", [KnownPeer(seen.peer, "seen")])
+    changed = key_changes.change_key(ring, named.peer, {connected.peer})
+    by_priority = [identity.peer for identity in (named, connected, seen, *idle)]
+    assert require_key_ring("home").banned - earlier == set(by_priority[:new_bans])
+    assert require_key_ring("home").key != ring.key
+    assert mentions(changed.describe_linked_bans(named.peer), f"leaves out {20 - new_bans} peers")
+
+
 @pytest.mark.parametrize("peer", ["bob", BOB, BOB[:6], BOB[:6].upper()])
 def test_ban_accepts_name_id_or_id_prefix(peer: str, run: Run) -> None:
     create_network("home")

@@ -2,6 +2,7 @@
 
 import asyncio
 import time
+from functools import partial
 from pathlib import Path
 
 import pytest
@@ -49,7 +50,7 @@ def test_ban_reaches_training_and_serving_members(tmp_path: Path, monkeypatch: p
         use_home(ann_machine)
         ring = load_key_ring(network)
         assert ring is not None
-        changed, notified = asyncio.run(change_and_distribute_key(network, lambda: change_key(ring, EVE), LOOPBACK))
+        changed, notified = asyncio.run(change_and_distribute_key(network, partial(change_key, ring, EVE), LOOPBACK))
         ids = set()
         for live in (bob_machine, carol_machine):
             use_home(live)

@@ -73,16 +73,22 @@ def test_admitted_peer_vouches_for_second_local_peer() -> None:
 
 def test_all_peers_of_a_machine_are_linked_without_an_invitation() -> None:
     create_network("lab")
-    first = load_or_create_identity("lab", "first")
-    elsewhere = [Identity(bytes([10 + number]) * 32) for number in range(6)]  # as with --identity FILE
-    for identity in elsewhere:
-        link_local_peers("lab", identity, "from a file")
-    last = load_or_create_identity("lab", "last")
-    link_local_peers("lab", last, "last")
-    peers = {identity.peer for identity in (first, *elsewhere, last)}
+    peers = set()
+    for name in "abcdefgh":
+        identity = load_or_create_identity("lab", name)
+        link_local_peers("lab", identity, name)
+        peers.add(identity.peer)
     records = load_admissions("lab")
     assert all(find_machine_peers(records, peer) == peers for peer in peers)
     assert group_by_admitted_peer(records) == {}
+
+
+def test_identity_from_outside_the_home_folder_is_not_linked() -> None:
+    create_network("lab")
+    link_local_peers("lab", ANN, "ann")  # as with --identity FILE
+    bob, scientist = (load_or_create_identity("lab", name) for name in ("bob", "bob-scientist"))
+    link_local_peers("lab", ANN, "ann")
+    assert find_machine_peers(load_admissions("lab"), bob.peer) == {bob.peer, scientist.peer}
 
 
 def test_one_sided_record_of_an_earlier_release_is_completed() -> None:

@@ -406,7 +406,9 @@ def _rotate_key(ring: "KeyRing", banned: str | None, json: bool) -> None:
         fields: dict[str, Any] = {"name": ring.name, "epoch": changed.ring.epoch, "tag": key.tag, "file": str(path)}
         fields["former"] = len(changed.ring.former)
         fields["running"] = {name: name in changed.updated_peers for name in changed.local_peers}
-        print_json(fields if banned is None else {**fields, "banned": banned, "all_banned": changed.banned})
+        if banned is not None:
+            fields |= {"banned": banned, "all_banned": changed.banned, "left_out": changed.left_out}
+        print_json(fields)
         return
     console = printing.console(False)
     if banned is not None:

@@ -24,12 +24,15 @@ _KEY_TIMEOUT_S = 5.0  # time allowed for the new key to be loaded and sent
 
 
 async def change_and_distribute_key(
-    network: str, change: Callable[[], KeyChangeResult], interface: str | None = None, peers: Sequence[str] = ()
+    network: str,
+    change: Callable[[frozenset[PeerId]], KeyChangeResult],
+    interface: str | None = None,
+    peers: Sequence[str] = (),
 ) -> tuple[KeyChangeResult, frozenset[PeerId]]:
     """Change the network key and send the new key to the members that are online.
 
     Args:
-        change: Function that stores the new key. It is called in a separate thread.
+        change: Function that stores the new key. It is called in a separate thread, with the connected members.
         interface: The network interface to use, as in `Peer`.
         peers: The addresses of known members, as in `Peer`.
 
@@ -60,7 +63,7 @@ async def change_and_distribute_key(
             online_peers = [{member.peer for member in node.peers_and_forwarders} for node in nodes]
             for node in nodes:  # a ban must include the peers that the members have just linked to the banned one
                 await asyncio.to_thread(store_admissions, network, node.admissions)
-            result = await asyncio.to_thread(change)
+            result = await asyncio.to_thread(change, frozenset[PeerId]().union(*online_peers))
             was_sent = await asyncio.gather(*(_wait_for_new_key(node, result) for node in nodes))
     notified = {peer for peers, done in zip(online_peers, was_sent, strict=True) if done for peer in peers}
     return result, frozenset(notified - result.ring.banned)

@@ -27,7 +27,7 @@ from p2pfl.storage.files import atomic_files
 from p2pfl.storage.files.home import create_and_lock_folder, explain_write_errors, home
 from p2pfl.storage.files.json_file import JsonFile, read_json_files
 from p2pfl.storage.files.permissions import PRIVATE_FILE_MODE
-from p2pfl.storage.keys.network_keys import banned_peers
+from p2pfl.storage.keys.network_keys import banned_peers, ring_paths
 from p2pfl.types import PeerId
 
 RequestState: TypeAlias = Literal["waiting", "approved", "denied", "revoked", "expired", "closed", "done"]
@@ -98,6 +98,7 @@ class TrainingRequest(msgspec.Struct, frozen=True, kw_only=True):
     """A training proposal as received by a data owner, together with the decisions made on it.
 
     Attributes:
+        network: The network in which the request was received, or "" if unknown.
         data: The name of the dataset in the privacy ledger.
         dataset: The name under which the owner published the dataset.
         asked: The terms of the proposal, computed for this dataset.
@@ -116,6 +117,7 @@ class TrainingRequest(msgspec.Struct, frozen=True, kw_only=True):
     id: str
     proposer: PeerId
     proposer_name: str = ""
+    network: str = ""
     proposal: Proposal
     data: str
     dataset: str
@@ -178,7 +180,7 @@ class TrainingRequest(msgspec.Struct, frozen=True, kw_only=True):
 class RequestQueue:
     """The on-disk store of the training requests that this machine has received.
 
-    A banned member's requests are returned as closed, whichever process has stored the ban.
+    A request is returned as closed if its own network has banned the proposer, whichever process has stored the ban.
     """
 
     def __init__(self, folder: Path | None = None) -> None:
@@ -187,15 +189,15 @@ class RequestQueue:
 
     @property
     def change_token(self) -> int:
-        """A hash of the request files' metadata and the bans, which changes whenever a request changes."""
+        """A hash of the metadata of the request and ban files, which changes whenever a request changes."""
         file_stats = []
         try:
-            for path in self._folder.glob("*.json"):
+            for path in (*self._folder.glob("*.json"), *ring_paths()):
                 stat = path.stat()
-                file_stats.append((path.name, stat.st_ino, stat.st_mtime_ns))
+                file_stats.append((str(path), stat.st_ino, stat.st_mtime_ns))
         except OSError:  # a file is being replaced
             return -1
-        return hash((tuple(sorted(file_stats)), banned_peers()))
+        return hash(tuple(sorted(file_stats)))
 
     def put(self, request: TrainingRequest, weights: bytes) -> TrainingRequest:
         """Store a new request with its initial weights, or return the stored request if it already exists.
@@ -408,8 +410,8 @@ class RequestQueue:
 
 
 def _apply_bans(requests: list[TrainingRequest]) -> list[TrainingRequest]:
-    banned = banned_peers()
-    return [request.close(PROPOSER_BANNED) if request.proposer in banned else request for request in requests]
+    banned = {network: banned_peers(network) for network in {request.network for request in requests}}
+    return [each.close(PROPOSER_BANNED) if each.proposer in banned[each.network] else each for each in requests]
 
 
 def explain_closing(reason: str) -> str:

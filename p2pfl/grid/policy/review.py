@@ -15,6 +15,7 @@ from p2pfl.grid.policy.proposal import Proposal
 from p2pfl.grid.policy.queue import Approval, TrainingRequest, approval_expiry, default_release_limit
 from p2pfl.grid.policy.terms import GraphSummary, compute_terms
 from p2pfl.privacy.accounting import compute_epsilon
+from p2pfl.storage.keys.identities import network_of_local_peer
 from p2pfl.types import PeerId
 
 
@@ -39,7 +40,7 @@ def review_proposal(
         dataset: The name under which the owner published the dataset.
         data: The name of the dataset in the privacy ledger.
         samples: The number of training samples.
-        owner_id: The owner's peer ID, which does not have to be listed in the policy.
+        owner_id: The owner's peer ID, which determines the request's network. The policy does not have to list it.
 
     Raises:
         ProtocolError: If the proposal has invalid settings.
@@ -50,6 +51,7 @@ def review_proposal(
         id=proposal.request_id(proposer),
         proposer=proposer,
         proposer_name=proposer_name,
+        network=network_of_local_peer(owner_id),
         proposal=proposal,
         data=data,
         dataset=dataset,

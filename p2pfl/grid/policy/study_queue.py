@@ -28,6 +28,7 @@ class StudyRequest(msgspec.Struct, frozen=True, kw_only=True):
     """A plan as an owner has received it. A decision applies only to this plan, scientist and state of the data.
 
     Attributes:
+        network: The network in which the plan was received, or "" if unknown.
         amendments: How often each owner has changed its rows since its first answer.
         policy: The dataset's policy at the time the plan was received.
         expires: The end of the approval, or None if the owner has not approved the plan.
@@ -38,6 +39,7 @@ class StudyRequest(msgspec.Struct, frozen=True, kw_only=True):
     plan: StudyPlan
     scientist: PeerId
     scientist_name: str
+    network: str = ""
     dataset: str
     amendments: dict[PeerId, int]
     policy: DatasetPolicy
@@ -60,13 +62,14 @@ class StudyRequest(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def read_study_requests() -> list[StudyRequest]:
-    """Return all stored plans, oldest first, with those of banned members closed. Raises `UsageError`."""
+    """Return all stored plans, oldest first, closed if their network has banned the sender. Raises `UsageError`."""
     stored = sorted(
         read_json_files(_file("*").path.parent.glob("*.json"), StudyRequest), key=lambda each: each.received
     )
-    banned = banned_peers()
+    banned = {network: banned_peers(network) for network in {each.network for each in stored}}
     return [
-        msgspec.structs.replace(each, closed=PROPOSER_BANNED) if each.scientist in banned else each for each in stored
+        msgspec.structs.replace(each, closed=PROPOSER_BANNED) if each.scientist in banned[each.network] else each
+        for each in stored
     ]
 
 

@@ -87,6 +87,7 @@ def review_question(
                 plan=study.plan,
                 scientist=scientist.id,
                 scientist_name=scientist.name,
+                network=network,
                 dataset=dataset,
                 amendments=study.amendments,
                 policy=policy,

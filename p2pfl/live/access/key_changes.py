@@ -2,28 +2,30 @@
 
 import secrets
 import time
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass
+from itertools import zip_longest
 
 from p2pfl.command_lines import command_line
 from p2pfl.errors import UsageError
-from p2pfl.printable import format_names, printable
+from p2pfl.printable import format_names, pluralize, printable
 from p2pfl.protocol.membership.admissions import SIBLING, find_machine_peers
 from p2pfl.protocol.membership.key_rotation import MAX_BANNED
 from p2pfl.storage.keys.admissions import load_admissions
 from p2pfl.storage.keys.identities import RunningLocalPeer, local_peer_ids, running_peers
-from p2pfl.storage.keys.known_peers import known_peer_names
+from p2pfl.storage.keys.known_peers import known_peer_names, load_known_peers
 from p2pfl.storage.keys.network_keys import store_ring
-from p2pfl.trust.network_key import KEY_BYTES, KeyRing, NetworkKey
+from p2pfl.trust.network_key import GRID_PURPOSE, KEY_BYTES, KeyRing, NetworkKey, companion_network_name
 from p2pfl.types import PeerId
 
 KEY_ADOPTION_TIMEOUT_S = 5.0  # time allowed for the peers on this machine to adopt a new key
+MAX_LINKED_BANS = 15  # per ban; a higher limit lets one machine use up more of the network's `MAX_BANNED`
 _MIN_ID_PREFIX = 4  # minimum length of an id prefix
 
 BAN_CAVEAT = "The banned peer keeps all data that it has already received."
 BAN_CONSEQUENCES = (
     "The banned peer can no longer take part, even with a valid key, and receives no new models or query results.",
-    "The ban includes all other names under which that machine is known to take part.",
+    f"The ban includes up to {MAX_LINKED_BANS} other names under which that machine is known to take part.",
     BAN_CAVEAT,
     "Members that are online receive a new key automatically. Members that are offline now must be invited again.",
     "This cannot be undone.",
@@ -38,37 +40,56 @@ class KeyChangeResult:
         local_peers: The names of the peers that are running on this machine.
         updated_peers: The names of the running peers that already use the new key.
         banned: The names of the peers that this change has banned, by ID.
+        left_out: The names of the banned machine's peers that exceeded the limits and are not banned, by ID.
     """
 
     ring: KeyRing
     local_peers: tuple[str, ...]
     updated_peers: frozenset[str]
     banned: Mapping[PeerId, str]
+    left_out: Mapping[PeerId, str]
 
     def describe_linked_bans(self, peer: PeerId) -> str:
-        """Return a sentence that names the peers that were banned together with `peer`, or "" if there are none."""
-        names = [name for other, name in self.banned.items() if other != peer]
-        if not names:
-            return ""
-        return f"The ban includes {format_names(sorted(names), MAX_BANNED, conjunction='and')}, on the same machine."
+        """Return sentences on the other peers of the banned `peer`'s machine, or "" if there are none."""
+        sentences = []
+        if names := sorted(name for other, name in self.banned.items() if other != peer):
+            included = format_names(names, MAX_LINKED_BANS, conjunction="and")
+            sentences.append(f"The ban includes {included}, on the same machine.")
+        if self.left_out:
+            if len(self.ring.banned) < MAX_BANNED:
+                limit = f"one ban includes at most {MAX_LINKED_BANS} linked peers"
+                fix = "ban it too"
+            else:
+                limit = f"the network has reached its limit of {MAX_BANNED} bans"
+                fix = "create a new network"
+            sentences.append(
+                f"The ban leaves out {pluralize(len(self.left_out), 'peer')} of that machine "
+                f"({format_names([*self.left_out.values()])}), because {limit}. A peer that is left out receives the "
+                f"new key if it is online. If  p2pfl peers  lists one, {fix}."
+            )
+        return " ".join(sentences)
 
 
-def change_key(ring: KeyRing, banned: PeerId | None = None) -> KeyChangeResult:
+def change_key(ring: KeyRing, banned: PeerId | None = None, connected: Collection[PeerId] = ()) -> KeyChangeResult:
     """Generate and store a new network key, then wait a few seconds for running local peers to adopt it.
 
     Args:
-        banned: A peer to ban, together with the other peers of its machine. All earlier keys are then rejected,
-            because that machine has them.
+        banned: A peer to ban, together with up to `MAX_LINKED_BANS` other peers of its machine. All earlier keys are
+            then rejected, because that machine has them.
+        connected: The members that are known to be online. They are the first of the linked peers to be banned.
 
     Raises:
-        UsageError: If too many peers are banned, or the key folder is not writable.
+        UsageError: If the network has no room for another ban, or the key folder is not writable.
     """
-    new_bans = set() if banned is None else _machine_peers(ring.name, banned) - ring.banned
-    if len(ring.banned) + len(new_bans) > MAX_BANNED:
+    candidates = [] if banned is None else _ban_candidates(ring, banned, connected)
+    capacity = min(1 + MAX_LINKED_BANS, MAX_BANNED - len(ring.banned))
+    if candidates and capacity < 1:
         raise UsageError(
             f"network {ring.name!r} would exceed the limit of {MAX_BANNED} banned peers. Create a new network instead."
         )
-    names = all_peer_names(ring.name)
+    new_bans, left_out = candidates[:capacity], candidates[capacity:]
+    known_names = all_peer_names(ring.name)
+    names = {peer: printable(known_names.get(peer, peer[:8])) for peer in candidates}
     new_ring = ring.rotated(NetworkKey(ring.name, secrets.token_bytes(KEY_BYTES)), new_bans)
     new_ring = store_ring(new_ring if banned is None else new_ring.without_former())
     local_peers = running_peers(ring.name)
@@ -76,8 +97,19 @@ def change_key(ring: KeyRing, banned: PeerId | None = None) -> KeyChangeResult:
         new_ring,
         tuple(peer.name for peer in local_peers),
         frozenset(_wait_for_adoption(new_ring, local_peers)),
-        {peer: printable(names.get(peer, peer[:8])) for peer in new_bans},
+        banned={peer: names[peer] for peer in new_bans},
+        left_out={peer: names[peer] for peer in left_out},
     )
+
+
+def _ban_candidates(ring: KeyRing, peer: PeerId, connected: Collection[PeerId]) -> list[PeerId]:
+    """List a machine's peers that are not banned yet: `peer`, the connected ones, then the most recently seen."""
+    # Running peers store their current members at the start of these lists.
+    lists = [load_known_peers(name) for name in (ring.name, companion_network_name(ring.name, GRID_PURPOSE))]
+    recent = [known.peer for row in zip_longest(*lists) for known in row if known is not None]
+    unbanned = _machine_peers(ring.name, peer) - ring.banned
+    ordered = dict.fromkeys((peer, *sorted(connected), *recent, *sorted(unbanned)))
+    return [candidate for candidate in ordered if candidate in unbanned]
 
 
 def _machine_peers(network: str, peer: PeerId) -> set[PeerId]:

@@ -88,18 +88,21 @@ def load_admissions(network: str) -> tuple[AdmissionRecord, ...]:
 
 
 def link_local_peers(network: str, identity: Identity, name: str) -> None:
-    """Record that a starting peer and all stored peers are on one machine, so that a ban can include all of them.
+    """Record that the peers stored in the home folder are on one machine, so that a ban can include all of them.
 
     Each peer that lacks a link is linked to the latest peer that has one, and both sign a record. If that peer has been
     admitted, its record also shows other members where the second name comes from, such as `NAME-scientist`.
+
+    The starting peer's `identity` is not linked if it is stored elsewhere. It may belong to a guest from another
+    machine, and a link is permanent.
 
     Raises:
         UsageError: The identities cannot be read, or the records cannot be stored.
     """
     names = {peer: stem for stem, peer in local_peer_ids(network).items()}
-    signers = set(names)  # a later process cannot sign for a peer whose identity is stored elsewhere
-    names[identity.peer] = name
-    if len(names) == 1:
+    if identity.peer in names:
+        names[identity.peer] = name
+    if len(names) < 2:
         return
 
     def load_identity(peer: PeerId) -> Identity:
@@ -109,8 +112,8 @@ def link_local_peers(network: str, identity: Identity, name: str) -> None:
         stored = load_admissions(network)
         admitted = set(group_by_admitted_peer(stored))
         by_time = sorted(stored, key=lambda record: record.at)
-        linkable = [record.peer for record in by_time if record.peer in signers]
-        anchor = linkable[-1] if linkable else min(signers)
+        linkable = [record.peer for record in by_time if record.peer in names]
+        anchor = linkable[-1] if linkable else min(names)
         records = []
         for peer in sorted(names.keys() - find_machine_peers(stored, anchor)):
             way: AdmissionMethod = "machine" if anchor in admitted and peer not in admitted else "sibling"

@@ -4,7 +4,7 @@ import os
 import re
 import secrets
 from collections.abc import Iterable
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 from itertools import count
 from pathlib import Path
 from typing import Annotated
@@ -192,6 +192,16 @@ def local_peer_ids(network: str) -> dict[str, PeerId]:
 def networks_with_identities() -> list[str]:
     """List the networks in which peers on this machine have participated, including networks without a key."""
     return sorted(path.parent.name for path in (home() / "networks").glob("*/identities"))
+
+
+def network_of_local_peer(peer: PeerId) -> str:
+    """Return the network in whose folder a peer's identity is stored, or "" unless there is exactly one."""
+    found = []
+    for network in networks_with_identities():
+        with suppress(UsageError):  # a damaged identity is reported where it is used
+            if peer in local_peer_ids(network).values():
+                found.append(network)
+    return found[0] if len(found) == 1 else ""
 
 
 def renew_identities(network: str) -> dict[str, PeerId]:

@@ -58,9 +58,23 @@ def default_network() -> str | None:
     return rings[0].name if len(rings) == 1 else None
 
 
-def banned_peers() -> frozenset[PeerId]:
-    """Return the IDs that are banned from any network of this machine. Raises UsageError if a key file is damaged."""
-    return frozenset(peer for ring in networks() for peer in ring.banned)
+def banned_peers(network: str) -> frozenset[PeerId]:
+    """Return the IDs that are banned from a network. Raises UsageError if its key file is damaged.
+
+    Args:
+        network: The name of the network, or "" if it is unknown. An ID then counts as banned only if all networks of
+            this machine have banned it.
+    """
+    if network:
+        ring = load_key_ring(network)
+        return frozenset() if ring is None else ring.banned
+    bans = [ring.banned for ring in networks()]
+    return frozenset.intersection(*bans) if bans else frozenset()
+
+
+def ring_paths() -> list[Path]:
+    """Return the paths of the files that store the keys and bans of this machine's networks."""
+    return sorted((home() / "networks").glob("*/ring.json"))
 
 
 def other_networks_hint(network: str) -> str:
