@@ -77,6 +77,20 @@ def test_browse_accepts_pasted_paths_and_rejects_invalid_ones(patients: Path) ->
 
 
 @pytest.mark.slow
+def test_read_applies_the_published_choices_to_a_new_export(tab: PublishTab, patients: Path) -> None:
+    classes = ("no", "unclear", "yes")
+    source = make_dataset_source(str(patients), target="ill", ignore=["patient_id", "name", "smokes"], classes=classes)
+    publish_dataset("patients", source)
+    export = patients.with_name("export.csv")
+    export.write_bytes(patients.read_bytes())
+    payload = {"data": str(export), "replaces": "patients"}
+    published = tab.actions["read"](payload)["published"]
+    assert ([*published["columns"]], published["classes"]) == (["age", "ill"], classes)
+    export.write_text(patients.read_text().replace(",ill", ",outcome"))
+    assert tab.actions["read"](payload)["published"]["classes"] == ()
+
+
+@pytest.mark.slow
 def test_read_suggests_name_target_and_columns(tab: PublishTab, patients: Path) -> None:
     publish_dataset("patients-2024", make_dataset_source("mnist10k"))
     preview = tab.actions["read"]({"data": str(patients)})

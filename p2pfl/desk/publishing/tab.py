@@ -142,12 +142,18 @@ class PublishTab:
         """Return `preview_dataset` for the payload's "data", with two more keys.
 
         "budgets" is {current, choices}: the data's epsilon, and the selectable values with their explanations.
-        "published" is `published_choices` of the dataset that the payload "replaces", if it is read from this data.
+        "published" is `published_choices` of the dataset that the payload "replaces", or None. The form applies them
+        by column name, so that private columns also stay private in a new export of the table.
         """
         data, datasets = str(payload.get("data") or ""), read_published_datasets()
         previous = datasets.get(str(payload.get("replaces")))
-        published = published_choices(previous) if previous and previous.source.data == data else None
-        preview = preview_dataset(data, datasets, tuple if published else self._remote_datasets)
+        preview = preview_dataset(data, datasets, tuple if previous else self._remote_datasets)
+        published = None
+        if previous is not None:
+            published = published_choices(previous)
+            has_target = any(column["name"] == previous.schema.target for column in preview.get("columns", ()))
+            if previous.source.data != data and not has_target:
+                published["classes"] = ()  # the classes of another target would reject this data
         current = _current_limit(data).epsilon
         choices = [
             (epsilon, f"{_capitalize_first(explain_epsilon(epsilon))}.")
