@@ -33,8 +33,9 @@ from p2pfl.graphs import named, schedules
 from p2pfl.graphs.schedule import Schedule
 from p2pfl.graphs.topology import Topology
 from p2pfl.printable import format_names, without_period
-from p2pfl.recipe.size_limits import check_topology_size, max_table_bytes
-from p2pfl.recipe.text_files import InvalidTomlError, TextDecodeError, has_bom, parse_toml, read_text, toml_hint
+from p2pfl.recipe.size_limits import check_topology_size
+from p2pfl.recipe.text_files import InvalidTomlError, TextDecodeError, has_bom, parse_toml, toml_hint
+from p2pfl.recipe.topology_tables import read_array, read_graph_text, read_table
 from p2pfl.recipe.user_code.loading import register_custom_functions
 from p2pfl.runtime.input_paths import input_path
 from p2pfl.setting_references import PYTHON
@@ -235,8 +236,6 @@ def _format_bundled_names() -> str:
 
 
 def _read_topology(path: Path, nodes: int | None, connected: bool) -> Topology:
-    from p2pfl.recipe.topology_tables import read_array, read_table
-
     suffix = path.suffix.lower()
     try:
         readers = {
@@ -285,7 +284,7 @@ def _warn_about_similar_names(path: Path, labels: Sequence[object]) -> None:
 
 
 def _parse_toml_file(path: Path) -> _TopologyFile:
-    text = read_text(path, max_table_bytes())
+    text = read_graph_text(path)
     try:
         return msgspec.convert(parse_toml(text), _TopologyFile)
     except (InvalidTomlError, msgspec.ValidationError) as error:
@@ -386,11 +385,11 @@ def _read_networkx_graph(path: Path) -> "nx.Graph":
     suffix = path.suffix.lower()
     try:
         if suffix == ".gml":
-            return _parse_gml(read_text(path, max_table_bytes()))
+            return _parse_gml(read_graph_text(path))
         if suffix == ".gexf":
             return nx.read_gexf(path)
         # If an editor saved the file in another encoding, the XML declaration may still name the old encoding.
-        return nx.parse_graphml(read_text(path, max_table_bytes())) if has_bom(path) else nx.read_graphml(path)
+        return nx.parse_graphml(read_graph_text(path)) if has_bom(path) else nx.read_graphml(path)
     except (nx.NetworkXException, ParseError, ValueError, LookupError) as error:
         name = {".gml": "GML", ".gexf": "GEXF"}.get(suffix, "GraphML")
         raise TopologyError(f"networkx cannot read the file as {name}: {error}") from error

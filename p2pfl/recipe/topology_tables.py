@@ -2,6 +2,7 @@
 
 import csv
 import re
+import unicodedata
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, NamedTuple, TypeAlias
@@ -44,6 +45,14 @@ class _Edge(NamedTuple):
     weight: float | None
 
 
+def read_graph_text(path: Path) -> str:
+    """Read a topology file, so that a name is the same whether its accents are stored composed or decomposed."""
+    text = read_text(path, max_table_bytes())
+    if unicodedata.is_normalized("NFD", text):
+        return text  # composing the names could change their order, and so the seats of a stored run
+    return unicodedata.normalize("NFC", text)
+
+
 def read_array(path: Path) -> Topology:
     """Read a topology from a matrix saved by NumPy or SciPy. See `Topology.from_matrix`.
 
@@ -84,7 +93,7 @@ def read_table(path: Path) -> Topology:
     """
     lines = [
         _Line(number, line, [])
-        for number, line in enumerate(read_text(path, max_table_bytes()).split("\n"), start=1)
+        for number, line in enumerate(read_graph_text(path).split("\n"), start=1)
         if not _ONLY_DELIMITERS.fullmatch(line.partition("#")[0])
     ]
     if lines and re.fullmatch(r"sep=.", lines[0].text.strip()):  # Excel's delimiter declaration

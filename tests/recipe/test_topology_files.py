@@ -379,3 +379,20 @@ def test_load_note_returns_description_of_bundled_file() -> None:
 
 def _toml_files() -> list[tuple[str, Path]]:
     return [(path.stem, path) for path in ready_folder().glob("*.toml")]
+
+
+@pytest.mark.parametrize(
+    ("name", "text"),
+    [
+        ("roads.csv", "from,to\n{composed},Bern\nBern,Basel\nBasel,{decomposed}\n"),
+        (
+            "roads.toml",
+            'name = "r"\nnodes = ["Basel", "Bern", "{composed}"]\n'
+            'edges = [["Basel", "Bern"], ["Bern", "{decomposed}"]]',
+        ),
+    ],
+)
+def test_name_is_the_same_however_its_accent_is_stored(name: str, text: str, tmp_path: Path) -> None:
+    file = tmp_path / name
+    file.write_text(text.format(composed="Z\u00fcrich", decomposed="Zu\u0308rich"), encoding="utf-8")
+    assert load_topology(file).labels == ("Basel", "Bern", "Z\u00fcrich")
