@@ -9,6 +9,7 @@ import torch
 from torch import nn
 
 import p2pfl
+from p2pfl.vectors.layout import module_layout
 from tests.support.hand_gossip import (
     COMPLETE,
     LR,
@@ -48,6 +49,10 @@ def test_ring_equals_gossip_by_hand_and_saves_the_scored_models(tmp_path):
         assert (result.accuracy, result.loss) == pytest.approx(score(saved))
         assert (result.round, result.mixed, sorted(result.members)) == (ROUNDS, ROUNDS, list(NAMES))
         assert [(event.round, event.steps) for event in result.history] == [(0, STEPS), (1, STEPS), (2, STEPS)]
+        round_bytes = 2 * module_layout(saved).framed_bytes  # for two neighbors
+        assert sum(event.bytes_received for event in result.history) >= ROUNDS * round_bytes
+        # The neighbors may download the last model after the round has ended.
+        assert sum(event.bytes_sent for event in result.history) >= (ROUNDS - 1) * round_bytes
 
 
 def test_star_with_momentum_and_schedule_equals_gossip_by_hand():
