@@ -165,13 +165,14 @@ class _Entry:
 
 def render_index() -> str:
     modules = [(f"[`p2pfl.{name}`](python_api/{name}.md)", _MODULE_CONTENTS[name]) for name in p2pfl._MODULES]
+    for name in p2pfl._CALLBACK_MODULES:
+        modules.append(
+            (f"[`p2pfl.{name}`](../guides/trainers.md)", "The `GossipCallback` for that library's `Trainer`")
+        )
     blocks = [
         "This page lists the public modules of p2pfl, and the classes and functions of the top-level package.",
         "## Public import paths",
-        paragraph(
-            "Import only from the following modules, each of which lists its public names in `__all__`. All other "
-            "modules are internal and may move."
-        ),
+        paragraph("Import only from the following modules. All other modules are internal and may move."),
         table(("Module", "Contents"), [("`p2pfl`", "The classes and functions listed below"), *modules]),
     ]
     for name, topic in _TOPICS.items():

@@ -13,6 +13,7 @@ from tests.support.reference.formatting import anchor, bullets, code_list, fence
 _TYPE_NAMES = {str: "string", int: "integer", float: "number", bool: "boolean"}
 _LARGE_LIMITS = {limit: f"2^{limit.bit_length() - 1}" for limit in (MAX_COUNT, MAX_SEED)}
 _BOUNDS = {"ge": "at least", "gt": "greater than", "le": "at most", "lt": "less than"}
+_UNSET_DEFAULTS = {"buffers": "not set"}  # the description says what happens then
 _RUN_KINDS = {"live": "live run", "simulated": "simulation"}
 _RELATED_PAGES = {
     **dict.fromkeys(("step_s", "latency", "bandwidth", "churn", "engine"), "[simulation reference](simulation.md)"),
@@ -78,7 +79,7 @@ def _describe_setting(setting: SettingDefinition) -> list[str]:
     facts = [
         f"**Flag:** {flags}{' (can be repeated)' if about.listed else ''}",
         f"**Type:** {_describe_type(setting)}",
-        f"**Default:** `{default}`",
+        f"**Default:** {_UNSET_DEFAULTS.get(setting.name, f'`{default}`')}",
         f"**Scope:** {scope}" + (f". Can be changed when you resume a {run_kinds}." if run_kinds else ""),
         f"**No effect** (with a warning) if {reasons}." if reasons else "",
     ]
