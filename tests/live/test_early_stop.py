@@ -124,7 +124,7 @@ def test_peer_stopped_during_rebuild_saves_requested_model(tmp_path):
 
         ann = peer("ann", interrupted, out=tmp_path, sinks=(lambda e: isinstance(e, Finished) and left.set(),))
         ben = peer("ben", learner)
-        ben.ask(model="logistic")
+        ben.request_settings(model="logistic")
         async with asyncio.timeout(60), asyncio.TaskGroup() as group:
             result = group.create_task(ann.run())
             while not ann.ready:  # noqa: ASYNC110  no event signals readiness

@@ -24,7 +24,8 @@ def train(arguments: tuple[str, str, bool]) -> None:
 
     def report(event: object) -> None:
         if isinstance(event, RoundFinished):
-            print(json.dumps({"at": time.monotonic(), "event": "Round", "neighbors": event.neighbors}), flush=True)
+            arrived = event.neighbors - event.missing
+            print(json.dumps({"at": time.monotonic(), "event": "Round", "neighbors": arrived}), flush=True)
 
     options = {"name": name, "network": network, "interface": LOOPBACK, "min_peers": 3, "progress": False}
     with p2pfl.gossip(model, optimizer, every=2, topology="complete", sinks=(report,), **options) as peer:
@@ -49,12 +50,15 @@ def test_loops_continue_without_a_banned_loop(tmp_path: Path, uses_prepare: bool
         lan.wait_for_event([ann, ben, eve], "Round", neighbors=2)
         known_peers = lan.home / "networks" / lan.network / "peers.json"
         lan.wait_until("ann knows eve", lambda: known_peers.exists() and '"eve"' in known_peers.read_text("utf-8"))
-        start = time.monotonic()
         assert lan.command("owner", "network", "ban", lan.network, "eve").wait_for_exit() == 0
+        start = time.monotonic()
 
-        lan.wait_until("eve reports its ban", lambda: eve.logged("continues alone", "banned"))
-        noticed = time.monotonic()
-        lan.wait_until("the others average", lambda: min(rounds_since(noticed, each, 1) for each in (ann, ben)) >= 5)
+        def wait_for_rounds_without_eve(since: float) -> float:
+            return lan.wait_until("rounds without eve", lambda: all(rounds_since(since, p, 1) >= 5 for p in (ann, ben)))
+
+        # Eve is not asked whether she has noticed, because the reason of a closed connection may not reach her.
+        noticed = wait_for_rounds_without_eve(start)
+        wait_for_rounds_without_eve(noticed)
         cutoff = min(noticed, start + 10 * SLACK)
         assert [rounds_since(cutoff, eve, neighbors) for neighbors in (1, 2)] == [0, 0]
         assert [rounds_since(cutoff, each, 2) for each in (ann, ben)] == [0, 0]
