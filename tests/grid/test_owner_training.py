@@ -4,9 +4,10 @@ import msgspec
 import pytest
 import torch
 
-from p2pfl.errors import RecipeError
+from p2pfl.errors import RecipeError, UsageError
 from p2pfl.grid.training.owner_loop import run_settings
 from p2pfl.grid.training.owner_training import check_recipe_approved
+from p2pfl.grid.training.proposing import fewest_secure_owners
 from p2pfl.learning.training.torch_learner import TorchLearner
 from p2pfl.live.driver.learner_setup import LearnerSetup
 from p2pfl.recipe.from_settings import RequestedSettings, build_network_recipe
@@ -22,6 +23,13 @@ def test_approved_settings_are_complete() -> None:
     # Steps override epochs, noise can only be added, and the classes come from the proposal.
     assert unspecified == {"epochs", "min_peers", "epsilon", "noise", "classes"}
     assert dict(RequestedSettings.from_arguments(**settings).settings) == settings  # a peer can request all of them
+
+
+def test_secure_proposal_waits_for_the_four_owners_that_it_needs() -> None:
+    settings = {"secure": True, "topology": "complete", "min_peers": 2}
+    assert fewest_secure_owners(settings, most_owners=6) == 4
+    with pytest.raises(UsageError, match="at least 4"):
+        fewest_secure_owners(settings, most_owners=3)
 
 
 def test_approved_secure_run_builds_its_learner() -> None:

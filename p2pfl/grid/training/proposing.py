@@ -37,7 +37,9 @@ from p2pfl.learning.models.graph_files import load_model
 from p2pfl.learning.models.named import build_model
 from p2pfl.learning.modules import module_on_cpu
 from p2pfl.printable import format_names, without_period
-from p2pfl.recipe.from_settings import RequestedSettings
+from p2pfl.protocol.rounds.neighborhood import why_cannot_start
+from p2pfl.recipe.from_settings import RequestedSettings, build_network_recipe
+from p2pfl.recipe.protocol_rules import build_protocol_rules
 from p2pfl.safe_graph.export import export, export_loss
 from p2pfl.storage.models.model_files import read_model_metadata
 from p2pfl.telemetry.run_folder.outcome import Outcome
@@ -254,6 +256,9 @@ def propose(
     ).settings
     if int(run_settings["min_peers"]) > len(chosen):
         raise UsageError(_too_few_owners_message(int(run_settings["min_peers"]), data, chosen))
+    if run_settings.get("secure"):
+        most_owners = int(explicit_settings.get("min_peers", len(chosen)))
+        run_settings = {**run_settings, "min_peers": fewest_secure_owners(run_settings, most_owners)}
     default_name = model if isinstance(model, str) else type(model).__name__
     model_name = model if isinstance(model, str) else ""
     if isinstance(model, str):
@@ -400,6 +405,22 @@ def _clipping_warning(schema: Schema, clip: float, *, is_private: bool) -> str:
     if not is_private:
         fix = f"use the model auto with an epsilon, or set clip to {clip:g} if the owners' policies allow that"
     return f"{clipping_bias(schema)}, because the owners clip each row's gradient. To avoid that, {fix}."
+
+
+def fewest_secure_owners(settings: Mapping[str, Setting], most_owners: int) -> int:
+    """Return the fewest owners, from `min_peers` to `most_owners`, with which a secure run can start.
+
+    Raises:
+        UsageError: If it cannot start with any of these numbers.
+    """
+    recipe = build_network_recipe(settings)
+    rules = build_protocol_rules(recipe)
+    problem = ""
+    for owners in range(recipe.min_peers, most_owners + 1):
+        problem = why_cannot_start(rules, owners, 0, peers_flag="--owners")
+        if not problem:
+            return owners
+    raise UsageError(problem)
 
 
 def _too_few_owners_message(min_owners: int, data: str, owners: list[DatasetCard]) -> str:
