@@ -40,8 +40,7 @@ def test_no_message_inserts_a_value_into_a_command_itself(nodes):
         for path, node in nodes
         if isinstance(node, ast.JoinedStr)
     ]
-    seeds = [("plan.py", f"p2pfl chaos {VALUE}")]  # no message
-    assert [(name, text) for name, text in texts if HANDMADE.search(text)] == seeds
+    assert [(name, text) for name, text in texts if HANDMADE.search(text)] == []
     joined = re.compile(r"""shell_join\(\s*\[\s*["']p2pfl["']""")
     assert [path.name for path in PACKAGE.rglob("*.py") if joined.search(path.read_text(encoding="utf-8"))] == []
 

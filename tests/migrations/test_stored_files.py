@@ -108,7 +108,7 @@ def test_sweep_keeps_its_finished_runs(format, command):
     events = stored_files.sweep_events()
     assert len(events) == 2
     for _ in range(2):  # the first call adopts the runs
-        results = p2pfl.sweep(**stored_files.sweep_arguments(format))
+        results = p2pfl.sweep(**stored_files.sweep_arguments(format), say=lambda note: None)
         assert len(results) == 2
         assert stored_files.sweep_events() == events
     assert json.loads(command("analyze", "swept", "--json"))

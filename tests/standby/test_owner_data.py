@@ -139,7 +139,7 @@ def test_run_whose_model_cannot_fit_is_refused_before_it_writes(lab):
     # A hidden unit has 64 + 1 + 10 weights of 4 bytes, so the models have 1.5 and 3 MB. A checkpoint would not fit.
     results = lab.sweep({"model": ["mlp:hidden=10000", "mlp:hidden=5000"]}, peers=1, model=None, optimizer="adam")
     assert "--max-gb" in results["error"][0]
-    assert results["error"].isna().tolist() == [False, True]
+    assert results["error"].isna().tolist() == [False, True], results["error"][1]
     assert 1_500_000 < folder_bytes(lab.folder / "a") < 2_000_000
 
 
