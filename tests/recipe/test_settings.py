@@ -13,12 +13,14 @@ from p2pfl.recipe.recipe import NetworkRecipe, Recipe
 from p2pfl.recipe.settings import SETTINGS, NetworkSettings
 from tests.support.slack import SLACK
 
-# A script that adds a single field to the table and reports where the new setting appears.
+# A script that adds a field and its value in stored runs, and reports where the new setting appears.
 ADD_SETTING_SCRIPT = '''
 import json, sys, types
 from pathlib import Path
 import p2pfl
+from p2pfl.migrations.settings import FROZEN_DEFAULTS
 
+FROZEN_DEFAULTS["warm_up"] = 0
 field = """    warm_up: Annotated[Count, SettingInfo("Rounds before averaging.", TRAINING, LIVE_COMMANDS)] = 3\\n"""
 for name in ("conditions", "info", "network"):  # an ordinary import would build the table from the unchanged file
     module = sys.modules[f"p2pfl.recipe.settings.{name}"] = types.ModuleType(f"p2pfl.recipe.settings.{name}")
