@@ -77,6 +77,7 @@ def _count_saved_bytes(learner: TorchLearner, recipe: NetworkRecipe) -> int:
     """Return the size of the models that a peer saves, and of the logs of the rounds that it is sure to run."""
     tensors = {tensor.data_ptr(): tensor for tensor in (*learner.model.parameters(), *learner.model.buffers())}
     models = 2 if recipe.tune or recipe.personalize else 1
+    models += 1  # a model is replaced through a temporary copy
     rounds = min(recipe.rounds, recipe.stop_after) if recipe.stop_after else recipe.rounds
     return models * sum(tensor.nbytes for tensor in tensors.values()) + rounds * _MIN_BYTES_PER_ROUND
 

@@ -135,8 +135,9 @@ def test_builtin_name_never_means_a_file_of_the_owner(lab, tmp_path, monkeypatch
 
 @pytest.mark.slow
 def test_run_whose_model_cannot_fit_is_refused_before_it_writes(lab):
-    lab.add("a", max_bytes=2_000_000)
-    # A hidden unit has 64 + 1 + 10 weights of 4 bytes, so the models have 1.5 and 3 MB. A checkpoint would not fit.
+    lab.add("a", max_bytes=4_000_000)
+    # A hidden unit has 64 + 1 + 10 weights of 4 bytes, so the models have 3 and 1.5 MB. Saving needs twice as much.
+    # A checkpoint would not fit.
     results = lab.sweep({"model": ["mlp:hidden=10000", "mlp:hidden=5000"]}, peers=1, model=None, optimizer="adam")
     assert "--max-gb" in results["error"][0]
     assert results["error"].isna().tolist() == [False, True], results["error"][1]
