@@ -42,8 +42,15 @@ def rounds_since(start: float, process: LiveProcess, neighbors: int) -> int:
     return sum(event["at"] > start for event in process.find_events("Round", neighbors=neighbors))
 
 
-@pytest.mark.parametrize("uses_prepare", [False, pytest.param(True, marks=pytest.mark.exhaustive)])
-def test_loops_continue_without_a_banned_loop(tmp_path: Path, uses_prepare: bool) -> None:
+@pytest.mark.parametrize(
+    ("uses_prepare", "checks_message"),
+    [
+        (False, False),
+        pytest.param(False, True, marks=pytest.mark.exhaustive),
+        pytest.param(True, True, marks=pytest.mark.exhaustive),
+    ],
+)
+def test_loops_continue_without_a_banned_loop(tmp_path: Path, uses_prepare: bool, checks_message: bool) -> None:
     with Live(tmp_path / "ann") as lan, Live(tmp_path / "ben", lan) as second, Live(tmp_path / "eve", lan) as third:
         machines = {"ann": lan, "ben": second, "eve": third}
         ann, ben, eve = (live.fork(name, train, (name, lan.network, uses_prepare)) for name, live in machines.items())
@@ -56,9 +63,10 @@ def test_loops_continue_without_a_banned_loop(tmp_path: Path, uses_prepare: bool
         def wait_for_rounds_without_eve(since: float) -> float:
             return lan.wait_until("rounds without eve", lambda: all(rounds_since(since, p, 1) >= 5 for p in (ann, ben)))
 
-        # Eve is not asked whether she has noticed, because the reason of a closed connection may not reach her.
         noticed = wait_for_rounds_without_eve(start)
         wait_for_rounds_without_eve(noticed)
         cutoff = min(noticed, start + 10 * SLACK)
         assert [rounds_since(cutoff, eve, neighbors) for neighbors in (1, 2)] == [0, 0]
         assert [rounds_since(cutoff, each, 2) for each in (ann, ben)] == [0, 0]
+        if checks_message:
+            lan.wait_until("eve reports its ban", lambda: eve.logged("continues alone", "banned"))

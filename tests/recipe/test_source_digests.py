@@ -134,7 +134,7 @@ def test_package_functions_have_no_digest_because_versions_differ():
 
 
 def test_too_deeply_nested_source_has_no_digest(digest):
-    assert digest(f"def mine():\n    return {'+'.join(['1'] * 1500)}\n") == ""
+    assert digest(f"def mine():\n    return {'+'.join(['1'] * 900)}\n") == ""
 
 
 @pytest.mark.slow

@@ -215,11 +215,9 @@ def canonical_form(node: object, ignored_fields: Collection[str] = _SPELLING_FIE
     if not isinstance(node, ast.AST):
         return f"{node!a};"  # the characters that `repr` escapes vary between versions
     fields = [(name, value) for name, value in ast.iter_fields(node) if name not in ignored_fields]
-    parts = []
-    for name, value in fields:
-        if value is not None and value != []:
-            parts.append(f"{name}={canonical_form(value, ignored_fields)}")
-    return f"{type(node).__name__}({''.join(parts)})"
+    filled = [(name, value) for name, value in fields if value is not None and value != []]
+    parts = "".join(f"{name}={canonical_form(value, ignored_fields)}" for name, value in filled)
+    return f"{type(node).__name__}({parts})"
 
 
 def _is_bare_constant(node: object) -> bool:
