@@ -91,17 +91,24 @@ def _allowed_headers(columns: Sequence[Column], previous: PublishedDataset, chos
     Each name claims at most one column, and an exact match wins, so that `age` does not also publish `AGE`.
     """
     headers = [column.file_name for column in columns]
-    header_by_name = {header: header for header in headers} | {column.name: column.file_name for column in columns}
-    renames = [option for option in column_options(previous.source.options) if option.flag == "--rename"]
-    earlier_headers = {option.changes["name"]: option.column for option in renames}
+    header_by_name = dict(zip(headers, headers, strict=True))
+    for column in columns:
+        header_by_name[column.name] = column.file_name
+    earlier_headers = {}
+    for option in column_options(previous.source.options):
+        if option.flag == "--rename":
+            earlier_headers[option.changes["name"]] = option.column
+    private = set(previous.source.ignore)
+    for entry in previous.source.ignore:
+        private.update(split_names(entry))
 
     def find_header(name: str) -> str | None:
         found = find_name(name, header_by_name)
         return None if found is None else header_by_name[found]
 
     claimed = [find_header(name) for name in chosen]
-    private = {name for entry in previous.source.ignore for name in (entry, *split_names(entry))}
-    for name in (previous.schema.target, *(column.name for column in previous.schema.columns)):
+    published = [column.name for column in previous.schema.columns]
+    for name in (previous.schema.target, *published):
         header = find_name(earlier_headers.get(name, name), headers) or find_header(name)
         if header not in private:  # a private `AGE` must not take the place of an `age` that has left the file
             claimed.append(header)
