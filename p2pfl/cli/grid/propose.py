@@ -88,7 +88,7 @@ def command(
             min=1,
             metavar="N",
             help="Start when this many owners have approved and are online.",
-            show_default="2",
+            show_default="2, or the fewest that --secure needs",
             rich_help_panel=PROPOSAL_PANEL,
         ),
     ] = None,
