@@ -1,6 +1,7 @@
 """Tests that statistics queries and fits share one history, and that a correction affects only its column."""
 
 import asyncio
+from functools import partial
 
 import numpy as np
 import pandas as pd
@@ -188,10 +189,20 @@ def test_mean_among_peers_is_refused_after_one_row_was_added(table, first, secon
 
 
 @pytest.mark.exhaustive
-@pytest.mark.parametrize("first", [query_array, fit])
+def test_renamed_files_keep_their_history_unless_they_have_other_rows(table):
+    among_peers(without_rows(table, (1, 0, 0, 0)), partial(query_array, dataset="january"))
+    for error in among_peers(table, partial(query_array, dataset="february")):
+        assert isinstance(error, FitError)
+        assert mentions(error, "'months'", "changed")
+    other = table.assign(months=table["months"] + 0.123)
+    assert among_peers(other, partial(query_array, dataset="other trial"))[0]["months"].count == 400
+
+
+@pytest.mark.exhaustive
+@pytest.mark.parametrize("first", [query_array, fit, partial(fit, dataset="january")])
 def test_fit_among_peers_hides_an_added_row(table, first):
     among_peers(without_rows(table, (1, 0, 0, 0)), first)
-    assert among_peers(table, fit)[0].rows <= 389
+    assert among_peers(table, fit)[0].rows <= 390  # at least ten rows are withheld
 
 
 @pytest.mark.exhaustive

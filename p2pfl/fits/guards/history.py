@@ -11,11 +11,12 @@ import secrets
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import cached_property
+from itertools import chain
 
 import msgspec
 import numpy as np
 
-from p2pfl.fits.guards.changes import ColumnContent, hash_cells, summarize_content
+from p2pfl.fits.guards.changes import MIN_HIDING_CHANGES, ColumnContent, hash_cells, summarize_content
 from p2pfl.fits.pooling.agreement import LocalTable, combine_content_hashes
 from p2pfl.fits.pooling.columns import RANDOM_DRAW, TRAINED, LocalRows, Mask, find_cells
 from p2pfl.fits.pooling.sums import Floats, Program, share_list
@@ -224,13 +225,29 @@ class SubsetHistory:
         return np.array([int.from_bytes(digest) / 2**32 for digest in digests])
 
     def with_stamps(self, table: LocalTable, columns: Iterable[str]) -> LocalTable:
-        """Return a peer's table with the stamps of some columns, by which later answers notice that they changed."""
+        """Return a peer's table with the stamps of some columns, by which later answers notice that they changed.
+
+        A peer's dataset is named after its file, so the answers about these columns in a renamed file are added first.
+        """
         key = self._load_key()
         stamps = {}
         for name in columns:
+            self._add_answers_of_copies(name, own_content(table, name))
             content = hash_cells(find_cells(table.frame, name)).astype("<u8").tobytes()
             stamps[match_key(name)] = hashlib.blake2b(content, digest_size=8, key=key, person=b"stamp").hexdigest()
         return replace(table, stamps=stamps)
+
+    def _add_answers_of_copies(self, column: str, content: ColumnContent) -> None:
+        """Record the subsets of other datasets whose answers have used this column with nearly the same content."""
+        known = self._contents_file.read() or {}
+        copied = []
+        for subset in chain.from_iterable((self._file.read() or {}).values()):
+            stamp = dict(subset.stamps).get(match_key(column), "")
+            is_near = any(content.count_changed_rows(each) < MIN_HIDING_CHANGES for each in known.get(stamp, ()))
+            if is_near and subset not in self.subsets:
+                copied.append(subset)
+        if copied:
+            self.record(copied)
 
     def record_contents(self, contents: Mapping[str, ColumnContent]) -> None:
         """Store this owner's part of some columns, by their joint stamps. The dataset's name plays no role."""
