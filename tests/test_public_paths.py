@@ -2,9 +2,11 @@
 
 import ast
 import importlib
+import inspect
 import json
 import re
 from collections.abc import Iterator
+from functools import reduce
 from pathlib import Path
 from types import ModuleType
 
@@ -12,6 +14,7 @@ import pytest
 
 import p2pfl
 from p2pfl.cli.experiments import project_templates
+from tests.support.reference.public_api import MODULES, TOPICS
 
 ROOT = Path(__file__).resolve().parents[1]
 
@@ -58,11 +61,46 @@ def is_public(path: str) -> bool:
     return first in p2pfl.__all__
 
 
+def resolve(path: str) -> object:
+    """Return the object at a path below `p2pfl`."""
+    return reduce(getattr, path.split("."), p2pfl)
+
+
+def p2pfl_names(source: str) -> Iterator[str]:
+    """Yield the paths below `p2pfl` of what a program imports, and of the module attributes that it uses."""
+    nodes = list(ast.walk(ast.parse(source)))
+    paths = {"p2pfl": "p2pfl"}
+    for node in nodes:
+        if isinstance(node, ast.ImportFrom):
+            paths |= {alias.asname or alias.name: f"{node.module}.{alias.name}" for alias in node.names}
+    for node in nodes:
+        if not isinstance(node, ast.Name | ast.Attribute) or not re.fullmatch(r"[\w.]+", ast.unparse(node)):
+            continue
+        first, *rest = ast.unparse(node).split(".")
+        package, *names = [*paths.get(first, "").split("."), *rest]
+        if package != "p2pfl" or not names or names[0] not in (*p2pfl.__all__, *MODULES):
+            continue
+        if len(names) == 1 or inspect.ismodule(resolve(".".join(names[:-1]))):
+            yield ".".join(names)
+
+
 @pytest.mark.slow
 def test_programs_use_only_public_paths() -> None:
     used = {(file, path) for file, source in programs() for path in used_paths(source)}
     assert ("compare.py", "p2pfl.plots") in used
     assert sorted((file, path) for file, path in used if not is_public(path)) == []
+
+
+@pytest.mark.slow
+def test_functions_that_examples_and_guides_use_are_documented() -> None:
+    documented = {id(resolve(path)) for topic in (TOPICS | MODULES).values() for path in topic.names.split()}
+    used = set()
+    for _, source in programs():
+        used |= set(p2pfl_names(source))
+    assert {"analysis.rates.fit_rate", "plots.save", "simulate"} <= used
+    values = {path: resolve(path) for path in used if not inspect.ismodule(resolve(path))}
+    undocumented = {path for path, value in values.items() if id(value) not in documented}
+    assert undocumented == set(), "Add these names to tests/support/reference/public_api.py."
 
 
 @pytest.mark.parametrize(

@@ -1,14 +1,12 @@
 """Tests that the reference in docs/ is current and complete, and that the manual builds as a site."""
 
 import importlib.util
-import inspect
 import os
 import re
 import subprocess
 import sys
 from collections.abc import Iterator
 from pathlib import Path
-from types import ModuleType
 from typing import Any, get_args
 
 import pytest
@@ -19,7 +17,7 @@ from p2pfl.cli.app import app
 from p2pfl.events import RunEvent
 from p2pfl.grid.node.requests import Frame
 from p2pfl.protocol.messages import Message
-from tests.support.reference import DOCS, PAGES, obsolete_pages
+from tests.support.reference import DOCS, PAGES, obsolete_pages, structs, wire_protocol
 
 ROOT = DOCS.parent
 WIRE_PROTOCOL = "implementers/wire_protocol.md"
@@ -42,19 +40,6 @@ def walk_commands(command: Any, path: str = "p2pfl") -> Iterator[tuple[str, Any]
         yield from walk_commands(subcommand, f"{path} {name}")
 
 
-def public_names(module: ModuleType) -> Iterator[str]:
-    """Yield the public names of a module, of its public submodules, and of the members of their classes."""
-    defined = [name for name, value in vars(module).items() if getattr(value, "__module__", "") == module.__name__]
-    for name in getattr(module, "__all__", [name for name in defined if not name.startswith("_")]):
-        yield name
-        value = getattr(module, name)
-        if inspect.ismodule(value):
-            yield from public_names(value)
-        elif inspect.isclass(value):
-            members = {key for base in value.__mro__ if base.__module__.startswith("p2pfl.") for key in vars(base)}
-            yield from (key for key in members if not key.startswith("_"))
-
-
 @pytest.mark.slow
 def test_generated_pages_are_current() -> None:
     stale = [
@@ -65,28 +50,24 @@ def test_generated_pages_are_current() -> None:
     assert stale + obsolete_pages() == [], UPDATE_HINT
 
 
-def test_every_public_name_is_documented() -> None:
-    modules = [p2pfl, *(getattr(p2pfl, name) for name in p2pfl._MODULES)]
-    names = {name for module in modules for name in public_names(module)}
-    assert {"Peer", "run_sync", "StepCorrection", "plot_curves", "fit_rate"} <= names
-    text = read_reference("python_api/*.md", "settings.md")  # the attributes of `Recipe` are the settings
-    assert names - words_in_code_spans(text) == set(), UPDATE_HINT
+def test_every_exported_name_is_documented() -> None:
+    headings = re.findall(r"^## (?:class )?`(\w+)`$", read_reference("python_api/*.md"), re.M)
+    assert set(p2pfl.__all__) - set(headings) == set(), "Add these names to tests/support/reference/public_api.py."
 
 
 def test_every_command_is_documented_with_its_flags() -> None:
-    index = read_reference("commands.md")
     sections = dict(
         re.findall(r"^#+ (p2pfl [^\n]+)\n(.*?)(?=^#+ p2pfl |\Z)", read_reference("commands/*"), re.M | re.S)
     )
-    sections["p2pfl"] = index
-    renamed = dict(re.findall(r"^\| `(p2pfl \w+)` \| \[`(p2pfl [\w ]+)`\]", index, re.M))
+    in_settings = words_in_code_spans(read_reference("settings.md"))
+    sections["p2pfl"] = read_reference("commands.md")
     for path, command in walk_commands(get_command(app)):
-        assert renamed.get(path, path) in sections, f"{path} is missing. {UPDATE_HINT}"
+        assert path in sections, f"{path} is missing. {UPDATE_HINT}"
         options = [param for param in command.params if param.param_type_name == "option"]
-        in_section = words_in_code_spans(sections[renamed.get(path, path)])
+        in_section = words_in_code_spans(sections[path])
         assert {flag for option in options for flag in option.opts} - in_section == set(), f"{path}. {UPDATE_HINT}"
-        for flag in (flag for option in options for flag in (*option.opts, *option.secondary_opts)):
-            assert f"`{flag}`" in index, f"{flag} is not in the index of flags. {UPDATE_HINT}"
+        negations = {flag for option in options for flag in option.secondary_opts}
+        assert negations - in_section - in_settings == set(), f"{path}. {UPDATE_HINT}"
 
 
 def test_every_setting_is_documented() -> None:
@@ -94,16 +75,24 @@ def test_every_setting_is_documented() -> None:
     assert sorted(headings) == sorted(p2pfl.Recipe.__struct_fields__), UPDATE_HINT
 
 
-@pytest.mark.parametrize(
-    ("page", "union"),
-    [("reference/events.md", RunEvent), (WIRE_PROTOCOL, Message), (WIRE_PROTOCOL, Frame)],
-    ids=["events", "control messages", "grid frames"],
-)
-def test_every_event_and_wire_message_is_documented(page: str, union: Any) -> None:
-    names = {struct.__name__ for struct in get_args(union)}
-    assert names
-    text = (DOCS / page).read_text(encoding="utf-8")
-    assert names - set(re.findall(r"^### (\w+)$", text, re.M)) == set(), UPDATE_HINT
+def test_every_event_is_documented() -> None:
+    headings = re.findall(r"^### (\w+)$", read_reference("events.md"), re.M)
+    assert set(headings) == {event.__name__ for event in get_args(RunEvent)}, UPDATE_HINT
+
+
+@pytest.mark.parametrize("union", [Message, Frame], ids=["control messages", "grid frames"])
+def test_every_wire_message_is_listed_with_its_tag(union: Any) -> None:
+    text = (DOCS / WIRE_PROTOCOL).read_text(encoding="utf-8")
+    rows = [f"| {struct.__struct_config__.tag} | [`{struct.__name__}`]" for struct in get_args(union)]
+    assert rows
+    assert [row for row in rows if row not in text] == [], UPDATE_HINT
+
+
+def test_definitions_of_wire_messages_describe_every_field() -> None:
+    """The manual links to these definitions instead of repeating them."""
+    for struct in wire_protocol.wire_structs():
+        descriptions = structs.parse_docstring(struct)[1]
+        assert set(struct.__struct_fields__) <= set(descriptions), struct.__name__
 
 
 def test_navigation_lists_every_page() -> None:

@@ -121,7 +121,7 @@ def test_environment_variables_are_documented() -> None:
 
 
 @pytest.mark.slow
-def test_every_grid_request_has_a_section() -> None:
+def test_every_grid_request_is_listed() -> None:
     """The generator lists the modules that define requests, so it would miss a request in a new module."""
     requests = {
         node.name
@@ -132,4 +132,4 @@ def test_every_grid_request_has_a_section() -> None:
     }
     text = (IMPLEMENTERS / "wire_protocol.md").read_text(encoding="utf-8")
     assert "Propose" in requests
-    assert requests - set(re.findall(r"^### (\w+)$", text, re.MULTILINE)) == set()
+    assert requests - set(re.findall(r"^\| \[`(\w+)`\]", text, re.MULTILINE)) == set()

@@ -6,8 +6,8 @@ between versions. For the same reason, these objects are annotated as `Any`.
 
 import inspect
 import re
-from collections import defaultdict
-from collections.abc import Callable, Iterator, Mapping
+from collections import Counter, defaultdict
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from functools import cache, partial
 from pathlib import Path
@@ -34,7 +34,11 @@ _SUMMARIES = {name: summary for commands in TOPICS.values() for name, summary in
 _INLINE_DEFAULT = re.compile(r" \\\[default: (.*?)\]")
 _METAVARS = {int: "N", float: "NUMBER", Path: "PATH"}
 _MAX_UNGROUPED_PARAMETERS = 16  # longer lists are grouped by topic, as in `--help`
-_MAX_COMMANDS_PER_FLAG = 20  # a flag that more commands accept is listed without them in the index
+# The index describes these options once. A command that describes one of them differently keeps its own text.
+_COMMON_FLAGS = (
+    "--json --verbose --log-json --network --join --name --interface --port --peer --announce --no-forward "
+    "--allow-host --preset --track --width"
+)
 # Typer adds these options, and its help text for them may change between versions.
 _COMPLETION_OPTIONS = {
     "--install-completion": "Install tab completion for the current shell.",
@@ -81,7 +85,7 @@ def render_index() -> str:
     blocks = [
         paragraph(
             "This page lists all commands of `p2pfl`. The page of each command describes its arguments and options. "
-            "To look up a flag, use the [index of flags](#index-of-flags). See also the "
+            "The flags that are part of a recipe are described in [Settings](settings.md). See also the "
             "[exit statuses](exit_statuses.md)."
         ),
         fence("text", "p2pfl [GLOBAL OPTIONS] COMMAND [ARGUMENTS] [OPTIONS]"),
@@ -100,6 +104,9 @@ def render_index() -> str:
                 *(f"`{flag}`: {text}" for flag, text in _COMPLETION_OPTIONS.items()),
             ]
         ),
+        "## Common options",
+        "These options mean the same in every command whose page lists them as common options.",
+        bullets(_common_options().values()),
         "## Help options",
         "Every command prints its own help. The short form of `--help` is `-h`.",
         fence(
@@ -108,13 +115,6 @@ def render_index() -> str:
             "p2pfl start --help-all  # all options, with their full descriptions\n"
             "p2pfl network --help    # the subcommands of a group",
         ),
-        "## Index of flags",
-        paragraph(
-            "A flag can have different meanings in different commands, so follow the link of the command that you "
-            "use. If a flag is a recipe setting, its name links to the description of the setting. Commands that "
-            "define their own flag with the same name are listed in a separate row."
-        ),
-        table(("Flag", "Commands"), _flag_index()),
     )
 
 
@@ -123,15 +123,11 @@ def render_command(name: str) -> str:
     subcommands = [path for path in _commands() if path.startswith(f"{name} ")]
     blocks = _describe_command(name, has_subcommands=bool(subcommands), level="##")
     if subcommands:
-        rows = [
-            (f"[`{path}`](#{anchor(f'p2pfl {path}')})", format_help(_first_sentence(_commands()[path].help)))
-            for path in subcommands
-        ]
-        blocks += ["## Subcommands", table(("Subcommand", "Purpose"), rows)]
+        links = [f"[`{path.removeprefix(f'{name} ')}`](#{anchor(f'p2pfl {path}')})" for path in subcommands]
+        blocks.append(paragraph(f"**Subcommands:** {', '.join(links)}"))
     for path in subcommands:
         blocks += [f"## p2pfl {path}", *_describe_command(path, has_subcommands=False, level="")]
-    footer = "See also the [list of all commands](../commands.md) and the [exit statuses](../exit_statuses.md)."
-    return page(f"p2pfl {name}", *blocks, footer)
+    return page(f"p2pfl {name}", *blocks)
 
 
 @cache
@@ -149,26 +145,15 @@ def _commands() -> dict[str, Any]:
     return commands
 
 
-def _link_target(path: str) -> str:
-    name, _, subcommand = path.partition(" ")
-    return f"commands/{name}.md" + (f"#{anchor(f'p2pfl {path}')}" if subcommand else "")
-
-
-def _first_sentence(text: str) -> str:
-    return re.split(r"(?<=\.) (?=[A-Z])", " ".join(text.split()))[0]
-
-
-def _flag_index() -> Iterator[tuple[str, str]]:
-    """Yield the rows of the index. A flag has two rows if it is a setting and some commands define it themselves."""
-    commands_of_flags: dict[tuple[tuple[str, ...], str], list[str]] = defaultdict(list)
-    for path, command in sorted(_commands().items()):
+@cache
+def _common_options() -> dict[str, str]:
+    """Return the most frequent description of each common option, by its flag."""
+    counts: dict[str, Counter[str]] = {flag: Counter() for flag in _COMMON_FLAGS.split()}
+    for command in _commands().values():
         for parameter in _parameters(command):
-            if parameter.flags:
-                commands_of_flags[parameter.flags, parameter.setting or ""].append(path)
-    for flags, setting in sorted(commands_of_flags, key=lambda key: (key[0][0].lower(), key)):
-        links = [f"[{path}]({_link_target(path)})" for path in commands_of_flags[flags, setting]]
-        label = f"[{code_list(flags)}](settings.md#{setting})" if setting else code_list(flags)
-        yield label, ", ".join(links) if len(links) <= _MAX_COMMANDS_PER_FLAG else f"Most commands, such as {links[0]}"
+            if parameter.flags and parameter.flags[0] in counts:
+                counts[parameter.flags[0]][_describe_parameter(parameter)] += 1
+    return {flag: descriptions.most_common(1)[0][0] for flag, descriptions in counts.items()}
 
 
 def _describe_command(path: str, has_subcommands: bool, level: str) -> list[str]:
@@ -192,8 +177,11 @@ def _describe_command(path: str, has_subcommands: bool, level: str) -> list[str]
     own_parameters: dict[str, list[str]] = {"Arguments": [], "Options": []}
     is_grouped = sum(not parameter.setting for parameter in parameters) > _MAX_UNGROUPED_PARAMETERS
     setting_links: dict[str, list[str]] = defaultdict(list)
+    common_flags: list[str] = []
     for parameter in parameters:
-        if parameter.setting:
+        if _describe_parameter(parameter) in _common_options().values():
+            common_flags += parameter.flags
+        elif parameter.setting:
             setting_links[SETTINGS[parameter.setting].about.group].append(_link_to_setting(parameter))
         else:
             heading = parameter.heading if is_grouped else "Options" if parameter.flags else "Arguments"
@@ -202,10 +190,11 @@ def _describe_command(path: str, has_subcommands: bool, level: str) -> list[str]
         if items:
             is_topic = heading not in ("Arguments", "Options")
             blocks += [title(f"Options: {heading}" if is_topic else heading), bullets(items)]
+    if common_flags:
+        blocks.append(paragraph(f"**[Common options](../commands.md#common-options):** {code_list(common_flags)}"))
     if setting_links:
         blocks += [
             title("Recipe settings"),
-            "The command also accepts the following [settings](../settings.md) as flags.",
             bullets(f"{group}: {', '.join(links)}" for group, links in setting_links.items()),
         ]
     return blocks

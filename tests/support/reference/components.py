@@ -60,8 +60,11 @@ _CATALOG_INTRODUCTIONS = {
     "optimizer": "Each peer uses the optimizer for its local training steps. The `lr` setting is the learning rate.",
     "lr_schedule": "A schedule changes the learning rate from round to round.",
     "loss": "The default, `auto`, selects the loss function from the targets of the dataset.",
-    "attack": "An attack determines what Byzantine peers send. Use attacks to test a robust aggregation rule.",
+    "attack": "An attack determines what Byzantine peers send. Use attacks to test a robust aggregation rule, in "
+    "a simulation or with `p2pfl start --ATTACK-THE-NETWORK`.",
 }
+# The requirements of attacks begin with this phrase, which the introduction of their section covers.
+_ATTACK_REQUIREMENT = "a simulation, or p2pfl start --ATTACK-THE-NETWORK"
 # Components that have no docstring of their own are described here. A new one raises a `KeyError` until it is added.
 _MIXING_DESCRIPTIONS = {"auto": "Use the weights that the topology defines."}
 # Options whose docstring describes the internal function instead of what a user writes.
@@ -206,7 +209,7 @@ def _topologies() -> Iterator[str]:
         "A [topology](../concepts/topologies.md) determines which peers exchange models in each round. Each peer is "
         "a node of the graph, and n or `nodes` stands for the number of peers. You can also pass a "
         "[topology file](simulation.md). The option `seed` of a random topology defaults to the "
-        "[`topology_seed`](settings.md#topology_seed) setting."
+        "[`topology_seed`](settings.md#topology_seed) setting. The same seed gives the same graph."
     )
     for name, builder in {**topologies._BUILDERS, **topologies._DESIGNS}.items():
         yield from _describe_function(name, builder)
@@ -246,7 +249,10 @@ def _describe_function(name: str, function: Callable[..., object]) -> list[str]:
     docstring = Docstring.parse(function.__doc__)
     options = list(inspect.signature(function).parameters.values())[1:]
     defaults = {option.name: None if option.name == "seed" else option.default for option in options}
-    facts = _describe_options(defaults, docstring.entries("Args") | _OPTION_OVERRIDES.get(name, {}))
+    meanings = docstring.entries("Args") | _OPTION_OVERRIDES.get(name, {})
+    if meanings.get("seed") == "Random seed. The same seed gives the same graph.":
+        meanings["seed"] = "Random seed."  # the introduction of the topologies has the rest
+    facts = _describe_options(defaults, meanings)
     return [f"### `{name}`", *docstring.description(), bullets([*facts, _source(docstring.source)])]
 
 
@@ -271,11 +277,15 @@ def _catalog_section(kind: str) -> Iterator[str]:
         if entry.kind == kind:
             yield f"### `{entry.name}`"
             yield from (paragraph(escape(line)) for line in (entry.what, *entry.more.splitlines()))
-            requirements = f"**Requires:** {escape(entry.needs)}".replace(
-                "p2pfl start --ATTACK-THE-NETWORK", "`p2pfl start --ATTACK-THE-NETWORK`"
-            )
             options = _describe_options(entry.options, {})
-            yield bullets([*options, requirements, _describe_costs(entry), _source(entry.source)])
+            yield bullets([*options, _describe_requirements(entry), _describe_costs(entry), _source(entry.source)])
+
+
+def _describe_requirements(entry: ComponentInfo) -> str:
+    needs = entry.needs.removeprefix(_ATTACK_REQUIREMENT).removeprefix(", and ")
+    if needs.startswith(" ("):
+        return f"**Note:** {needs.strip(' ()')}"
+    return f"**Requires:** {escape(needs)}" if needs else ""
 
 
 def _describe_costs(entry: ComponentInfo) -> str:

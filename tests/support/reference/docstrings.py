@@ -3,6 +3,7 @@
 import inspect
 import re
 import textwrap
+from collections.abc import Collection
 from dataclasses import dataclass, field
 
 from tests.support.reference.formatting import bullets, escape, fence, paragraph
@@ -58,13 +59,14 @@ class Docstring:
         """Return the Markdown blocks of the text outside the sections."""
         return [_format_block(block) for block in self.blocks]
 
-    def details(self) -> list[str]:
-        """Return the Markdown blocks of the sections and the source."""
+    def details(self, omitted: Collection[str] = ()) -> list[str]:
+        """Return the Markdown blocks of the sections and the source, without the entries named in `omitted`."""
         blocks = []
         for heading, text in self.sections.items():
             blocks.append(f"**{_SECTION_TITLES.get(heading, heading)}**")
             if heading in _SECTIONS_WITH_ENTRIES:
-                blocks.append(bullets(f"`{name}`: {meaning}" for name, meaning in self._entry_pairs(heading)))
+                pairs = self._entry_pairs(heading)
+                blocks.append(bullets(f"`{name}`: {meaning}" for name, meaning in pairs if name not in omitted))
             else:
                 blocks.append(fence("py", text) if heading.startswith("Example") else bullets([escape(text)]))
         return [*blocks, paragraph(f"**Source:** {escape(self.source)}")] if self.source else blocks

@@ -34,21 +34,13 @@ The following rules apply to all events:
 - Rounds are numbered from 0, whereas messages and plots number them from 1.
 - A *map* is a JSON object, and a *float* is a JSON number. Python's `None` is written as `null`.
 - NaN is written as `null`. In `events.jsonl`, infinity is written as `1e999` or `-1e999`.
-- p2pfl always writes all fields. A field with a default can be missing from the files of an
-  earlier release.
-- Later releases may add events and fields, but never rename or remove them. A parser should ignore unknown names.
+- A parser should ignore unknown events and fields, and use the default of a field that a stored file lacks.
 
 ## List of events"""
-_RELATED_PAGES = """\
-## Related pages
-
-- [Run files](run_files.md)
-- [Reason codes](reason_codes.md)
-- [Monitor a peer](../guides/monitoring.md)"""
 
 
 def render() -> str:
     """Return the Markdown source of the page."""
     events = sorted(get_args(RunEvent), key=lambda event: event.__name__)
     sections = [f"### {event.__name__}\n\n{describe_struct(event, events, skip=_COMMON_FIELDS)}" for event in events]
-    return page("Events", _INTRODUCTION, paragraph(", ".join(map(link, events))), *sections, _RELATED_PAGES)
+    return page("Events", _INTRODUCTION, paragraph(", ".join(map(link, events))), *sections)

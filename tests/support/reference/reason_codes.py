@@ -7,7 +7,8 @@ from tests.support.reference.formatting import bullets, page
 
 _INTRODUCTION = """\
 When a peer rejects or drops something that came from another machine, it records a *reason code*. A code is a short,
-fixed phrase that is never renamed, so you can rely on it in scripts and dashboards. This page explains every code.
+fixed phrase that you can match in scripts and dashboards. This page explains every code, and
+[Troubleshoot connections between peers](../guides/troubleshooting.md) covers the common problems.
 
 Reason codes appear in these places:
 
@@ -31,12 +32,6 @@ _SECTIONS = (
     ("Training on the grid", "These codes explain why a data owner could not fulfill a request.", reasons.TRAINING),
     ("Remote tensors", "These codes apply to [remote tensors](../guides/remote_tensors.md).", reasons.STORE),
 )
-_RELATED_PAGES = """\
-## Related pages
-
-- [Troubleshoot connections between peers](../guides/troubleshooting.md)
-- [Monitor a peer](../guides/monitoring.md)
-- [Events](events.md)"""
 # A quoted command, a flag or an environment variable.
 _CODE = re.compile(r"(?<!\w)'((?:p2pfl|ulimit) [^']+)'|(--[a-z][a-z-]*|P2PFL_\w+)")
 
@@ -48,7 +43,7 @@ def render() -> str:
     for title, introduction, table in _SECTIONS:
         items = [_format_item(code, table[code]) for code in sorted(table, key=str.lower)]
         blocks += [f"## {title}", introduction, bullets(items)]
-    return page("Reason codes", *blocks, _RELATED_PAGES)
+    return page("Reason codes", *blocks)
 
 
 def _format_item(code: str, explanation: str) -> str:

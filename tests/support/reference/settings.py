@@ -8,12 +8,11 @@ import msgspec
 from p2pfl.recipe.settings import MAX_COUNT, MAX_SEED, SETTINGS, NetworkSettings, RunSettings, SettingDefinition
 from tests.support.reference.commands import format_help, setting_flag
 from tests.support.reference.components import SECTION_OF_SETTING
-from tests.support.reference.formatting import anchor, bullets, code_list, fence, format_value, page, paragraph, table
+from tests.support.reference.formatting import anchor, code_list, fence, format_value, page, paragraph, table
 
 _TYPE_NAMES = {str: "string", int: "integer", float: "number", bool: "boolean"}
-_LARGE_LIMITS = {limit: f"2^{limit.bit_length() - 1}" for limit in (MAX_COUNT, MAX_SEED)}
 _BOUNDS = {"ge": "at least", "gt": "greater than", "le": "at most", "lt": "less than"}
-_UNSET_DEFAULTS = {"buffers": "not set"}  # the description says what happens then
+_UNSET_SETTINGS = ("buffers",)  # their descriptions say what happens without a value
 _RUN_KINDS = {"live": "live run", "simulated": "simulation"}
 _RELATED_PAGES = {
     **dict.fromkeys(("step_s", "latency", "bandwidth", "churn", "engine"), "[simulation reference](simulation.md)"),
@@ -46,13 +45,16 @@ def render() -> str:
         paragraph(
             "All members of a live run must agree on the settings whose scope is *network-wide*. The other settings "
             "are *local*: they configure a simulation, or the data and output of a single peer. Not every command "
-            "accepts every setting. The [index of flags](commands.md#index-of-flags) lists the commands that accept "
-            "each flag."
+            "accepts every setting. The page of each [command](commands.md) lists those that it accepts."
         ),
         paragraph(
             "Most settings are fixed once a run has started. The description of a setting states whether you can "
             "change it when you resume the run. If `epsilon` is set, you cannot change `rounds`, because the noise "
             "was calibrated for that number of rounds."
+        ),
+        paragraph(
+            "If you give a setting that has no effect on your run, p2pfl warns about it. Counts can be at most "
+            f"2^{MAX_COUNT.bit_length() - 1}, and seeds at most 2^{MAX_SEED.bit_length() - 1}."
         ),
         table(("Group", "Settings"), overview),
     ]
@@ -68,22 +70,23 @@ def _describe_setting(setting: SettingDefinition) -> list[str]:
     text = format_help(about.text)
     if setting.name in SECTION_OF_SETTING:
         section = SECTION_OF_SETTING[setting.name]
-        text += f" See [{section.lower()}](components.md#{anchor(section)}) for all names and options."
+        text += f" See [{section.lower()}](components.md#{anchor(section)})."
     elif setting.name in _RELATED_PAGES:
-        text += f" See the {_RELATED_PAGES[setting.name]} for details."
+        text += f" See the {_RELATED_PAGES[setting.name]}."
     flags = code_list([flag, f"--no-{flag[2:]}"] if setting.kind is bool else [flag])
     scope = "network-wide" if setting.name in NetworkSettings.__struct_fields__ else "local"
     run_kinds = " or a ".join(_RUN_KINDS[kind] for kind in about.changeable)
     reasons = ", or if ".join(condition.reason for condition in about.unused_if)
     default = json.dumps(setting.default) if setting.kind not in (int, float) else format_value(setting.default)
-    facts = [
-        f"**Flag:** {flags}{' (can be repeated)' if about.listed else ''}",
-        f"**Type:** {_describe_type(setting)}",
-        f"**Default:** {_UNSET_DEFAULTS.get(setting.name, f'`{default}`')}",
-        f"**Scope:** {scope}" + (f". Can be changed when you resume a {run_kinds}." if run_kinds else ""),
-        f"**No effect** (with a warning) if {reasons}." if reasons else "",
-    ]
-    return [f"### `{setting.name}`", paragraph(text), bullets(facts)]
+    default = "not set by default" if setting.name in _UNSET_SETTINGS else f"default `{default}`"
+    if about.listed:
+        text += " The flag can be repeated."
+    if run_kinds:
+        text += f" You can change the value when you resume a {run_kinds}."
+    if reasons:
+        text += f" The setting has no effect if {reasons}."
+    facts = f"{flags} ({_describe_type(setting)}; {default}; {scope})"
+    return [f"### `{setting.name}`", paragraph(facts), paragraph(text)]
 
 
 def _describe_type(setting: SettingDefinition) -> str:
@@ -93,10 +96,10 @@ def _describe_type(setting: SettingDefinition) -> str:
         return "string of comma-separated values"
     field = next(field for field in msgspec.structs.fields(RunSettings) if field.name == setting.name)
     bounds = [
-        f"{words} {_LARGE_LIMITS.get(limit, limit)}"
+        f"{words} {limit}"
         for constraint in field.type.__metadata__
         if isinstance(constraint, msgspec.Meta)
         for key, words in _BOUNDS.items()
-        if (limit := getattr(constraint, key)) is not None
+        if (limit := getattr(constraint, key)) not in (None, MAX_COUNT, MAX_SEED)
     ]
     return ", ".join(filter(None, [_TYPE_NAMES[setting.kind], " and ".join(bounds)]))

@@ -3,7 +3,8 @@
 import inspect
 import json
 import re
-from collections.abc import Collection, Iterable, Iterator
+from collections.abc import Callable, Collection, Iterable, Iterator
+from functools import partial
 
 import msgspec
 from msgspec import inspect as types
@@ -36,7 +37,7 @@ def describe_struct(struct: type, on_page: Collection[type], *, note: str = "", 
         note: A paragraph to insert before the fields.
         skip: The names of the fields to omit.
     """
-    paragraphs = [_to_manual_text(text, on_page) for text in parse_docstring(struct)[0]]
+    paragraphs = [to_manual_text(text, on_page) for text in parse_docstring(struct)[0]]
     blocks = [*map(paragraph, [*paragraphs, note]), describe_fields(struct, on_page, skip=skip)]
     return "\n\n".join(filter(None, blocks))
 
@@ -55,13 +56,14 @@ def describe_fields(struct: type, on_page: Collection[type], *, skip: Collection
         if field.name not in descriptions:
             raise ValueError(f"the docstring of {struct.__name__} does not describe the field {field.name!r}")
         details = describe_type(field.type) + ("" if field.required else f"; default {_format_default(field)}")
-        meaning = _to_manual_text(descriptions[field.name], on_page)
+        meaning = to_manual_text(descriptions[field.name], on_page)
         items.append(f"`{field.encode_name}` ({details}): {meaning}")
     return bullets(items)
 
 
-def describe_type(info: types.Type) -> str:
+def describe_type(info: types.Type, format_struct: Callable[[type], str] = link) -> str:
     """Describe a type and its length limit in terms that apply to both JSON and MessagePack."""
+    describe = partial(describe_type, format_struct=format_struct)
     match info:
         case types.NoneType():
             return "null"
@@ -79,16 +81,16 @@ def describe_type(info: types.Type) -> str:
             return _join_alternatives(sorted(f"`{json.dumps(value)}`" for value in info.values))
         case types.UnionType():
             # Sorted, because `typing` caches equal unions regardless of the order of their members.
-            return _join_alternatives(sorted(map(describe_type, info.types), key=lambda text: (text == "null", text)))
+            return _join_alternatives(sorted(map(describe, info.types), key=lambda text: (text == "null", text)))
         case types.TupleType():
-            return f"tuple of ({', '.join(map(describe_type, info.item_types))})"
+            return f"tuple of ({', '.join(map(describe, info.item_types))})"
         case types.VarTupleType():
-            return f"array{_format_length(info.min_length, info.max_length)} of {describe_type(info.item_type)}"
+            return f"array{_format_length(info.min_length, info.max_length)} of {describe(info.item_type)}"
         case types.DictType():
             length = _format_length(info.min_length, info.max_length)
-            return f"map{length} from {describe_type(info.key_type)} to {describe_type(info.value_type)}"
+            return f"map{length} from {describe(info.key_type)} to {describe(info.value_type)}"
         case types.StructType():
-            return link(info.cls)
+            return format_struct(info.cls)
     raise TypeError(f"cannot describe the type {info}")
 
 
@@ -138,7 +140,7 @@ def _join_alternatives(texts: list[str]) -> str:
     return " or ".join(filter(None, (", ".join(texts[:-1]), texts[-1])))
 
 
-def _to_manual_text(text: str, on_page: Collection[type]) -> str:
+def to_manual_text(text: str, on_page: Collection[type]) -> str:
     """Replace a docstring's references to the source code with links, or remove them if the manual has no target."""
     text = text.replace("A reason code from `p2pfl.reasons`", "A [reason code](reason_codes.md)")
     text = text.replace("`p2pfl.reasons`", _REASON_CODES_LINK)

@@ -1,6 +1,7 @@
 """Generates docs/implementers/wire_protocol.md from the template beside this module and the message classes."""
 
-from collections.abc import Collection, Iterable
+import inspect
+from collections.abc import Iterable
 from pathlib import Path
 from string import Template
 from typing import Any, get_args
@@ -21,9 +22,10 @@ from p2pfl.protocol import messages
 from p2pfl.protocol.starting.introducer import Introduction
 from p2pfl.protocol.starting.lobby_gossip import LobbyNotice
 from p2pfl.standby import messages as standby_messages
-from tests.support.reference.formatting import page
-from tests.support.reference.structs import describe_struct, describe_type, link, nested_structs
+from tests.support.reference.formatting import page, paragraph, table
+from tests.support.reference.structs import describe_type, nested_structs, parse_docstring, to_manual_text
 
+_ROOT = Path(__file__).resolve().parents[3]
 _TEMPLATE = Path(__file__).with_name("wire_protocol.template.md")
 _REQUEST_MODULES = (catalog_exchange, model_download, questions, training, standby_messages)
 # Records that are sent inside a binary field, where the type annotations do not lead to them.
@@ -33,27 +35,38 @@ _EMBEDDED_GRID_RECORDS = (Catalog,)
 
 def render() -> str:
     """Return the Markdown source of the page."""
-    control, frames = (sorted(get_args(union), key=_tag) for union in (messages.Message, Frame))
-    requests = _by_name({value for module in _REQUEST_MODULES for value in vars(module).values() if _is_request(value)})
-    control_records = nested_structs([*control, *_EMBEDDED_CONTROL_RECORDS]) - {*control}
-    grid_records = nested_structs([*requests, *map(response_type, requests), *_EMBEDDED_GRID_RECORDS]) - {*requests}
-    on_page = {*control, *frames, *requests, *control_records, *grid_records}
     lowest, highest = messages.PROTOCOL_VERSIONS
     text = Template(_TEMPLATE.read_text(encoding="utf-8")).substitute(
         versions=f"version {lowest}" if lowest == highest else f"versions {lowest} to {highest}",
         limits=_limit_rows(),
         signals=_signal_table(),
         max_inline=_format_size(MAX_INLINE_BYTES),
-        control_index="\n".join(f"| {_tag(message)} | {link(message)} |" for message in control),
-        control_messages=_sections({message: f"Tag: {_tag(message)}" for message in control}, on_page),
-        control_records=_sections(dict.fromkeys(_by_name(control_records), ""), on_page),
-        grid_frames=_sections({frame: f"Tag: {_tag(frame)}" for frame in frames}, on_page),
-        grid_requests=_sections({request: _describe_reply(request) for request in requests}, on_page),
-        grid_records=_sections(dict.fromkeys(_by_name(grid_records), ""), on_page),
+        control_messages=_tagged_table("Message", get_args(messages.Message)),
+        control_records=_record_list(_control_records()),
+        grid_frames=_tagged_table("Frame", get_args(Frame)),
+        grid_requests=table(("Request", "Purpose", "Reply", "Maximum sizes"), map(_request_row, _requests())),
+        grid_records=_record_list(_grid_records()),
     )
-    # The descriptions of fields are written for pages in docs/reference.
-    text = text.replace("](reason_codes.md)", "](../reference/reason_codes.md)")
     return page("Wire protocol", text.rstrip())
+
+
+def wire_structs() -> set[type]:
+    """Return every message, frame, request and record that the page links to."""
+    return {*get_args(messages.Message), *get_args(Frame), *_requests(), *_control_records(), *_grid_records()}
+
+
+def _requests() -> list[type[Request[Any]]]:
+    return _by_name({value for module in _REQUEST_MODULES for value in vars(module).values() if _is_request(value)})
+
+
+def _control_records() -> set[type]:
+    control = get_args(messages.Message)
+    return nested_structs([*control, *_EMBEDDED_CONTROL_RECORDS]) - {*control}
+
+
+def _grid_records() -> set[type]:
+    requests = _requests()
+    return nested_structs([*requests, *map(response_type, requests), *_EMBEDDED_GRID_RECORDS]) - {*requests}
 
 
 def _signal_table() -> str:
@@ -79,19 +92,28 @@ def _by_name(structs: Iterable[type]) -> list[type]:
     return sorted(structs, key=lambda struct: struct.__name__)
 
 
-def _sections(notes: dict[type, str], on_page: Collection[type]) -> str:
-    """Return one section for each struct in `notes`, in which the struct's note precedes the fields."""
-    return "\n\n".join(
-        f"### {struct.__name__}\n\n{describe_struct(struct, on_page, note=note)}" for struct, note in notes.items()
-    )
+def _link_to_source(struct: type) -> str:
+    path = Path(inspect.getfile(struct)).resolve().relative_to(_ROOT)
+    return f"[`{struct.__name__}`](../../{path.as_posix()})"
 
 
-def _describe_reply(request: type[Request[Any]]) -> str:
-    reply = describe_type(msgspec.inspect.type_info(response_type(request)))
-    return (
-        f"Reply: {reply}. Maximum size: {_format_size(request.max_bytes)} for the request, "
-        f"{_format_size(request.max_response_bytes)} for the reply."
-    )
+def _purpose(struct: type) -> str:
+    return to_manual_text(parse_docstring(struct)[0][0], on_page=())
+
+
+def _tagged_table(kind: str, structs: Iterable[type[msgspec.Struct]]) -> str:
+    rows = [(str(_tag(struct)), _link_to_source(struct), _purpose(struct)) for struct in sorted(structs, key=_tag)]
+    return table(("Tag", kind, "Purpose"), rows)
+
+
+def _record_list(records: Iterable[type]) -> str:
+    return paragraph(", ".join(map(_link_to_source, _by_name(records))))
+
+
+def _request_row(request: type[Request[Any]]) -> tuple[str, ...]:
+    reply = describe_type(msgspec.inspect.type_info(response_type(request)), format_struct=_link_to_source)
+    sizes = f"{_format_size(request.max_bytes)}, {_format_size(request.max_response_bytes)}"
+    return _link_to_source(request), _purpose(request), reply, sizes
 
 
 def _limit_rows() -> str:
