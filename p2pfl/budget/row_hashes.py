@@ -234,8 +234,7 @@ def _hash_text_files(files: Iterable[Path], hashes: CellHasher) -> HashedRows | 
     for file in files:
         if file.suffix.lower() in TEXT_EXTENSIONS:
             with suppress(DataError):
-                content = read_text(file)
-                texts.append(content.data.decode(content.encoding))
+                texts.append(read_text(file).data.decode())
     file_sketch = _text_sketch("whole text", texts, hashes)
     return None if file_sketch is None else HashedRows(file_sketch, _hash_sentences(texts, hashes))
 

@@ -345,15 +345,16 @@ def to_toml(recipe: NetworkRecipe, *, has_secret_noise: bool = False) -> str:
     Args:
         has_secret_noise: Whether to omit the default seed, from which a repetition would otherwise draw its noise.
     """
-    lines = ["# p2pfl recipe with all settings of this run"]
+    import tomlkit
+
+    document = tomlkit.document()
+    document.add(tomlkit.comment("p2pfl recipe with all settings of this run"))
     for name, value in msgspec.structs.asdict(recipe).items():
         if name == "seed" and has_secret_noise and value == 0:
-            lines.append("# no seed: the privacy noise is secret")
-            continue
-        # JSON and TOML encode these values identically, except for the DEL character.
-        text = msgspec.json.encode(value).decode().replace("\x7f", "\\u007f")
-        lines.append(f"{name} = {text}")
-    return "\n".join(lines) + "\n"
+            document.add(tomlkit.comment("no seed: the privacy noise is secret"))
+        else:
+            document.add(name, value)
+    return document.as_string()
 
 
 def learning_rate_increase_warning(old_recipe: NetworkRecipe, new_recipe: NetworkRecipe, round: int) -> str:

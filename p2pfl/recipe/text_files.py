@@ -1,10 +1,10 @@
-"""Reads small text and TOML files encoded as UTF-8 or UTF-16, with or without a byte order mark (BOM)."""
+"""Decodes the text files of users, and reads small text and TOML files."""
 
-import codecs
+import math
 import re
 import tomllib
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 MAX_DEPTH = 100  # maximum nesting of TOML lists and tables (p2pfl's files need at most 4)
 MAX_BYTES = 64 * 10**6  # maximum size of a settings file
@@ -14,14 +14,9 @@ _INTEGER_BOUND = 10**_MAX_DIGITS
 _TOO_DEEP = f"lists or tables are nested too deeply (the limit is {MAX_DEPTH} levels)"
 _TOO_LONG = f"an integer is too long (the limit is {_MAX_DIGITS} digits)"
 
-# UTF-32 must be checked before UTF-16, because its BOM starts with the UTF-16 BOM.
-_BOM_ENCODINGS = (
-    (codecs.BOM_UTF8, "utf-8-sig"),
-    (codecs.BOM_UTF32_LE, "utf-32"),
-    (codecs.BOM_UTF32_BE, "utf-32"),
-    (codecs.BOM_UTF16_LE, "utf-16"),
-    (codecs.BOM_UTF16_BE, "utf-16"),
-)
+_ENCODINGS = ["ascii", "utf_8", "utf_16", "utf_32", "cp1252"]  # "utf_16" and "utf_32" need a byte order mark
+_UNMARKED_ENCODINGS = ["utf_16_le", "utf_16_be"]
+_HEAD_SIZE = 1 << 16
 _CURLY_DOUBLE_QUOTE = re.compile(
     "[\N{LEFT DOUBLE QUOTATION MARK}\N{RIGHT DOUBLE QUOTATION MARK}\N{DOUBLE LOW-9 QUOTATION MARK}]"
 )
@@ -37,8 +32,15 @@ _TOKEN = re.compile(
 _CURLY_SINGLE_QUOTE = re.compile("[\N{LEFT SINGLE QUOTATION MARK}\N{RIGHT SINGLE QUOTATION MARK}]")
 
 
+class DecodedText(NamedTuple):
+    """The text of a file, and Python's name for the encoding that it was stored in, such as "cp1252"."""
+
+    text: str
+    encoding: str
+
+
 class TextDecodeError(ValueError):
-    """Raised when a file cannot be decoded as text. The message gives the location and a fix."""
+    """Raised when a file cannot be decoded as text. The message gives a fix."""
 
 
 class TextTooLargeError(TextDecodeError):
@@ -81,7 +83,7 @@ def read_text(path: Path, max_bytes: int = MAX_BYTES) -> str:
 
     Raises:
         OSError: The file cannot be read.
-        TextDecodeError: The file is neither UTF-8 nor UTF-16, or is larger than `max_bytes`.
+        TextDecodeError: The file is not text, or is larger than `max_bytes`.
     """
     path = path.expanduser()
     size = path.stat().st_size
@@ -90,48 +92,43 @@ def read_text(path: Path, max_bytes: int = MAX_BYTES) -> str:
         with path.open("rb") as file:
             raw = file.read(-1 if path.is_file() else limit + 1)
         if len(raw) <= limit:
-            return decode(raw)
+            return normalize_lines(decode(raw).text)
     raise TextTooLargeError(
         f"the file is larger than the limit of {limit // 10**6:,} MB. Check that it is the right file."
     )
 
 
-def decode(raw: bytes) -> str:
-    """Decode bytes as text in the detected encoding and normalize line endings, or raise `TextDecodeError`."""
-    encoding = _encoding_from_bom(raw) or _guess_encoding(raw)
-    try:
-        text = raw.decode(encoding)
-    except UnicodeDecodeError as error:
-        if not encoding.startswith("utf-8"):
-            raise TextDecodeError(
-                f"the file contains truncated or corrupt {encoding.upper()} text. Save it as UTF-8."
-            ) from error
-        line = raw.count(b"\n", 0, error.start) + 1
-        location = f"line {line} contains the byte {raw[error.start]:#x}"
-        raise TextDecodeError(f"the file is not UTF-8 text ({location}). Save it as UTF-8.") from error
-    # Concatenated files also contain a BOM in the middle, which is invisible and never part of a name or value.
-    return text.replace("\N{ZERO WIDTH NO-BREAK SPACE}", "").replace("\r\n", "\n").replace("\r", "\n")
+def decode(raw: bytes) -> DecodedText:
+    """Decode the content of a file in UTF-8, UTF-16 or Windows-1252, or raise `TextDecodeError`.
 
-
-def has_bom(path: Path) -> bool:
-    """Return whether a file starts with a byte order mark, or raise `OSError` if it cannot be read."""
-    with path.open("rb") as file:
-        return bool(_encoding_from_bom(file.read(4)))
-
-
-def _encoding_from_bom(raw: bytes) -> str:
-    """Return the encoding indicated by a leading byte order mark, or "" if there is none."""
-    return next((encoding for bom, encoding in _BOM_ENCODINGS if raw.startswith(bom)), "")
-
-
-def _guess_encoding(raw: bytes) -> str:
-    """Guess the encoding of text that has no byte order mark.
-
-    In UTF-16, every ASCII character contains a zero byte, which never occurs in UTF-8 text.
+    Accents stay as they are stored, because file paths, seats and the split of texts depend on the exact characters.
+    Names are compared with `specs.matching.match_key`.
     """
-    if len(raw) < 2 or (raw[0] and raw[1]):
-        return "utf-8"
-    return "utf-16-be" if not raw[0] else "utf-16-le"
+    from charset_normalizer import from_bytes
+
+    # The library ranks encodings by how much a sample looks like prose, and so misreads short UTF-8 files. With a
+    # sample of one byte, the first encoding that fits wins. Only UTF-16 without a byte order mark needs a real sample.
+    has_null_byte = b"\0" in raw[:_HEAD_SIZE]
+    match = from_bytes(
+        raw,
+        cp_isolation=_ENCODINGS + _UNMARKED_ENCODINGS if has_null_byte else _ENCODINGS,
+        steps=1,
+        chunk_size=512 if has_null_byte else 1,
+        threshold=math.inf,
+        preemptive_behaviour=False,
+    ).best()
+    if match is None:
+        raise TextDecodeError("the file has an unsupported text encoding. Save it as UTF-8.")
+    text = str(match)
+    if "\0" in text[:_HEAD_SIZE]:
+        line = text.count("\n", 0, text.index("\0")) + 1
+        raise TextDecodeError(f"line {line} has a null byte, so the file is corrupt or not text. Save it as UTF-8.")
+    return DecodedText(text, match.encoding)
+
+
+def normalize_lines(text: str) -> str:
+    r"""End all lines with \n, and remove the byte order marks that concatenated files have in the middle."""
+    return text.replace("\N{ZERO WIDTH NO-BREAK SPACE}", "").replace("\r\n", "\n").replace("\r", "\n")
 
 
 def key_location(path: Path, text: str, key: str) -> str:

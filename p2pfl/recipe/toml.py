@@ -204,6 +204,8 @@ def read_sweep(path: Path) -> Sweep:
 
 def recipe_template(sweep: bool = False) -> str:
     """Return a TOML template for a recipe or sweep that lists every setting with its default and help text."""
+    import tomlkit
+
     defaults = msgspec.structs.asdict(Recipe() if sweep else Recipe(model=AUTO))
     header = (
         "# p2pfl sweep. Any setting may be a list, and each combination is one run. Run: p2pfl sweep THIS-FILE"
@@ -233,7 +235,7 @@ def recipe_template(sweep: bool = False) -> str:
             is_automatic = not sweep and name in AUTOMATIC_SETTINGS
             is_unset = not sweep and name == "seed"  # a stated seed would make the privacy noise known
             prefix = "# " if is_automatic or is_unset else ""
-            lines += ["", *text, f"{prefix}{name} = {_format_value(value)}"]
+            lines += ["", *text, prefix + tomlkit.dumps({name: value}).strip()]
     return "\n".join(lines) + "\n"
 
 
@@ -342,10 +344,3 @@ def _locate_errors(path: Path, text: str) -> Iterator[None]:
     except RecipeError as error:
         location = key_location(path, text, error.setting)
         raise RecipeError(f"{location}{TOML.render(str(error))}", setting=error.setting) from error
-
-
-def _format_value(value: Any) -> str:
-    # JSON and TOML encode numbers, strings and lists identically.
-    if isinstance(value, list):
-        return "[" + ", ".join(map(_format_value, value)) + "]"
-    return msgspec.json.encode(value).decode()

@@ -34,7 +34,7 @@ from p2pfl.graphs.schedule import Schedule
 from p2pfl.graphs.topology import Topology
 from p2pfl.printable import format_names, without_period
 from p2pfl.recipe.size_limits import check_topology_size
-from p2pfl.recipe.text_files import InvalidTomlError, TextDecodeError, has_bom, parse_toml, toml_hint
+from p2pfl.recipe.text_files import InvalidTomlError, TextDecodeError, parse_toml, toml_hint
 from p2pfl.recipe.topology_tables import read_array, read_graph_text, read_table
 from p2pfl.recipe.user_code.loading import register_custom_functions
 from p2pfl.runtime.input_paths import input_path
@@ -388,8 +388,7 @@ def _read_networkx_graph(path: Path) -> "nx.Graph":
             return _parse_gml(read_graph_text(path))
         if suffix == ".gexf":
             return nx.read_gexf(path)
-        # If an editor saved the file in another encoding, the XML declaration may still name the old encoding.
-        return nx.parse_graphml(read_graph_text(path)) if has_bom(path) else nx.read_graphml(path)
+        return nx.parse_graphml(read_graph_text(path))  # an editor may leave the XML declaration at an old encoding
     except (nx.NetworkXException, ParseError, ValueError, LookupError) as error:
         name = {".gml": "GML", ".gexf": "GEXF"}.get(suffix, "GraphML")
         raise TopologyError(f"networkx cannot read the file as {name}: {error}") from error

@@ -4,11 +4,11 @@ import re
 from collections.abc import Callable, Sequence
 from pathlib import Path
 
-import msgspec
-
 from p2pfl.graphs import named
 from p2pfl.graphs.schedule import Schedule
 from p2pfl.graphs.topology import Topology
+from p2pfl.recipe.size_limits import max_table_bytes
+from p2pfl.recipe.text_files import InvalidTomlError, TextDecodeError, parse_toml, read_text
 from p2pfl.recipe.topology_files import TopologyLike, as_topology, load_schedule
 from p2pfl.recipe.user_code.loading import register_custom_functions
 from p2pfl.storage.files import atomic_files
@@ -33,47 +33,53 @@ def portable_topology(topology: TopologyLike | Callable[..., TopologyLike]) -> s
 
 def topology_to_toml(topology: Topology, names: Sequence[str] = ()) -> str:
     """Serialize a topology in the TOML format that `load_topology` reads, with named nodes if `names` is given."""
-    links = topology.edges
-    lines = [
-        f"name = {_format_value(topology.name)}",
-        f"nodes = {_format_value(names or topology.nodes)}",
-        f"{'arcs' if topology.directed else 'edges'} = "
-        + _format_value([(names[i], names[j]) for i, j in links] if names else links),
-    ]
+    import tomlkit
+
+    links = [(names[i], names[j]) for i, j in topology.edges] if names else list(topology.edges)
+    table: dict[str, object] = {"name": topology.name, "nodes": list(names) or topology.nodes}
+    table["arcs" if topology.directed else "edges"] = links
     if topology.link_weights is not None:
-        weight_by_link = dict(zip(map(tuple, topology.links.tolist()), topology.link_weights.tolist(), strict=True))
-        forward = [weight_by_link[receiver, sender] for sender, receiver in links]
-        backward = forward if topology.directed else [weight_by_link[sender, receiver] for sender, receiver in links]
-        weights = [
-            forward_weight if forward_weight == backward_weight else (forward_weight, backward_weight)
-            for forward_weight, backward_weight in zip(forward, backward, strict=True)
-        ]
-        lines.append(f"edge_weights = {_format_value(weights)}")
+        table["edge_weights"] = _edge_weights(topology, topology.link_weights.tolist())
     if topology.drifting:
-        lines.append("drifting = true")
-    return "\n".join(lines) + "\n"
+        table["drifting"] = True
+    return tomlkit.dumps(table)
+
+
+def _edge_weights(topology: Topology, link_weights: list[float]) -> list[float | tuple[float, float]]:
+    """Return the weight of each edge, or a pair of weights if its two directions differ."""
+    weight_by_link = dict(zip(map(tuple, topology.links.tolist()), link_weights, strict=True))
+    weights: list[float | tuple[float, float]] = []
+    for sender, receiver in topology.edges:
+        forward = weight_by_link[receiver, sender]
+        backward = forward if topology.directed else weight_by_link[sender, receiver]
+        weights.append(forward if forward == backward else (forward, backward))
+    return weights
 
 
 def save_topology(folder: Path, topology: Topology, names: Sequence[str] = ()) -> Path:
     """Save a topology in `folder` as a TOML file named after the topology, and return the file's path.
 
-    An existing file with identical contents is reused.
+    An existing file with the same topology is reused, because a sweep recognizes its runs by the file.
 
     Raises:
         OSError: The folder is not writable.
     """
-    text = topology_to_toml(topology, names).encode()
+    text = topology_to_toml(topology, names)
     stem = re.sub(r"[^\w.-]+", "-", topology.name)[:40].strip("-.") or "topology"
     number = 1
     while True:
         file = folder / (f"{stem}.toml" if number == 1 else f"{stem}-{number}.toml")
         if not file.exists():
             folder.mkdir(parents=True, exist_ok=True)
-            atomic_files.create(file, text)  # another process may be saving another graph of this name
-        if file.read_bytes() == text:
+            atomic_files.create(file, text.encode())  # another process may be saving another graph of this name
+        if file.read_bytes() == text.encode() or _has_content(file, text):
             return file
         number += 1
 
 
-def _format_value(value: object) -> str:
-    return msgspec.json.encode(value).decode().replace("\x7f", "\\u007f")
+def _has_content(file: Path, toml: str) -> bool:
+    """Return whether a file has the same values as a TOML text, in any layout."""
+    try:
+        return parse_toml(read_text(file, max_table_bytes())) == parse_toml(toml)
+    except TextDecodeError, InvalidTomlError:
+        return False

@@ -183,7 +183,6 @@ def test_project_can_be_created_in_existing_folder(run: Run, monkeypatch: pytest
 
 def test_windows_path_round_trips_through_recipe() -> None:
     text = render_recipe({"data": r"C:\Users\ann\rows.csv"}, has_user_data=True)
-    assert r"data = 'C:\Users\ann\rows.csv'" in text
     assert tomllib.loads(text) == {"data": r"C:\Users\ann\rows.csv"}
 
 

@@ -139,10 +139,6 @@ def test_ambiguous_column_error_names_cell(tmp_path: Path, content: str, facts: 
         (b"PK\x03\x04 packed", ("ZIP archive", "Excel")),
         (b"\x1f\x8b packed", ("cannot read",)),
         (b"\0\1\0\0" * 99, ("null byte", "line 1", ".csv")),
-        (
-            "a,b\nKöln,München\nZürich,".encode() + b"K\xf6ln\n",
-            ("UTF-8", "line 3", "encoding"),
-        ),
         (b"a,b\n\x81,2\n", ("unsupported", "UTF-8", "encoding")),
     ],
 )

@@ -4,7 +4,7 @@ from pathlib import Path
 
 import pytest
 
-from p2pfl.recipe.text_files import TextDecodeError, read_text
+from p2pfl.recipe.text_files import TextDecodeError, decode, read_text
 from tests.support.messages import naming
 
 TEXT = "a = 1\n# Zürich, 東京\n"
@@ -18,6 +18,18 @@ def test_text_is_identical_in_every_unicode_encoding(tmp_path: Path, encoding: s
     assert read_text(file) == TEXT
 
 
+@pytest.mark.parametrize("repeats", [1, 500])
+def test_text_that_is_unlike_prose_is_decoded_exactly(repeats: int) -> None:
+    """With its default sample and threshold, charset-normalizer misreads or rejects each of these texts."""
+    western = ["München\n", "décédé\r\n13\r\n", "€,½,±2\n‰,€,m²\n×,€,§\n"]
+    for line in [*western, "✓ b\nb c\n", "id\nf\n0.497\n30\nعمر\nyes\n"]:
+        encodings = ["utf-8", "utf-8-sig", "utf-16", "utf-16-le", "utf-16-be"]
+        if line in western:
+            encodings.append("cp1252")
+        for encoding in encodings:
+            assert decode((line * repeats).encode(encoding)).text == line * repeats, encoding
+
+
 def test_byte_order_marks_in_concatenated_file_are_removed(tmp_path: Path) -> None:
     file = tmp_path / "a.edgelist"
     file.write_bytes("a b\n".encode("utf-8-sig") + "b c\n".encode("utf-8-sig"))
@@ -27,8 +39,8 @@ def test_byte_order_marks_in_concatenated_file_are_removed(tmp_path: Path) -> No
 @pytest.mark.parametrize(
     ("raw", "facts"),
     [
-        (b"a = 1\n# Z\xfcrich", ("UTF-8", "line 2", "0xfc")),
-        (b"\xff\xfea\x00\x00", ("corrupt", "UTF-16")),
+        (b"a = 1\n# Z\x81rich", ("UTF-8", "encoding")),
+        (b"\xff\xfea\x00\x00", ("corrupt", "UTF-8")),
     ],
 )
 def test_undecodable_file_error_names_encoding(tmp_path: Path, raw: bytes, facts: tuple[str, ...]) -> None:

@@ -101,8 +101,8 @@ def test_missing_or_undecodable_file_is_reported(tmp_path: Path) -> None:
         read_recipe(tmp_path / "none.toml")
     with pytest.raises(RecipeError, match=naming("folder", "recipe.toml")):
         read_recipe(tmp_path)
-    (tmp_path / "latin.toml").write_bytes(b"rounds = 3\n# f\xfcr alle")
-    with pytest.raises(RecipeError, match=naming("UTF-8", "line 2", "0xfc")):
+    (tmp_path / "latin.toml").write_bytes(b"rounds = 3\n# f\x81r alle")
+    with pytest.raises(RecipeError, match=naming("UTF-8", "latin.toml", "encoding")):
         read_recipe(tmp_path / "latin.toml")
 
 

@@ -108,10 +108,12 @@ def render_recipe(settings: Mapping[str, str | int | float], *, has_user_data: b
         settings: Settings to include, in order.
         has_user_data: Whether the data setting refers to the user's own file or folder.
     """
+    import tomlkit
+
     is_built_in = not has_user_data and ".py:" not in str(settings["data"])
     lines = []
     for name, value in settings.items():
-        assignment = f"{name} = {_format_toml_value(value)}"
+        assignment = tomlkit.dumps({name: value}).strip()
         lines.append(f"# {assignment}" if name in SUGGESTED_SETTINGS else assignment)
     width = max(len(line) for line in lines if len(line) <= 40)
     comments = {name: SETTINGS[name].about.text for name in settings}
@@ -221,14 +223,3 @@ def _markdown_table(rows: Sequence[tuple[str, str]]) -> str:
     return "\n".join(
         ["| file | contents |", "|---|---|", *(f"| {file} | {description} |" for file, description in rows)]
     )
-
-
-def _format_toml_value(value: str | int | float) -> str:
-    """Format a value as TOML. Strings with backslashes, such as Windows paths, use single quotes to avoid escaping."""
-    if not isinstance(value, str):
-        return str(value)
-    if "\\" in value and "'" not in value and value.isprintable():
-        return f"'{value}'"
-    import msgspec
-
-    return msgspec.json.encode(value).decode().replace("\x7f", "\\u007f")

@@ -40,6 +40,7 @@ from p2pfl.specs.matching import find_name, match_key
 from p2pfl.storage.files.memory_files import read_content
 
 _EXTENSION = re.compile(r"\.(jpe?g|jfif|png|tiff?|bmp|gif|webp|avif|heic|jp2|p[bgp]m)\b", re.IGNORECASE)
+_EXTENSION_BYTES = re.compile(_EXTENSION.pattern.encode(), re.IGNORECASE)
 _IMAGE_FOLDER_NAME = re.compile(r"image|img|photo|pic|scan|jpe?g|png|train|test|val", re.IGNORECASE)
 _MAX_DEPTH = 3  # the number of subfolder levels that are searched for a file name
 _MIN_IMAGES = 5
@@ -91,7 +92,7 @@ def find_images(path: Path, options: ReadOptions, private: bool = False) -> Labe
 def read_label_table(path: Path, options: ReadOptions, private: bool = False) -> LabelTable | None:
     """Read a table as the labels of images, or return None if its rows are the samples themselves."""
     try:
-        has_file_names = _EXTENSION.search(read_content(path, 1 << 16).decode("latin-1").replace("\0", ""))
+        has_file_names = _EXTENSION_BYTES.search(read_content(path, 1 << 16).replace(b"\0", b""))
         folders = filter(lambda child: _IMAGE_FOLDER_NAME.search(child.name), list_children(path.parent, True))
         nearby = (file for folder in (path.parent, *folders) for file in _find_images(folder, 0))
         if not has_file_names and next(islice(nearby, _MIN_IMAGES - 1, None), None) is None:

@@ -288,7 +288,7 @@ def _read_files(files: Sequence[Path]) -> tuple[list[str], tuple[str, ...]]:
         content = read_text(file)
         for note in content.notes:
             files_by_note.setdefault(note, []).append(file.name)
-        texts.append(content.data.decode(content.encoding).replace("\r\n", "\n").replace("\r", "\n"))
+        texts.append(content.data.decode().replace("\r\n", "\n").replace("\r", "\n"))
     notes = (
         f"{names[0]}{f' (and {len(names) - 1} more)' if len(names) > 1 else ''}: {note}"
         for note, names in files_by_note.items()

@@ -13,7 +13,7 @@ from functools import cached_property
 from pathlib import Path
 
 from p2pfl.errors import DataError
-from p2pfl.recipe.text_files import TextDecodeError, decode
+from p2pfl.recipe.text_files import TextDecodeError, read_text
 from p2pfl.runtime.input_paths import input_path
 
 PADDING, UNKNOWN = 0, 1
@@ -100,7 +100,7 @@ class Vocabulary:
                 raise DataError(
                     f"the vocabulary file {file} is larger than 8 MB. Keep only its {MAX_WORDS:,} most frequent words."
                 )
-            text = decode(file.read_bytes())
+            text = read_text(file)
         except TextDecodeError as error:
             raise DataError(f"cannot read the vocabulary file {file}: {error}") from error
         except OSError as error:

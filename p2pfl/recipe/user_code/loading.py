@@ -3,7 +3,6 @@
 Importing runs code, so use this module only with strings that come from the local user.
 """
 
-import codecs
 import functools
 import hashlib
 import importlib.util
@@ -20,6 +19,7 @@ from types import CodeType, ModuleType
 from typing import Any
 
 from p2pfl.errors import P2pflError, UsageError
+from p2pfl.recipe.text_files import decode
 from p2pfl.recipe.user_code import objects
 from p2pfl.recipe.user_code.fresh_state import watch
 from p2pfl.runtime.input_paths import input_path
@@ -48,10 +48,9 @@ class _UncachedLoader(SourceFileLoader):
 
     def get_code(self, fullname: str) -> CodeType:
         path = self.get_filename(fullname)
-        raw = self.get_data(path)
-        utf_16 = raw.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE))  # common on Windows
-        code: CodeType = self.source_to_code(raw.decode("utf-16") if utf_16 else raw, path)
-        _cache_source(path, raw.decode("utf-16") if utf_16 else importlib.util.decode_source(raw))
+        source = decode(self.get_data(path)).text.replace("\r\n", "\n").replace("\r", "\n")
+        code: CodeType = self.source_to_code(source, path)
+        _cache_source(path, source)
         return code
 
 

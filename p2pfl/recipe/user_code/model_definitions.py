@@ -5,6 +5,7 @@ from pathlib import Path
 
 from p2pfl.errors import ModelError
 from p2pfl.printable import format_names
+from p2pfl.recipe.text_files import decode
 from p2pfl.runtime.input_paths import input_path
 
 _Definition = ast.ClassDef | ast.FunctionDef
@@ -30,8 +31,7 @@ def name_only_model(spec: str) -> str:
 def find_models(file: Path) -> list[str]:
     """Return the module classes of a file and its functions that return a module, except for those that are parts."""
     try:
-        raw = file.read_bytes()
-        tree = ast.parse(raw.decode("utf-16") if raw.startswith((b"\xff\xfe", b"\xfe\xff")) else raw, str(file))
+        tree = ast.parse(decode(file.read_bytes()).text, str(file))
     except OSError as error:
         raise ModelError(f"cannot read {file}: {error.strerror}") from error
     except (SyntaxError, ValueError) as error:

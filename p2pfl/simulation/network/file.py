@@ -1,6 +1,5 @@
 """Reads and writes network files, which list the speed and the limits of each peer and the capacities they share."""
 
-import json
 from typing import Annotated, TypeAlias
 
 import msgspec
@@ -100,19 +99,6 @@ def _convert[T: Struct](table: object, kind: type[T], location: str) -> T:
 
 def format_network_file(file: NetworkFile) -> str:
     """Return the TOML text of a network file."""
-    table = msgspec.to_builtins(file)
-    sections = {
-        f"[{section}.{_format_value(name)}]\n": entry
-        for section in ("peers", "shared")
-        for name, entry in table.pop(section, {}).items()
-    }
-    return "\n".join(
-        header + "".join(f"{key} = {_format_value(value)}\n" for key, value in entry.items())
-        for header, entry in {"": table, **sections}.items()
-    )
+    import tomlkit
 
-
-def _format_value(value: object) -> str:
-    if isinstance(value, dict):
-        return f"{{ at_least = {value['at_least']} }}"
-    return json.dumps(value, ensure_ascii=False).replace("\x7f", r"\u007f")
+    return tomlkit.dumps(msgspec.to_builtins(file))

@@ -218,13 +218,17 @@ def cell_replacements(schema: TableSchema) -> Callable[[str], Mapping[str, str]]
 
 def schema_to_toml(schema: TableSchema, comments: Mapping[str, str]) -> str:
     """Format a schema as a TOML file, with a comment above each column that `comments` has one for."""
+    import tomlkit
+
     settings = msgspec.to_builtins(schema)
-    columns = settings.pop("columns", ())
-    lines = [f"{key} = {toml_value(value)}" for key, value in settings.items()]
-    for column, entry in zip(schema.columns, columns, strict=True):
-        lines += ["", f"# {printable(comments[column.name])}"] if comments.get(column.name) else [""]
-        lines += ["[[columns]]", *(f"{key} = {toml_value(v)}" for key, v in {**entry, "role": column.role}.items())]
-    return "\n".join(lines) + "\n"
+    entries = settings.pop("columns", ())
+    sections = [tomlkit.dumps(settings)]
+    for column, entry in zip(schema.columns, entries, strict=True):
+        section = tomlkit.dumps({"columns": [{**entry, "role": column.role}]})
+        if comments.get(column.name):
+            section = f"# {printable(comments[column.name])}\n{section}"
+        sections.append(section)
+    return "\n".join(sections)
 
 
 def toml_value(value: object) -> str:

@@ -1,6 +1,5 @@
-"""Reads a table file as text, handling gzip, Excel, Parquet, and the encodings UTF-8, UTF-16 and Windows-1252."""
+"""Reads a table file as text, decompressing it or converting it from Excel or Parquet if necessary."""
 
-import codecs
 import csv
 import gzip
 import io
@@ -20,6 +19,7 @@ from p2pfl.data.libsvm.files import find_libsvm_file
 from p2pfl.data.tables.parsing.notes import OptionHint
 from p2pfl.errors import DataError, suppress_warnings
 from p2pfl.printable import format_names, without_period
+from p2pfl.recipe.text_files import TextDecodeError, decode
 from p2pfl.runtime.input_paths import input_path
 from p2pfl.specs.matching import find_name, match_key, unused_name
 from p2pfl.storage.files.memory_files import read_content
@@ -55,22 +55,21 @@ _OTHER_FORMATS = (
     ("an HTML or XML file", (".html", ".htm", ".xml"), rb"(?i)(\xef\xbb\xbf)?\s*<(!doctype|html|table|meta|\?xml)"),
     ("an archive that must be unpacked", (".zip", ".7z", ".rar", ".tar", ".bz2", ".xz"), None),
 )
-_HEAD_BYTES = 1 << 16
-_ENCODING_SAMPLE_BYTES = 1 << 24  # number of bytes inspected to find the predominant encoding
+_MAX_SHEET_LIST_BYTES = 1 << 24
 _FORMAT_SAMPLE_ROWS = 100  # number of Excel rows whose number formats are inspected
-_NOT_ASCII = re.compile(r"[^\x00-\x7f]")
-_CHUNK_BYTES = 1 << 20
+_WINDOWS_1252_NOTE = (
+    "the file is not valid UTF-8 and was read as Windows-1252. If characters look wrong, save it as UTF-8."
+)
 
 
 @dataclass(frozen=True, eq=False)
 class TableText:
-    """The raw content of a table file, its detected encoding, and notes for the user about how it was read.
+    """The content of a table file in UTF-8, and notes for the user about how it was read.
 
     `stored_types` contains the indices of the columns that an Excel or Parquet file stores as "text" or "percent".
     """
 
     data: bytes
-    encoding: str
     notes: tuple[str, ...] = ()
     stored_types: Mapping[int, str] = field(default_factory=dict)
 
@@ -78,11 +77,11 @@ class TableText:
     def of_frame(cls, frame: "pd.DataFrame") -> "TableText":
         """Convert a DataFrame to CSV, with its index if that is named. An added column keeps every row non-empty."""
         frame = _with_named_index(frame).assign(**{unused_name("(position)", frame): range(len(frame))})
-        return cls(frame.to_csv(index=False, lineterminator="\r\n").encode(errors="replace"), "utf-8")
+        return cls(frame.to_csv(index=False, lineterminator="\r\n").encode(errors="replace"))
 
     def lines(self) -> Iterator[str]:
         """Yield the decoded lines, including their line endings."""
-        lines = io.TextIOWrapper(io.BytesIO(self.data), self.encoding, newline="")
+        lines = io.TextIOWrapper(io.BytesIO(self.data), "utf-8", newline="")
         if not any(mark.encode() in self.data for mark in (CELL_SEPARATOR, ROW_TERMINATOR, NA_MARKER)):
             return iter(lines)
         spaces = str.maketrans(dict.fromkeys((CELL_SEPARATOR, ROW_TERMINATOR, NA_MARKER), " "))
@@ -122,7 +121,7 @@ def check_format(path: Path) -> None:
 
 
 def read_text(path: Path, sheet: str = "", wanted: Collection[str] | None = None) -> TableText:
-    """Read a table file, decompress or convert it to CSV if necessary, and detect its text encoding.
+    """Read a table file, decompress or convert it to CSV if necessary, and decode it.
 
     Args:
         sheet: The name or 1-based number of the Excel sheet to read.
@@ -134,7 +133,13 @@ def read_text(path: Path, sheet: str = "", wanted: Collection[str] | None = None
     """
     notes: list[str] = []
     data, stored_types = _read_uncompressed(path, notes, sheet, wanted)
-    return TableText(data, _detect_encoding(path.name, data, notes), tuple(notes), stored_types)
+    try:
+        text, encoding = decode(data)
+    except TextDecodeError as error:
+        raise DataError(f"{path.name}: {error}") from error
+    if encoding == "cp1252":
+        notes.append(_WINDOWS_1252_NOTE)
+    return TableText(text.encode(), tuple(notes), stored_types)
 
 
 def _read_uncompressed(
@@ -218,7 +223,7 @@ def _excel_to_csv(
 def sheet_names(path: Path) -> list[str]:
     """Return the names of the sheets of an Excel workbook, or an empty list for any other file."""
     with suppress(OSError, KeyError, SyntaxError, zlib.error, zipfile.BadZipFile), zipfile.ZipFile(path) as archive:
-        book = ElementTree.fromstring(archive.open("xl/workbook.xml").read(_ENCODING_SAMPLE_BYTES))
+        book = ElementTree.fromstring(archive.open("xl/workbook.xml").read(_MAX_SHEET_LIST_BYTES))
         return [sheet.get("name", "") for sheet in book.iterfind(".//{*}sheet")]
     return []
 
@@ -252,7 +257,8 @@ def _sheet_to_csv(sheet: Any) -> tuple[bytes, bool, dict[int, str]]:
     writer = csv.writer(out, lineterminator="\n")
     for row in sheet.iter_rows(values_only=True):
         writer.writerow([cell.date() if _is_midnight(cell) else cell for cell in row])
-        multi_cell_rows += multi_cell_rows < 2 and len(row) - row.count(None) > 1
+        if multi_cell_rows < 2 and len(row) - row.count(None) > 1:
+            multi_cell_rows += 1
         cell_types.update(enumerate(map(type, row)))
     typed = {column for column, kind in cell_types if kind not in (str, type(None))}
     stored_types = {column: "text" for column, _ in cell_types if column not in typed}
@@ -311,62 +317,3 @@ def _missing_dependency_error(path: Path, error: ImportError) -> DataError:
         f'reading {path.name} requires the package {error.name}, which is not installed. Run pip install ".[tables]" '
         "in the p2pfl source folder, or save the table as .csv."
     )
-
-
-def _detect_encoding(name: str, data: bytes, notes: list[str]) -> str:
-    """Detect a file's text encoding from its byte order mark or content, or raise `DataError` if it is not text."""
-    for bom, encoding in (
-        (codecs.BOM_UTF8, "utf-8-sig"),
-        (codecs.BOM_UTF32_LE, "utf-32"),
-        (codecs.BOM_UTF16_LE, "utf-16"),
-        (codecs.BOM_UTF16_BE, "utf-16"),
-    ):
-        if data.startswith(bom):
-            return _verify_encoding(name, data, encoding)
-    head = data[:_HEAD_BYTES]
-    if b"\0" in head:  # in UTF-16 without a BOM, most byte pairs contain a zero, always on the same side
-        zero_counts = head[::2].count(0), head[1::2].count(0)
-        if 2 * max(zero_counts) < len(head) // 2 or min(zero_counts):
-            line = data.count(b"\n", 0, data.index(b"\0")) + 1
-            raise DataError(f"{name} has a null byte in line {line}, so it is not a text file. Save the table as .csv.")
-        return _verify_encoding(name, data, "utf-16-be" if zero_counts[0] else "utf-16-le")
-    if data.isascii() or _can_decode(data, "utf-8"):
-        return "utf-8"
-    if offset := _find_invalid_utf8(data):
-        line = data.count(b"\n", 0, offset) + 1
-        raise DataError(
-            f"{name} is mostly UTF-8, but line {line} contains a character in another encoding. Save the file as UTF-8."
-        )
-    notes.append(
-        "the file is not valid UTF-8 and was read as Windows-1252. If characters look wrong, save it as UTF-8."
-    )
-    return _verify_encoding(name, data, "cp1252")
-
-
-def _find_invalid_utf8(data: bytes) -> int:
-    """Return the offset of the first invalid byte in mostly UTF-8 data, or 0 if the data uses another encoding."""
-    decoded = data[:_ENCODING_SAMPLE_BYTES].decode(errors="replace")
-    invalid_count = decoded.count("\ufffd")
-    if len(_NOT_ASCII.findall(decoded)) <= 2 * invalid_count:
-        return 0
-    try:
-        data.decode()
-    except UnicodeDecodeError as error:
-        return error.start
-    return 0
-
-
-def _verify_encoding(name: str, data: bytes, encoding: str) -> str:
-    if not _can_decode(data, encoding):
-        raise DataError(f"{name} has an unsupported text encoding. Save the file as UTF-8.")
-    return encoding
-
-
-def _can_decode(data: bytes, encoding: str) -> bool:
-    decoder = codecs.getincrementaldecoder(encoding)()
-    try:
-        for start in range(0, len(data), _CHUNK_BYTES):
-            decoder.decode(data[start : start + _CHUNK_BYTES], start + _CHUNK_BYTES >= len(data))
-    except UnicodeError:
-        return False
-    return True
