@@ -154,3 +154,13 @@ def test_classes_of_arrays_are_renumbered_for_a_proposal(tmp_path: Path) -> None
     data = load_proposal_data(proposal(schema=msgspec.json.encode(ours.schema).decode()), theirs)
     assert data.labels == ("cat", "dog")
     assert data.train.targets.tolist() == (data.train.inputs[:, 0] % 2).tolist()
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("other", "expected"), [("AGE", {"age": (0, 99), "AGE": (0, 9)}), ("x", {"AGE": (0, 9)})])
+def test_new_range_replaces_only_that_of_the_same_column(tmp_path: Path, other: str, expected: dict[str, Any]) -> None:
+    path = tmp_path / "ages.csv"
+    path.write_text(f"age,{other},ill\n" + "".join(f"{row % 7},{row % 5},{'BM'[row % 2]}\n" for row in range(120)))
+    publish(path, columns={"age": (0, 99)})
+    update_dataset("visits", columns={"AGE": (0, 9)})
+    assert get_published_dataset("visits").source.ranges == expected

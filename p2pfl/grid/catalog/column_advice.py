@@ -6,7 +6,7 @@ same advice.
 """
 
 import math
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Mapping
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Literal, TypeAlias
 
@@ -204,33 +204,17 @@ def publication_hints(published: "PublishedDataset", columns: Iterable[ColumnAdv
     """Yield advice for the owner of a published table about its columns, ending with the command to apply it."""
     schema, source = published.schema, published.source
     advice_by_name = {column.name: column for column in columns}
-    declared = {column.name for column in schema.columns if column.low is not None or column.values}
-    identifying = [
-        advice_by_name[column.name]
-        for column in schema.columns
-        if column.width
-        and column.name in advice_by_name.keys() - declared
-        and advice_by_name[column.name].kind in _PERSONAL_KINDS
-    ]
-    unused = [
-        advice_by_name[column.name]
-        for column in schema.columns
-        if column.kind == "text" and column.name in advice_by_name
-    ]
-    with_values = [column for column in unused if column.proposed and column.values]
-    with_gaps = [
-        column for column in unused if column.proposed and not column.values
-    ]  # yes/no columns with empty cells
-    without_range = [
-        name for name in schema.columns_without_range if name not in {column.name for column in identifying}
-    ]
+    identifying = _find_identifying_inputs(published, advice_by_name)
+    identifying_names = [column.name for column in identifying]
+    without_range = [name for name in schema.columns_without_range if name not in identifying_names]
+    with_values, with_gaps, withheld = _group_unused_columns(published, advice_by_name)
     if identifying:
         yield f"Used for training, but could identify a person: {_join_with_reasons(identifying)}"
     if with_values:
         yield f"Not used for training, because their categories are not declared: {_join_column_names(with_values)}"
     if with_gaps:
         yield f"Not used for training, because some cells are empty: {_join_column_names(with_gaps)}"
-    if withheld := [column for column in unused if not column.proposed]:
+    if withheld:
         yield f"Not used for training, and their contents are not published: {_join_with_reasons(withheld)}"
     if without_range:
         yield (
@@ -243,12 +227,47 @@ def publication_hints(published: "PublishedDataset", columns: Iterable[ColumnAdv
     if with_gaps or (source.missing in ("refuse", "mean") and any(column.empty for column in with_values)):
         flags += ["--missing", "category"]
     if identifying:
-        flags += ["--ignore", join_names([*source.ignore, *(column.name for column in identifying)])]
+        flags += ["--ignore", join_names([*source.ignore, *identifying_names])]
     if flags:
         yield (
             "To change this, check that the following categories and ranges may be made public, then run: "
             + command_line("dataset update", published.name, *flags)
         )
+
+
+def _find_identifying_inputs(
+    published: "PublishedDataset", advice_by_name: Mapping[str, ColumnAdvice]
+) -> list[ColumnAdvice]:
+    """Return the inputs without a declared range or categories that could identify a person."""
+    identifying = []
+    for column in published.schema.columns:
+        advice = advice_by_name.get(column.name)
+        is_declared = column.low is not None or column.values
+        if advice is None or is_declared or not column.width:
+            continue
+        if advice.kind in _PERSONAL_KINDS:
+            identifying.append(advice)
+    return identifying
+
+
+def _group_unused_columns(
+    published: "PublishedDataset", advice_by_name: Mapping[str, ColumnAdvice]
+) -> tuple[list[ColumnAdvice], list[ColumnAdvice], list[ColumnAdvice]]:
+    """Split the text columns into those with categories to declare, yes/no columns with empty cells, and the rest."""
+    with_values = []
+    with_gaps = []
+    withheld = []
+    for column in published.schema.columns:
+        advice = advice_by_name.get(column.name)
+        if advice is None or column.kind != "text":
+            continue
+        if not advice.proposed:
+            withheld.append(advice)
+        elif advice.values:
+            with_values.append(advice)
+        else:
+            with_gaps.append(advice)
+    return with_values, with_gaps, withheld
 
 
 def _join_column_names(columns: Iterable[ColumnAdvice]) -> str:

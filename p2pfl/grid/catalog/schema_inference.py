@@ -9,7 +9,7 @@ never determine the task, and a few images never determine the shape.
 
 import dataclasses
 from collections import Counter
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, TypeAlias
 
@@ -160,7 +160,11 @@ def _infer_table_schema(source: DatasetSource) -> tuple[DatasetSource, Schema, l
     check_target(table)
     target = next(column for column in table.schema.columns if column.role == "target")
     classes = sort_labels(source.classes or target.categories or ())
-    task: Task | None = "classification" if classes else "regression" if target.range else table.schema.task
+    task: Task | None = table.schema.task
+    if classes:
+        task = "classification"
+    elif target.range:
+        task = "regression"
     described, public = _describe_inputs(table)
     unused = [column.name for column in described.values() if column.role == "ignored"]
     columns = tuple(described.get(column.name, column) for column in table.schema.columns)
@@ -169,18 +173,13 @@ def _infer_table_schema(source: DatasetSource) -> tuple[DatasetSource, Schema, l
     )
     frame, notes = select_rows(table)
     train, test = split_rows(table, frame, notes, legacy=source.reading is None)
-    # `fit_preprocessing` needs at least one input column.
-    numbers = frame[[*(column.name for column in described.values() if column.kind == "number"), name]].assign(
-        **{"": 0.0}
-    )
+    numeric_inputs = [column.name for column in described.values() if column.kind == "number"]
+    numbers = frame[[*numeric_inputs, name]].assign(**{"": 0.0})  # `fit_preprocessing` needs at least one input column
     fitted = fit_preprocessing(numbers, name, train.positions, task)
     if task is None and fitted.task == "regression":
         _check_task(name, frame[name])
-    if classes and (undeclared := [label for label in respell(fitted.labels, classes) if label not in classes]):
-        raise DataError(
-            f"the target column {name!r} contains the undeclared class {undeclared[0]!r}. List all possible "
-            f"classes, as in --classes {shell_quote(f'{undeclared[0]},…')}"
-        )
+    if classes:
+        _check_declared_classes(name, fitted.labels, classes)
     schema = Schema(
         task=fitted.task,
         shape=(sum(column.width for column in public),),
@@ -194,6 +193,16 @@ def _infer_table_schema(source: DatasetSource) -> tuple[DatasetSource, Schema, l
     encoding = build_preprocessing(schema, {**moments, name: (fitted.target_mean, fitted.target_std)})
     reading = None if source.reading is None else source.reading | _fixed_split(source, table, test.times)
     return replace(source, preparation=msgspec.to_builtins(encoding), reading=reading), schema, notes
+
+
+def _check_declared_classes(target: str, found: Sequence[str], declared: Sequence[str]) -> None:
+    """Raise `DataError` if the target column has a class that the owner has not declared."""
+    for label in respell(found, declared):
+        if label not in declared:
+            raise DataError(
+                f"the target column {target!r} contains the undeclared class {label!r}. List all possible "
+                f"classes, as in --classes {shell_quote(f'{label},…')}"
+            )
 
 
 def infer_schema_without_target(source: DatasetSource) -> tuple[DatasetSource, Schema, Table]:

@@ -12,6 +12,7 @@ from p2pfl.data.tables.declarations.column import Column, ColumnDeclaration
 from p2pfl.data.tables.declarations.declared_preprocessing import declared_classes, resolve_preparation
 from p2pfl.data.tables.declarations.schema_file import column_options, decode_table_schema
 from p2pfl.data.tables.interpreting.reading import read_with_schema
+from p2pfl.errors import DataError
 from p2pfl.grid.catalog.published_datasets import PublishedDataset
 from p2pfl.grid.catalog.source import DatasetSource
 from p2pfl.printable import format_names
@@ -43,13 +44,14 @@ def with_options(
     changed = read_options(given)
     dropped = [name for text in changed.get("ignore", ()) for name in (text, *split_names(text))]
     dropped += [option.column for option in column_options(changed) if option.flag in ("--group", "--time")]
-    return replace(
-        _with_declarations(source, columns, dropped),
+    source = replace(
+        source,
         **fields,
         reading=None if source.reading is None and not merged else msgspec.json.decode(msgspec.json.encode(merged)),
         classes=source.classes if classes is None else classes,
         declared_shape=image_shape or source.declared_shape,
     )
+    return _with_declarations(source, columns, dropped)
 
 
 def stop_ignoring(source: DatasetSource, chosen: Sequence[str]) -> DatasetSource:
@@ -68,21 +70,22 @@ def keep_columns_private(
     source: DatasetSource, previous: PublishedDataset, chosen: Sequence[str], on_note: Callable[[str], None] | None
 ) -> DatasetSource:
     """Return the updated record of a table such that it publishes only the earlier columns and the `chosen` ones."""
-    table = read_with_schema(Path(source.data), source.options, legacy=source.reading is None)
+    columns = _read_columns(source)
     inherited = {*previous.source.ranges, *previous.source.values}
     declared = [name for name in (*source.ranges, *source.values) if name not in inherited]  # by a preparation file
-    allowed = _allowed_headers(table.schema.columns, previous, [*chosen, *declared])
-    unpublished = [
-        column.file_name
-        for column in table.schema.columns
-        if column.role == "input" and column.file_name not in allowed
-    ]
+    allowed = _allowed_headers(columns, previous, [*chosen, *declared])
+    unpublished = [column.file_name for column in columns if column.role == "input" and column.file_name not in allowed]
     if unpublished and on_note is not None:
         on_note(
             f"{format_names(unpublished, conjunction='and')} stayed private. To publish a further column, declare its "
             "range or values."
         )
     return replace(source, ignore=(*source.ignore, *unpublished))
+
+
+def _read_columns(source: DatasetSource) -> Sequence[Column]:
+    """Return the columns of a dataset's table, including the ignored ones."""
+    return read_with_schema(Path(source.data), source.options, legacy=source.reading is None).schema.columns
 
 
 def _allowed_headers(columns: Sequence[Column], previous: PublishedDataset, chosen: Sequence[str]) -> set[str]:
@@ -119,9 +122,9 @@ def _with_declarations(
     source: DatasetSource, columns: Mapping[str, ColumnDeclaration], dropped: list[str]
 ) -> DatasetSource:
     """Add declared ranges and categories, and remove the earlier ones of these and the `dropped` columns."""
-    replaced = [*columns, *dropped]
-    ranges = {name: bounds for name, bounds in source.ranges.items() if not find_name(name, replaced)}
-    values = {name: names for name, names in source.values.items() if not find_name(name, replaced)}
+    replaced = _find_replaced_declarations(source, [*columns, *dropped])
+    ranges = {name: bounds for name, bounds in source.ranges.items() if name not in replaced}
+    values = {name: names for name, names in source.values.items() if name not in replaced}
     for name, declaration in columns.items():
         if isinstance(declaration[0], str):
             values[name] = tuple(dict.fromkeys(map(str, declaration)))
@@ -130,46 +133,71 @@ def _with_declarations(
     return replace(source, ranges=ranges, values=values)
 
 
+def _find_replaced_declarations(source: DatasetSource, names: Sequence[str]) -> set[str]:
+    """Return the names of the record's declarations that are about the same columns as `names`.
+
+    `AGE` means the column `age`, unless the table has both.
+    """
+    matching = {name for name in (*source.ranges, *source.values) if find_name(name, names)}
+    if matching.issubset(names):
+        return matching
+    try:
+        columns = _read_columns(source)
+    except DataError:  # publishing reads the table again, and reports the problem
+        return matching
+    headers = [column.file_name for column in columns] + [column.name for column in columns]
+    meant = {find_name(name, headers) for name in names}
+    return {name for name in matching if find_name(name, headers) in meant}
+
+
 def _with_preparation(source: DatasetSource, content: Mapping[str, Any]) -> tuple[DatasetSource, Any]:
     """Move what a preparation file has in common with the flags into the record, and return the rest of the file.
 
-    Later flags can then replace these entries. A mean and std are dropped, because the grid publishes only ranges.
+    Later flags can then replace these entries.
     """
     if content.get("kind") == "image":
+        if has_shape(content):
+            source = replace(source, declared_shape=declared_shape(content))
         levels = {key: content[key] for key in ("black", "white") if key in content}
-        shape = declared_shape(content) if has_shape(content) else source.declared_shape
-        return replace(source, declared_shape=shape), {"kind": "image", **levels} if levels else None
+        return source, {"kind": "image", **levels} if levels else None
     if content.get("kind") == "array":
         return replace(source, classes=declared_classes(content)), None
+    return _with_table_preparation(source, content)
+
+
+def _with_table_preparation(source: DatasetSource, content: Mapping[str, Any]) -> tuple[DatasetSource, Any]:
+    """Apply `_with_preparation` to a table. A mean and std are dropped, because the grid publishes only ranges."""
     schema = decode_table_schema(content)
-    used = [column for column in schema.columns if column.role in ("input", "target")]
-    declared = {column.name: value for column in used if (value := column.categories or column.range)}
-    roles = {column.role: column.name for column in schema.columns if column.role in ("group", "time")}
-    columns = tuple(
-        replace(
-            column,
-            role="ignored" if column.role in roles else column.role,
-            mean=None,
-            std=None,
-            low=None,
-            high=None,
-            categories=None,
-        )
-        for column in schema.columns
+    declared: dict[str, ColumnDeclaration] = {}
+    unused = []
+    split_options: dict[str, str] = {}
+    remaining_columns = []
+    for column in schema.columns:
+        declaration = column.categories or column.range
+        if column.role not in ("input", "target"):
+            unused.append(column.name)
+        elif declaration:
+            declared[column.name] = declaration
+        remaining = replace(column, mean=None, std=None, low=None, high=None, categories=None)
+        if column.role in ("group", "time"):
+            split_options[column.role] = column.name
+            remaining = replace(remaining, role="ignored")
+        remaining_columns.append(remaining)
+
+    source = replace(
+        _with_declarations(source, declared, unused),
+        target=schema.target or source.target,
+        task=schema.task or source.task,
+        missing=schema.missing if "missing" in content else source.missing,
+        classes=schema.labels or source.classes,
+        reading={**(source.reading or {}), **split_options},
     )
     rest = replace(
         schema,
         labels=(),
         task=None,
-        columns=columns,
+        missing="refuse",
+        columns=tuple(remaining_columns),
         other_columns="ignored" if schema.is_complete else schema.other_columns,
     )
-    source = replace(
-        _with_declarations(source, declared, [column.name for column in schema.columns if column not in used]),
-        target=schema.target or source.target,
-        task=schema.task or source.task,
-        missing=schema.missing if "missing" in content else source.missing,
-        classes=schema.labels or source.classes,
-        reading={**(source.reading or {}), **roles},
-    )
-    return source, msgspec.to_builtins(replace(rest, missing="refuse"))
+    return source, msgspec.to_builtins(rest)

@@ -1,7 +1,7 @@
 """Reads the rows of a published table as they are in its file, for statistics and fits, and detects amendments."""
 
 import hashlib
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
@@ -72,20 +72,43 @@ def read_table_rows(published: PublishedDataset) -> TableRows:
     trained = select_rows(table, skip_other_classes=not is_legacy)[0].index if schema.target else cells.index
     if source.part is not None and (rows := published.load_data().train.rows) is not None:
         cells = cells.loc[rows.frame.index]
-    dates = (column.name for column in schema.columns if column.is_date)
-    frame = cells[names].assign(**{name: parse_days(name, cells[name], table.schema.date_order) for name in dates})
+    frame = cells[names].copy()
+    for column in schema.columns:
+        if column.is_date:
+            frame[column.name] = parse_days(column.name, cells[column.name], table.schema.date_order)
+    group_names = table.schema.names("group")
+    return TableRows(
+        frame,
+        is_trained=pd.Series(frame.index.isin(trained), frame.index),
+        group=cells[group_names[0]] if group_names else None,
+        declared=_with_public_declarations(table.schema.columns, published),
+        orders=_category_orders(table.schema.columns, published, names),
+    )
+
+
+def _with_public_declarations(columns: Sequence[Column], published: PublishedDataset) -> dict[str, Column]:
+    """Return a table's columns by name, with the ranges and categories of the published schema."""
+    schema = published.schema
     public = {each.name: each.values or each.range for each in schema.columns}
     public[schema.target] = schema.labels or schema.target_range
-    declared = {
-        column.name: column.declare(declaration) if (declaration := public.get(column.name)) else column
-        for column in table.schema.columns
-    }
-    group = next((cells[name] for name in table.schema.names("group")), None)
-    orders = {column.name: column.categories for column in table.schema.columns if column.categories}
+    declared = {}
+    for column in columns:
+        declaration = public.get(column.name)
+        declared[column.name] = column.declare(declaration) if declaration else column
+    return declared
+
+
+def _category_orders(
+    columns: Sequence[Column], published: PublishedDataset, names: Sequence[str]
+) -> dict[str, tuple[str, ...]]:
+    """Return `TableRows.orders`, given the `names` of the columns that can be queried."""
+    source = published.source
+    orders = {column.name: column.categories for column in columns if column.categories}
     if source.classes:
-        orders[schema.target] = tuple(source.classes)
-    orders |= {find_name(name, names) or name: tuple(values) for name, values in source.values.items()}
-    return TableRows(frame, pd.Series(frame.index.isin(trained), frame.index), group, declared, orders)
+        orders[published.schema.target] = tuple(source.classes)
+    for name, values in source.values.items():
+        orders[find_name(name, names) or name] = tuple(values)
+    return orders
 
 
 def with_row_version(
