@@ -33,8 +33,6 @@ CONNECTION: Mapping[str, str] = {
     "too many streams": "A member asked this peer to forward more connections than it allows. Make a second member "
     "reachable.",
     "wrong code": "The joining peer entered the wrong invitation code or is guessing codes. Create a new invitation.",
-    "wrong clock": "The remote machine runs release 0.1.0, and its clock is off by years. Correct the clock or "
-    "update p2pfl on that machine.",
     "banned there": "The remote member reports that this peer has been banned from the network.",
     "banned": "The remote peer has been banned from the network by one of the members.",
     "handshake too slow": "The TLS handshake timed out. The remote machine may be overloaded, or a client may be "

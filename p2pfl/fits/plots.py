@@ -193,11 +193,7 @@ def _draw_curve(axes: Axes, rows: pd.DataFrame, line: dict[str, Any]) -> None:
 
 def _has_accurate_line(rows: pd.DataFrame) -> npt.NDArray[np.bool_]:
     """Return for each value whether a straight line from the previous one is close enough to the exact curve."""
-    if "has_line" in rows:
-        return np.asarray(rows["has_line"] == 1)
-    # Results of earlier releases lack the column. At worst, a line is off by its whole fall plus the error of a value.
-    falls = -np.diff(rows["survival"].to_numpy(float), prepend=1)
-    return falls + MAX_ERROR <= MAX_LINE_ERROR
+    return np.asarray(rows["has_line"] == 1)
 
 
 def _common_times(

@@ -40,7 +40,8 @@ _PLOT_SUFFIXES = (".png", ".svg", ".pdf")
 _NO_BASELINE_PLOT = "a baseline table has no plot. Save it as a .csv or .tex file."
 _OPTIONAL_FLOAT = (float, type(None))
 _COLUMN_TYPES: dict[Method, dict[str, Any]] = {
-    "kaplan-meier": {"group": str, "start": float, "time": float, "at_risk": int, "events": int, "censored": int}
+    "kaplan-meier": {"group": str, "start": float, "time": float}
+    | dict.fromkeys(("at_risk", "events", "censored", "remaining", "has_line"), int)
     | dict.fromkeys(("survival", "low", "high"), _OPTIONAL_FLOAT),
     "baseline": {"variable": str, "level": (str, type(None)), "group": str, "count": int}
     | dict.fromkeys(("percent", "mean", "std", "q1", "median", "q3"), _OPTIONAL_FLOAT),

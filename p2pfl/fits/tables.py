@@ -60,8 +60,7 @@ def count_at_risk(rows: pd.DataFrame, time: float) -> str:
     for row in to_records(rows):
         if math.isclose(row["start"], time):
             return format_count(row, "at_risk")
-        # Results of earlier releases lack "remaining", the number at risk at the end of a row's interval.
-        if math.isclose(row["time"], time) and isinstance(row.get("remaining"), int):
+        if math.isclose(row["time"], time):
             return format_count(row, "remaining")
     return _DASH
 

@@ -67,8 +67,8 @@ class RelayClient:
         await self._put(share_path(self._group, round_number, peer), share)
 
     async def put_provenance(self, round_number: int, item: SignedItem) -> None:
-        """Upload the provenance of a model, unless the relay runs an earlier release that cannot store it."""
-        await self._put(provenance_path(self._group, round_number, item.signer), item, is_optional=True)
+        """Upload the provenance of a model."""
+        await self._put(provenance_path(self._group, round_number, item.signer), item)
 
     async def get_provenance(self, round_number: int, num_members: int) -> list[SignedItem]:
         body = await self._get(f"/rounds/{round_number}/provenance", num_members * MAX_PROVENANCE_BYTES)
@@ -93,7 +93,7 @@ class RelayClient:
             self.bytes_received += len(body)
             return bytes(body)
 
-    async def _put(self, path: str, item: SignedItem, *, is_optional: bool = False) -> None:
+    async def _put(self, path: str, item: SignedItem) -> None:
         async with (
             self._translate_errors(len(item.body)),
             self._session.put(
@@ -104,8 +104,6 @@ class RelayClient:
                 allow_redirects=False,
             ) as response,
         ):
-            if is_optional and response.status == HTTPStatus.NOT_FOUND:
-                return
             await self._raise_for_status(response)
             self.bytes_sent += len(item.body)
 

@@ -226,7 +226,7 @@ def test_preview_shows_what_owners_will_read():
 def test_every_policy_denial_is_explained_with_fix():
     terms = {"proposer": "s", "samples": 1000, "batch": 100, "rounds": 20, "steps": 200, "noise": 1.0, "clip": 1.0}
     train = DatasetPolicy(recipes=("train",), who=("members",))
-    cases = {  # by the phrase that the consoles of earlier releases search for
+    cases = {  # by the phrase that the console searches for
         "permits no requests": (DatasetPolicy(), {}),
         "the owner allows only statistics": (DatasetPolicy(recipes=("statistics",)), {}),
         "the owner's policy ended on": (DatasetPolicy(recipes=("train",), expires=date(2026, 1, 1)), {}),
@@ -246,7 +246,7 @@ def test_every_policy_denial_is_explained_with_fix():
         assert phrase in "; ".join(decision.reasons)
         for reason in decision.reasons:
             assert mentions(explain_denial(reason), "To fix this"), reason
-    error = OwnersRefused("no owner accepted:", [("north", "nothing leaves this data set"), ("south", "it is away")])
+    error = OwnersRefused("no owner accepted:", [("north", "the policy permits no requests"), ("south", "it is away")])
     _, north, south = explain_all_denials(error).splitlines()
     assert mentions(north, "north:", "allows no requests", "deselect")
     assert south == str(error).splitlines()[-1]  # an unknown reason is passed on unchanged
@@ -286,7 +286,7 @@ def test_unlisted_proposer_learns_of_manual_approval():
 
 
 def test_denying_owner_is_listed_with_reason():
-    description = describe_run(make_run("denied", why="nothing leaves this data set"))
+    description = describe_run(make_run("denied", why="the policy permits no requests"))
     assert mentions(description["owners"][0]["says"], "denied", "allows no requests", "deselect")
     assert (description["over"], description["accuracy"], "model" in description) == (True, None, False)
 

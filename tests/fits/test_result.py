@@ -33,6 +33,8 @@ def survival_result(group="arm = b"):
         (group, 0.0, 5.0, 40, 40, 0, 0.0, None, None),
     ]
     table = [dict(zip(columns, row, strict=True)) for row in rows]
+    for row in table:
+        row |= {"remaining": row["at_risk"] - row["events"] - row["censored"], "has_line": 0}
     return make_result("kaplan-meier", table, "Surv(months, died) ~ arm", log_rank=LogRankTest(4.2, 1, 0.04))
 
 
@@ -104,7 +106,7 @@ def test_survival_plot_shows_values_and_numbers_at_risk():
     axes, risk = survival_result().plot().axes
     assert [line.get_xydata().tolist() for line in axes.lines[:3]] == [[[0, 1]], [[5, 0.8]], [[10, 0.4]]]
     assert (axes.get_xlabel(), axes.get_title("right")) == ("months", "Log-rank p = .040")
-    assert [text.get_text() for text in risk.texts[:9]] == ["0", "5", "10", "arm = a", "50", "30", "–", "arm = b", "40"]
+    assert [text.get_text() for text in risk.texts[:9]] == ["0", "5", "10", "arm = a", "50", "30", "0", "arm = b", "40"]
 
 
 @pytest.mark.exhaustive

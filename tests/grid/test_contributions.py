@@ -87,9 +87,12 @@ RUNS = {
         "done",
         [owner_reply("a", "b"), mark_offline(owner_reply("b", "", "running", round=0)), owner_reply("c", "b")],
     ),
-    "older releases": ("done", [owner_reply("a", None), owner_reply("b", None)]),
-    "older release reached": ("done", [owner_reply("a", "b"), owner_reply("b", None), owner_reply("c", "b")]),
-    "older release not reached": ("incomplete", [owner_reply("a", "c"), owner_reply("b", None), owner_reply("c", "a")]),
+    "no counts": ("done", [owner_reply("a", None), owner_reply("b", None)]),
+    "owner without counts reached": ("done", [owner_reply("a", "b"), owner_reply("b", None), owner_reply("c", "b")]),
+    "owner without counts not reached": (
+        "incomplete",
+        [owner_reply("a", "c"), owner_reply("b", None), owner_reply("c", "a")],
+    ),
     "last round missed": ("done", [owner_reply("a", "", b=8), owner_reply("b", "", a=8)]),
     "last round of two missed": ("done", [owner_reply("a", "", rounds=2, b=0), owner_reply("b", "", rounds=2, a=0)]),
     "offline and never averaged": (
@@ -265,7 +268,7 @@ def test_stored_record_without_counts_loads_as_done_with_note() -> None:
         del answer["standing"]["averaged"]
     loaded = msgspec.json.decode(json.dumps(stored), type=RunRecord)
     assert (loaded.state, format_owner_count(loaded)) == ("done", "2 of 2")
-    assert "older release" in describe_averaging(loaded, loaded.answers[0])
+    assert "no record" in describe_averaging(loaded, loaded.answers[0])
 
 
 class FakeNode:

@@ -1,7 +1,6 @@
 """Tests that both sides can identify the cause when a peer is locked out by a key change or a ban."""
 
 import asyncio
-import datetime
 from pathlib import Path
 
 import pytest
@@ -9,7 +8,6 @@ import pytest
 from p2pfl.errors import Unreachable
 from p2pfl.events import PeerGone, PeerJoined, Refusal, Started
 from p2pfl.live.monitors.lockout_monitor import LockoutDetector
-from p2pfl.network.http import tls
 from p2pfl.network.http.tls import TlsCredentials
 from p2pfl.network.http.transport import HttpTransport, TransportLimits, fetch_status
 from p2pfl.network.transport import Rejected
@@ -105,27 +103,6 @@ def test_data_server_at_member_address_is_not_key_mismatch() -> None:
             assert server.accepted.empty()
 
     run(scenario())
-
-
-@pytest.mark.fault(55)
-def test_release_0_1_0_peer_with_wrong_clock_is_reported(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(tls, "_NOT_BEFORE", datetime.datetime(2090, 1, 1, tzinfo=datetime.UTC))
-    current = tls_host(credentials(1))
-    monkeypatch.setattr(tls, "_NO_CHECK_TIME", 0)
-    old = tls_host(credentials(2))
-
-    async def scenario() -> None:
-        async with current.transport.serve(current.service()), old.transport.serve(old.service()):
-            error = await failed_connect(current, old)
-            assert error.reason == "wrong clock"
-            assert mentions(error, "clock", "0.1.0")
-
-    run(scenario())
-    lockout = LockoutDetector("home", [])
-    assert not lockout.observe(PeerJoined(peer="me", other="p" * 52, name="b", seat="1"))
-    assert lockout.observe(Refusal(peer="me", what="dial", reason="wrong clock", remote=MEMBER_ADDRESS))
-    assert mentions(lockout.pop_warning(), MEMBER_ADDRESS, "clock")
-    assert lockout.pop_warning() == ""
 
 
 @pytest.mark.fault(34)

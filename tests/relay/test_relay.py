@@ -23,7 +23,6 @@ from p2pfl.privacy.aggregation.ckks import CIPHERTEXT_BYTES, CkksKey
 from p2pfl.privacy.aggregation.homomorphic import encrypted_size_bytes
 from p2pfl.privacy.provenance import Provenance
 from p2pfl.privacy.sealing import unseal_message
-from p2pfl.relay import client as relay_client
 from p2pfl.relay.messages import (
     RelayGroup,
     RoundOpening,
@@ -410,12 +409,8 @@ def test_replayed_old_rounds_do_not_evict_new_ones(tmp_path: Path) -> None:
     assert store.get_status(group.address, 3).opening == opening
 
 
-@pytest.mark.parametrize("has_route", [True, False], ids=["current relay", "relay without the route"])
-def test_average_has_the_provenance_of_all_models(relay, members, monkeypatch, has_route):
+def test_average_has_the_provenance_of_all_models(relay, members):
     expected = Provenance(tuple(f"run of {name}" for name in NAMES))
-    if not has_route:
-        monkeypatch.setattr(relay_client, "provenance_path", lambda group, number, peer: f"{group}/rounds/1/absent/a")
-        expected = Provenance(("run of alice",), is_complete=False)
     for member in (*members, *members, members[0]):
         member.advance(relay)
     assert read_model_metadata(members[0].out).origin == expected

@@ -16,8 +16,7 @@ from p2pfl.protocol.rounds.model_history import RoundModel
 from p2pfl.vectors.tolerant_hash import are_close, tolerant_hash
 
 _NO_AGREEMENT = ""  # the value of `Status.run` in a run without a common model
-_WAIT_S = 1.0  # for the hashes of members that have finished; earlier releases send none
-_SAVE_WAIT_S = 30.0  # the same for a member that is known to send one, which it does after saving its model
+_SAVE_WAIT_S = 30.0  # for the hash of a member that has finished, which it sends after saving its model
 
 
 class HashComparison:
@@ -106,8 +105,7 @@ class HashComparison:
         is_ready_to_leave = self._components.lifecycle.is_end_delayed  # only extensions still keep the peer
         self._wait_timer.run_while(is_ready_to_leave, now)
         awaited = self._linked_members(only_finished=is_ready_to_leave) - self._board.statuses.keys()
-        is_hash_expected = bool(awaited & self._known_hash_senders())
-        self.deadline = self._wait_timer.deadline(_SAVE_WAIT_S if is_hash_expected else _WAIT_S)
+        self.deadline = self._wait_timer.deadline(_SAVE_WAIT_S)
         self.is_over = now >= self.deadline or not awaited
 
     def _linked_members(self, *, only_finished: bool) -> set[Tag]:
@@ -116,12 +114,6 @@ class HashComparison:
         if only_finished:
             linked = [peer for peer in linked if self._components.progress.all_done([peer])]
         return self._members & {tag_of(peer) for peer in linked}
-
-    def _known_hash_senders(self) -> set[Tag]:
-        """Return the connected peers of this run whose release is known to publish a hash."""
-        # Earlier releases, which may send none, are not listed as contacts. A bridge leads to a peer of another run.
-        contacts = self._components.separation.contacts.values()
-        return {tag_of(contact.member.peer) for contact in contacts if not contact.is_bridge}
 
     def _save_and_hash(self, model: RoundModel) -> tuple[bool, bytes]:
         """Save the final model. Return whether that succeeded, and a hash that ignores rounding errors."""

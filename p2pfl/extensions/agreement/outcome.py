@@ -155,7 +155,7 @@ def _describe_differences(
     if len(is_close) == member_count:
         return f"The members' shared weights are equal up to rounding. This peer's are from round {round}."
     hashes_differ = len(set(hashes.values())) > 1
-    is_distance_unknown = any(tag not in is_close for tag in hashes)  # earlier releases send only exact hashes
+    is_distance_unknown = any(tag not in is_close for tag in hashes)  # a model may be zero or not finite
     if hashes_differ and is_distance_unknown:
         return f"The members' models are not identical, but the size of the difference is unknown. {round_and_advice}"
     incomplete = "Not all members' models could be compared, so they may still be the same."

@@ -145,7 +145,7 @@ class RunControl(ProtocolExtension):
         own = self._own
         before = self._own.heard
         running = self._lobby.running
-        if running is not None:  # it names no opener if a peer of an earlier release has started it
+        if running is not None:  # it names no opener if its starter had not received the opener's notice
             own.opener = running.opener or (own.opener if self._components.table.me.since == running.start else "")
             own.heard = "started" if own.opener else ""
         elif ranks := [(not n.is_followed, n.started_ms, peer) for peer, n in notices.items() if n.order]:

@@ -123,7 +123,7 @@ class LoopExchange(ProtocolExtension):
         asks_adaptive = self._roster.chosen_weighting == "adaptive"
         notices = self._notices_by_name()
         for peer, name in display_names(self._participants.values()).items():
-            if self._has_taken_part(peer):  # a member of an earlier release may have no notice
+            if self._has_taken_part(peer):  # a member that is not a loop has no notice
                 notices.setdefault(name, LoopNotice())
         if text := warn_of_equal_weights(notices, self._roster.unweighted_reason, asks_adaptive=asks_adaptive):
             self._has_warned_of_weights = True

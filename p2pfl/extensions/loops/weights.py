@@ -35,7 +35,7 @@ def warn_of_equal_weights(notices: Mapping[str, LoopNotice], recipe_reason: str,
     if not others or (is_chosen and not asks_adaptive):
         return ""
     reason = recipe_reason or (
-        f"adaptive weights are not available at {format_names(others, _MAX_NAMES)} (an earlier release, no prepare(), "
+        f"adaptive weights are not available at {format_names(others, _MAX_NAMES)} (no loop, no prepare(), "
         'no optimizer, differential privacy, or weighting="peers")'
     )
     repetitions = _count_repetitions(notices)

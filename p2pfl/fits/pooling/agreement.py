@@ -35,10 +35,11 @@ from p2pfl.fits.pooling.sums import (
     is_summable,
     mean_and_scatter,
     row_count_of,
+    share_message,
 )
 from p2pfl.fits.requests.formula import Variable, to_number
 from p2pfl.fits.requests.plan import ParsedPlan, needed_columns
-from p2pfl.fits.requests.request import REVISION, Deviation, FitError
+from p2pfl.fits.requests.request import Deviation, FitError
 from p2pfl.limits import MIN_ROWS
 from p2pfl.printable import format_names, shell_quote
 from p2pfl.specs.matching import find_name, match_key
@@ -120,19 +121,12 @@ def agree_on_content_hashes(table: LocalTable, names: Sequence[str]) -> Program[
     """
     rows = _read_rows(table)
     own_hashes = {name: table.content_hash(name) for name in names}
-    [revision_total], hashes_by_owner = yield from add_and_share([REVISION], own_hashes, dict[str, str])
-    if not _run_same_protocol(revision_total, owners=len(hashes_by_owner)):
-        raise FitError("the owners run releases of p2pfl that check this query differently. All owners must upgrade.")
+    hashes_by_owner = yield from share_message(own_hashes, dict[str, str])
     columns = {}
     for name in names:
         joint_hash = combine_content_hashes([hashes.get(name, "") for hashes in hashes_by_owner])
         columns[name] = ColumnDescription("number", stamp=joint_hash)
     return LocalRows(rows.frame, columns, missing_counts={}, patient_of_row=rows.patient_of_row)
-
-
-def _run_same_protocol(revision_total: int, owners: int) -> bool:
-    """Return whether the total of the owners' protocol revisions is the one expected if all have this `REVISION`."""
-    return revision_total == REVISION * owners
 
 
 def combine_content_hashes(hashes: Sequence[str]) -> str:
@@ -142,19 +136,13 @@ def combine_content_hashes(hashes: Sequence[str]) -> str:
 
 
 def agree_on_columns(table: LocalTable, plan: ParsedPlan) -> Program[LocalRows]:
-    """Return the local rows, with all owners' joint description and number of missing values for each column.
-
-    Raises `FitError` if the owners run different revisions of the protocol.
-    """
+    """Return the local rows, with all owners' joint description and number of missing values for each column."""
     rows = _read_rows(table)
     own_descriptions = _describe_plan_columns(table, rows, plan)
     own_missing = _count_missing(rows, plan)
-    totals, descriptions_by_owner = yield from add_and_share(
-        [*own_missing.values(), REVISION], own_descriptions, dict[str, ColumnDescription]
+    missing_totals, descriptions_by_owner = yield from add_and_share(
+        list(own_missing.values()), own_descriptions, dict[str, ColumnDescription]
     )
-    *missing_totals, revision_total = totals
-    if not _run_same_protocol(revision_total, owners=len(descriptions_by_owner)):
-        raise FitError("the owners run releases of p2pfl that compute this fit differently. All owners must upgrade.")
     columns = {name: _joint_description(name, descriptions_by_owner) for name in plan.columns}
     missing = dict(zip(own_missing, map(int, missing_totals), strict=True))
     return LocalRows(rows.frame, columns, missing, rows.patient_of_row)

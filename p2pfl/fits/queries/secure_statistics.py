@@ -159,7 +159,7 @@ async def query_columns(
         """Create the secure sums of the query, with the history of the dataset in `scope`."""
         history = open_history(*scope)
         sums = QuerySums(local, history.with_stamps(table, names), history, owners=min_peers)
-        return sums.make_run(tracker, log_release, peer_options, always_check_history=True)
+        return sums.make_run(tracker, log_release, peer_options)
 
     row_count = max(map(len, values.values()))
     query = PeerQuery(str(question), names, ", ".join(names), row_count, make_run, frame)

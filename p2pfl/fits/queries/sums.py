@@ -25,7 +25,7 @@ from p2pfl.fits.pooling.sums import (
 from p2pfl.fits.requests.formula import Term, Variable, quote
 from p2pfl.fits.requests.request import FitError, StudyReport
 from p2pfl.limits import MIN_ROWS
-from p2pfl.live.statistics.secure_sum import ParticipantTracker, SingleSum, SumRun, decode_totals
+from p2pfl.live.statistics.secure_sum import ParticipantTracker, SumRun, decode_totals
 from p2pfl.live.statistics.sum_sequence import SequenceRun
 from p2pfl.privacy.aggregation.totals import ColumnStatisticsQuery, ExactColumnTotals, merge_small_bins
 from p2pfl.specs.matching import match_key, unify_spellings
@@ -86,38 +86,17 @@ class QuerySums:
         self._releasable_edges: dict[str, dict[float, Subset]] = {}
 
     def make_run(
-        self,
-        tracker: ParticipantTracker,
-        log_release: Callable[[], None],
-        options: dict[str, Any],
-        *,
-        always_check_history: bool,
+        self, tracker: ParticipantTracker, log_release: Callable[[], None], options: dict[str, Any]
     ) -> SumRun[Totals]:
-        """Return the run of the query: a sequence of sums that checks it against earlier answers, or else one sum.
+        """Return the sequence of sums that checks the query against earlier answers, and then computes it.
 
         Args:
             log_release: Called before anything is shared.
             options: The keyword arguments of `make_sum_peer`.
-            always_check_history: Whether all owners have agreed to the checks. Otherwise they run only for a
-                histogram, or if the local history may conflict with the query.
         """
-        query = self._query
-        earlier = [subset.in_current_format(self._table) for subset in self._history.subsets]
-        asked = [query_subset(name, query.criteria, self._table.version) for name in query.columns]
-        new = [subset for subset in asked if not subset.is_covered_by(earlier)]
-        if always_check_history or query.histograms or _may_conflict(new, earlier):
-            # Another name keeps this run from mixing with that of an owner who computes the single sum.
-            name = f"{options['query_name']}, compared with earlier fits"
-            renamed: dict[str, Any] = {**options, "query_name": name}
-            return SequenceRun(self, tracker, log_release, **renamed)
-
-        def record_all() -> None:
-            """Log the release, report that the query was accepted, and add its subsets to the history."""
-            log_release()
-            self._on_accepted()
-            self._history.record(new)
-
-        return SingleSum(query.sums, query.contribution, tracker, record_all, **options)
+        # Another name keeps this run from mixing with that of an owner without a table, who computes a single sum.
+        renamed: dict[str, Any] = {**options, "query_name": f"{options['query_name']}, compared with earlier fits"}
+        return SequenceRun(self, tracker, log_release, **renamed)
 
     def start(self, position: int, peers: int) -> Generator[int, int, Totals]:
         """Return the generator of this owner's contributions. It raises `FitError` at all owners for a refusal."""
@@ -242,12 +221,6 @@ def _run_and_confirm(program: Program[None]) -> Program[StudyReport]:
     yield from program
     yield from confirm_no_owner_failed()
     return StudyReport()  # a report without a refusal means success
-
-
-def _may_conflict(new_totals: Sequence[Subset], earlier: Sequence[Subset]) -> bool:
-    """Return whether a query's totals can be compared with earlier totals."""
-    summed_columns = {subset.column_key for subset in earlier if subset.is_total}
-    return any(subset.column_key in summed_columns for subset in new_totals)
 
 
 def _is_repetition(subset: Subset, answers: Answers, *, is_amended: bool) -> bool:

@@ -20,7 +20,7 @@ METHOD_TITLES: dict[Method, str] = {
     "kaplan-meier": "Kaplan-Meier estimate",
     "baseline": "baseline table",
 }
-REVISION = 4  # owners can compute a fit together only if they have the same revision of its sums
+
 MAX_FORMULA_LENGTH = 1000
 MAX_INTERVALS = 200
 _RELATIVE_TOLERANCE = 1e-7  # owners with different processors round differently
@@ -124,8 +124,7 @@ class FitReport(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
         flow: The reasons for the excluded rows.
         medians: The median survival of each group of a Kaplan-Meier estimate.
         clusters: The number of patients, if some have several used rows. Otherwise 0.
-        deviations: Those of the notes that state where the fit differs from its plan, or may be biased. Earlier
-            releases do not send this field.
+        deviations: Those of the notes that state where the fit differs from its plan, or may be biased.
     """
 
     rows: int = 0
@@ -138,7 +137,7 @@ class FitReport(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     flow: tuple[Exclusion, ...] = ()
     medians: tuple[MedianSurvival, ...] = ()
     clusters: int = 0
-    deviations: tuple[str, ...] | None = None
+    deviations: tuple[str, ...] = ()
 
     def __post_init__(self) -> None:
         if len(set(map(len, self.table.values()))) > 1:

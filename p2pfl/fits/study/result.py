@@ -12,7 +12,7 @@ import pandas as pd
 
 from p2pfl.errors import DataError, NetworkError
 from p2pfl.fits.requests.plan import StudyPlan, parse_plan
-from p2pfl.fits.requests.request import METHOD_TITLES, FitError, FitReport, FitRequest, StudyReport
+from p2pfl.fits.requests.request import METHOD_TITLES, FitError, FitRequest, StudyReport
 from p2pfl.fits.result import FitResult, check_writable, to_result
 from p2pfl.printable import format_names, printable, without_period
 from p2pfl.storage.files import atomic_files
@@ -152,7 +152,7 @@ def to_study_result(
         else:
             with_sum_count = msgspec.structs.replace(fit_report, sums=report.sums)  # counted for the whole plan
             results[fit.name] = to_result(fit, with_sum_count, owners, without, plan.labels)
-            deviations[fit.name] = _deviations(fit_report)
+            deviations[fit.name] = fit_report.deviations
     if not results:
         raise NetworkError("the owners sent an invalid result: it has no table")
     sentences = [
@@ -160,21 +160,6 @@ def to_study_result(
         *(describe_refusal(name, reason) for name, reason in refused.items()),
     ]
     return StudyResult(plan.title, text, results, printable(" ".join(sentences)), refused)
-
-
-def _deviations(report: FitReport) -> Sequence[str]:
-    if report.deviations is None:
-        return _find_deviations_in_legacy_notes(report.notes)
-    return report.deviations
-
-
-def _find_deviations_in_legacy_notes(notes: Sequence[str]) -> list[str]:
-    """Recognize deviations by the fixed wording of the releases that do not send `FitReport.deviations`."""
-    wording = re.compile(
-        r"(?i)withheld|omitted|are merged|and is rounded|common set|^An owner|^Only \d|^There is no|bias|too narrow"
-        r"|unreliable"
-    )
-    return [note for note in notes if wording.search(note)]
 
 
 def _describe_methods(

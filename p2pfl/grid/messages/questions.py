@@ -83,8 +83,6 @@ class ParticipationOffer(msgspec.Struct, frozen=True, kw_only=True):
         before: The participant groups of earlier queries about any of the same columns. Each participant is written
             as "OWNER/MARK", using the fields of `QueryParticipant`. The difference between sums over nearly identical
             groups would reveal the rows of a single owner.
-        revision: The revision of the sums with which this owner computes the requested fit, or compares a query about
-            the columns of a table with earlier answers. Otherwise 0.
     """
 
     mark: _RowsHash
@@ -92,7 +90,6 @@ class ParticipationOffer(msgspec.Struct, frozen=True, kw_only=True):
     before: Annotated[
         tuple[Annotated[tuple[_Unit, ...], Meta(max_length=MAX_OWNERS)], ...], Meta(max_length=MAX_GROUPS)
     ] = ()
-    revision: int = 0
 
 
 class ColumnStatistics(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
@@ -132,7 +129,7 @@ class Question(Request[ParticipationOffer], frozen=True):
     columns: _Columns
 
 
-class TakePart(Request[tuple[ColumnStatistics, ...]], frozen=True, omit_defaults=True):
+class TakePart(Request[tuple[ColumnStatistics, ...]], frozen=True):
     """A request that asks data owners to compute column statistics over all their rows together.
 
     The scientist sends the same request to every participant. The reply has one `ColumnStatistics` per column, or only
@@ -142,14 +139,11 @@ class TakePart(Request[tuple[ColumnStatistics, ...]], frozen=True, omit_defaults
         columns: The columns to query.
         parts: All participating owners, with their datasets.
         nonce: Random bytes that make the ID of the query unique.
-        compares: Whether all owners have offered to compare the query with earlier answers. An owner whose history
-            requires the comparison insists on it in any case.
     """
 
     columns: _Columns
     parts: Annotated[tuple[QueryParticipant, ...], Meta(max_length=MAX_OWNERS)]
     nonce: Annotated[bytes, Meta(min_length=16, max_length=16)]
-    compares: bool = False
 
     def query_id(self, scientist: PeerId) -> str:
         """Return the query ID, a hash of the scientist's ID and the complete request.

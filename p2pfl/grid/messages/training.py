@@ -59,11 +59,11 @@ class ProposalStatus(msgspec.Struct, frozen=True, kw_only=True):
         shared: Whether the owner's policy allows all network members to have the trained model, so that the proposer
             may publish it.
         question: The owner's open question to the proposer, or "" if there is none.
-        averaged: The averaging history with each other owner, by peer ID. None for releases that do not report it.
+        averaged: The averaging history with each other owner, by peer ID. None if it was not recorded.
         model_epsilon: The epsilon of this owner's model file, which includes earlier runs, or 0 for no guarantee. None
-            without noise, if the model may not be published, and for releases that do not report it.
+            without noise, or if the model may not be published.
         lacks_epsilon: Whether this owner's model states, or will state, no epsilon although the run adds noise.
-        delta: The delta that belongs to `epsilon`. It is 0 without noise, and for releases that do not report it.
+        delta: The delta that belongs to `epsilon`. It is 0 without noise.
     """
 
     state: State

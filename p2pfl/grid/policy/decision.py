@@ -22,7 +22,7 @@ Verdict: TypeAlias = Literal["approved", "queued", "denied"]
 
 NO_EPSILON_REASON = (
     "the model would state no epsilon, because the owner has trained on these rows without a guarantee and cannot "
-    "verify that the initial weights are untrained: propose a built-in model and loss, with a current release"
+    "verify that the initial weights are untrained: propose a built-in model and loss"
 )
 _MIN_PLAUSIBLE_DATE = date(2026, 1, 1)  # an earlier date means a wrong clock, as on a board without a battery
 

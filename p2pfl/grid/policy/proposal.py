@@ -55,11 +55,7 @@ class Proposal(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
 
     @property
     def schema(self) -> str:
-        """The JSON schema of the model's inputs if the owners declared different schemas, or "" otherwise.
-
-        The schema is stored in `settings` so that owners running release 0.1.0 reject the proposal instead of using
-        their local schema.
-        """
+        """The JSON schema of the model's inputs if the owners declared different schemas, or "" otherwise."""
         return str(self.settings.get(SCHEMA_KEY, ""))
 
     def request_id(self, proposer: PeerId) -> str:

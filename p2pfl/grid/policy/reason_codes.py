@@ -1,7 +1,7 @@
 """Defines the phrases that identify the reasons for a policy's decision.
 
-Reasons are sent and stored as text, and the consoles of earlier releases search that text for these phrases. They are
-therefore part of the wire format, and must never change. The rest of a reason can be reworded.
+Reasons are sent and stored as sentences. The console explains those that contain one of these phrases, and shows all
+others as they are.
 """
 
 from enum import StrEnum
@@ -24,14 +24,6 @@ class ReasonCode(StrEnum):
     UNLISTED_PROPOSER = "the policy does not name the proposer"
 
 
-_LEGACY_PHRASES = {
-    "smaller than the policy's minimum": ReasonCode.TOO_FEW_SAMPLES,
-    "the owner allows statistics alone": ReasonCode.ONLY_STATISTICS,
-    "nothing leaves this data set": ReasonCode.LOCKED,
-}
-
-
 def decode_reason(reason: str) -> set[ReasonCode]:
-    """Return the codes in a reason that an owner of any release has sent or stored."""
-    phrases = {code.value: code for code in ReasonCode} | _LEGACY_PHRASES
-    return {code for phrase, code in phrases.items() if phrase in reason}
+    """Return the codes that a reason contains."""
+    return {code for code in ReasonCode if code.value in reason}

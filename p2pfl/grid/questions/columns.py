@@ -44,23 +44,16 @@ def build_column_query(
     Raises:
         UsageError: If no owner has the column, or the bins are not valid for the column.
     """
-    owner_columns = [queryable_columns(schema) for schema in schemas]
-    found = [(name, columns[name]) for columns in owner_columns if (name := find_name(column, columns))]
-    spellings, owner_categories = Counter(name for name, _ in found), [categories for _, categories in found]
-    if not owner_categories:
-        from p2pfl.specs import did_you_mean_suffix
-
-        names = list(dict.fromkeys(chain(*unify_spellings([list(columns) for columns in owner_columns]))))
-        if any(find_name(column, [item.name for item in schema.columns]) for schema in schemas):
-            raise UsageError(
-                f"column {column!r} contains text, and no owner has declared its values. Available columns: "
-                f"{format_names(names)}."
-            )
-        raise UsageError(
-            f"unknown column {column!r}{did_you_mean_suffix(column, names) or '.'} Available columns: "
-            f"{format_names(names, _MAX_LISTED) or 'none'}."
-        )
-    values = sort_labels(value for item in owner_categories for value in item)
+    spellings = Counter[str]()
+    categories: list[str] = []
+    for schema in schemas:
+        columns = queryable_columns(schema)
+        if name := find_name(column, columns):
+            spellings[name] += 1
+            categories += columns[name]
+    if not spellings:
+        raise UsageError(_unknown_column_message(schemas, column))
+    values = sort_labels(categories)
     if bins is not None:
         if values:
             raise UsageError(
@@ -68,9 +61,26 @@ def build_column_query(
                 "bins for this column."
             )
         Bins(*bins).check_releasable()
-    # Owners of earlier releases recognize only their own spelling of the column and of its values.
-    return ColumnQuery(
-        column=column if column in spellings else spellings.most_common(1)[0][0], bins=bins, values=values
+    if column not in spellings:  # the owners' logs and messages show this name
+        column, _ = spellings.most_common(1)[0]
+    return ColumnQuery(column=column, bins=bins, values=values)
+
+
+def _unknown_column_message(schemas: Sequence[Schema], column: str) -> str:
+    """Explain why no owner can answer a query about a column, and list the available ones."""
+    from p2pfl.specs import did_you_mean_suffix
+
+    names_by_owner = unify_spellings([list(queryable_columns(schema)) for schema in schemas])
+    names = list(dict.fromkeys(chain(*names_by_owner)))
+    for schema in schemas:
+        if find_name(column, [item.name for item in schema.columns]):
+            return (
+                f"column {column!r} contains text, and no owner has declared its values. Available columns: "
+                f"{format_names(names)}."
+            )
+    return (
+        f"unknown column {column!r}{did_you_mean_suffix(column, names) or '.'} Available columns: "
+        f"{format_names(names, _MAX_LISTED) or 'none'}."
     )
 
 
@@ -94,22 +104,6 @@ def schema_mismatch_reason(schema: Schema, queries: Sequence[ColumnQuery]) -> st
                 "which does not match the query"
             )
     return "the query contains the same column twice" if len(set(names)) < len(names) else ""
-
-
-def undeclared_categories_reason(schema: Schema, queries: Sequence[ColumnQuery]) -> str:
-    """Return why a table cannot answer the queries unless the owners exchange their categories, or "" if it can.
-
-    Earlier releases lack that exchange. The result depends on no row, so a refusal reveals none.
-    """
-    columns = queryable_columns(schema) if schema.columns else {}
-    for query in queries:
-        declared = columns.get(local_column_name(schema, query.column))
-        if declared and not set(query.values).issubset(declared):
-            return (
-                f"the owners declare different categories for {query.column!r}, so with an earlier release of p2pfl, "
-                "the counts could reveal a few rows of one owner"
-            )
-    return ""
 
 
 def merge_spelled_counts(statistics: ColumnStatistics, schemas: Sequence[Schema], column: str) -> ColumnStatistics:

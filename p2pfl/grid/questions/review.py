@@ -10,7 +10,7 @@ from p2pfl.budget.log import open_release_log
 from p2pfl.budget.refusals import totals_refusal_reason
 from p2pfl.errors import Denied, UsageError
 from p2pfl.fits.requests.plan import parse_plan
-from p2pfl.fits.requests.request import REVISION, FitError
+from p2pfl.fits.requests.request import FitError
 from p2pfl.grid.catalog.published_datasets import PublishedDataset, get_published_dataset
 from p2pfl.grid.messages.questions import MAX_GROUPS, ColumnQuery, ParticipationOffer, Study, format_column_names
 from p2pfl.grid.policy.decision import ReleaseHistory, RequestTerms, decide_request
@@ -100,7 +100,6 @@ def review_question(
         mark=keyed_rows_hash(published, identity.secret),
         owners=min_owners,
         before=tuple(tuple(group) for group in earlier_groups[-MAX_GROUPS:]),
-        revision=REVISION if columns and published.schema.columns else 0,
     )
 
 
@@ -111,7 +110,7 @@ def _review_study(published: PublishedDataset, study: Study, owner: PeerId) -> t
     except FitError as error:
         return (), str(error)
     if study.amendments.get(owner, 0) != published.amendments:
-        return (), "the request does not name the latest amendment of the rows. Repeat it, with a current release."
+        return (), "the request does not name the latest amendment of the rows. Repeat it."
     return plan.columns, plan_mismatch_reason(published.schema, plan) or budget_refusal(published)
 
 

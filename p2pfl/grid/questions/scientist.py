@@ -12,7 +12,7 @@ from msgspec.structs import replace
 
 from p2pfl.errors import Denied, NetworkError, P2pflError, UsageError
 from p2pfl.fits.requests.plan import StudyPlan, parse_plan
-from p2pfl.fits.requests.request import METHOD_TITLES, FitError, StudyReport
+from p2pfl.fits.requests.request import METHOD_TITLES, StudyReport
 from p2pfl.grid.catalog.cards import DatasetCard
 from p2pfl.grid.catalog.comparison import describe_range_mismatch
 from p2pfl.grid.messages.questions import (
@@ -30,7 +30,7 @@ from p2pfl.grid.messages.questions import (
 from p2pfl.grid.node.node import GridNode
 from p2pfl.grid.node.requests import Request
 from p2pfl.grid.policy.owner_errors import OwnersFailed, OwnersRefused
-from p2pfl.grid.questions.columns import build_column_query, merge_spelled_counts, undeclared_categories_reason
+from p2pfl.grid.questions.columns import build_column_query, merge_spelled_counts
 from p2pfl.grid.questions.grouping import explain_no_group, largest_safe_group
 from p2pfl.grid.questions.plan_check import check_plan, plan_mismatch_reason
 from p2pfl.printable import printable
@@ -79,9 +79,8 @@ async def request_statistics(
     _check_units(entries, columns)
     schemas = [entry.schema for entry in entries]
     queries = tuple(build_column_query(schemas, name, bins) for name, bins in columns.items())
-    state = _QueryState(
-        node, entries, f"statistics on {format_column_names(queries)}", lambda name: Question(name, queries)
-    )
+    subject = f"statistics on {format_column_names(queries)}"
+    state = _QueryState(node, entries, subject, lambda name: Question(name, queries), has_columns=bool(queries))
     (statistics, *_), names = await state.run(partial(state.statistics_request, queries), operator.eq)
     by_column = {
         name: merge_spelled_counts(result, schemas, name) for name, result in zip(columns, statistics, strict=False)
@@ -136,6 +135,8 @@ class _QueryState:
         subject: str,
         make_question: Callable[[str], Request[ParticipationOffer]],
         fits: int = 0,
+        *,
+        has_columns: bool = True,
     ) -> None:
         """Create the state. `make_question` returns the first request to an owner, given the name of its dataset."""
         self._node = node
@@ -144,7 +145,7 @@ class _QueryState:
         self._fits = fits  # the number of fits, or 0 for a statistics query
         self._approvals: dict[str, str] = {}  # the command of each owner that has yet to approve a plan
         self.exclusion_reasons: dict[str, str] = {}  # reason for each excluded owner, keyed by name
-        self._outdated: list[str] = []  # the willing owners that cannot compare a statistics query with earlier answers
+        self._has_columns = has_columns  # a query without columns only counts the rows
         self.last_failure = ""  # reason why the last attempt failed
         self.names = _unique_owner_names(entries)
         self._candidates: dict[PeerId, DatasetCard] = {}  # the largest dataset of each owner
@@ -180,8 +181,8 @@ class _QueryState:
                 "command. Send the same plan again when they have decided."
             )
             raise UsageError("\n".join([message, *commands]))
-        self._outdated = sorted(part.name for part, offer in ready.items() if not offer.revision)
-        if self._fits or not self._outdated:  # the guards hide amendments, so only the owners of earlier groups matter
+        # The guards of tables hide amendments, so only the owners of earlier groups matter.
+        if self._has_columns and all(map(self._has_table, ready)):
             keys = {part.owner: part.history_key for part in ready}
             for part, offer in ready.items():
                 before = (tuple(keys.get(unit.partition("/")[0], unit) for unit in group) for group in offer.before)
@@ -191,8 +192,6 @@ class _QueryState:
             reason = explain_no_group(ready, self.names)
             message = f"no group of owners can provide {self._subject}: {reason}"
             raise OwnersRefused(message, self.exclusion_reasons.items())
-        if self._fits:
-            _check_revisions({part.name: ready[part].revision for part in parts})
         for part in ready.keys() - set(parts):
             self._exclude(
                 part.owner,
@@ -204,12 +203,17 @@ class _QueryState:
     def statistics_request(
         self, queries: tuple[ColumnQuery, ...], parts: tuple[QueryParticipant, ...], nonce: bytes
     ) -> TakePart:
-        """Return the request for a selected group, or raise `UsageError` if its releases cannot answer safely."""
-        if self._outdated:
-            for part in parts:
-                if reason := undeclared_categories_reason(self._candidates[part.owner].schema, queries):
-                    raise UsageError(printable(f"{reason}. These owners must upgrade: {', '.join(self._outdated)}."))
-        return TakePart(queries, parts, nonce, compares=not self._outdated)
+        """Return the request for a selected group, or raise `UsageError` if it mixes tables with other datasets."""
+        without_table = [part.name for part in parts if not self._has_table(part)]
+        if queries and 0 < len(without_table) < len(parts):
+            raise UsageError(
+                f"tables cannot be queried together with other datasets, such as that of {printable(without_table[0])}"
+                ". Query them separately."
+            )
+        return TakePart(queries, parts, nonce)
+
+    def _has_table(self, part: QueryParticipant) -> bool:
+        return bool(self._candidates[part.owner].schema.columns)
 
     async def collect_answers[T](self, parts: tuple[QueryParticipant, ...], request: Request[T]) -> list[T]:
         """Return the answers of a group of owners, or [] if an owner disconnects or refuses.
@@ -257,16 +261,6 @@ class _QueryState:
     def _exclude(self, owner: PeerId, reason: str) -> None:
         self.exclusion_reasons[self.names[owner]] = reason
         self._candidates.pop(owner, None)
-
-
-def _check_revisions(revisions: Mapping[str, int]) -> None:
-    """Raise `FitError` if the named owners compute fits differently, before the attempt counts toward their limits."""
-    outdated = sorted(name for name, revision in revisions.items() if revision < max(revisions.values()))
-    if outdated:
-        raise FitError(
-            "the owners run releases of p2pfl that compute fits differently. These owners must upgrade: "
-            f"{printable(', '.join(outdated))}."
-        )
 
 
 def _error_message(error: P2pflError) -> str:

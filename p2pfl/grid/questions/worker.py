@@ -42,7 +42,6 @@ from p2pfl.grid.questions.columns import (
     local_contributions,
     queryable_columns,
     totals_to_statistics,
-    undeclared_categories_reason,
 )
 from p2pfl.grid.questions.review import (
     answer_limit_refusal,
@@ -95,7 +94,7 @@ class _GroupHistory:
 
     def __init__(self, order: StatisticsJob | FitJob, published: PublishedDataset, columns: Sequence[str]) -> None:
         self.has_guards = bool(columns and published.schema.columns)
-        self._allows_amendments = isinstance(order, FitJob) or (self.has_guards and order.question.compares)
+        self._allows_amendments = isinstance(order, FitJob) or self.has_guards
         self._folder = group_history_folder(order.network)
         self._columns = columns
         self._keys = group_history_keys(published, columns)
@@ -140,8 +139,6 @@ async def answer_query(
     """
     queries = order.question.columns
     published = get_published_dataset(order.dataset)
-    if not order.question.compares and (reason := undeclared_categories_reason(published.schema, queries)):
-        raise Denied("revealing", f"{reason}. The scientist and all owners must upgrade.")
     local_values = load_column_values(published, queries)
     question = build_sum_spec(queries)
     contribution = question.encode(local_values)
@@ -163,7 +160,7 @@ async def answer_query(
         )
         table, subsets = _load_table_and_history(order, published, columns)
         sums = QuerySums(local, table, subsets, owners=len(order.question.parts), on_accepted=history.record)
-        return sums.make_run(tracker, record, options, always_check_history=order.question.compares)
+        return sums.make_run(tracker, record, options)
 
     rows = len(next(iter(local_values.values())))
     # A query that the guards refuse must not count as an answer on the amended rows.
@@ -173,8 +170,7 @@ async def answer_query(
     except FitError as error:
         raise Denied("revealing", str(error)) from error
     except RecipeError as error:
-        message = "this query must be compared with earlier fits, for which all participants must upgrade p2pfl"
-        raise Denied("revealing", message) from error
+        raise Denied("revealing", "only the owners of tables can compare this query with earlier answers") from error
     return totals_to_statistics(queries, totals)
 
 

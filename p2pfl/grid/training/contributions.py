@@ -103,7 +103,7 @@ class Contributions:
     """The graph of which owners averaged their models in which rounds, built from the owners' status reports.
 
     An owner can contribute to a model directly or through other owners, as in a ring. Some rounds are not covered by a
-    report, because an owner is offline or runs an older release. Exchanges in these rounds are assumed to have
+    report, because an owner is offline or has no record of them. Exchanges in these rounds are assumed to have
     succeeded, so only reported gaps count.
 
     Attributes:

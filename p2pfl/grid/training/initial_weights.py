@@ -1,7 +1,7 @@
 """Encodes the initial weights of a proposal, and lets an owner verify that they are untrained.
 
 The weights file names the built-in model that it was made from. The owner builds that model itself, and compares the
-graph and every weight. Owners of earlier releases ignore the name.
+graph and every weight.
 """
 
 from collections.abc import Mapping
@@ -49,7 +49,7 @@ def are_untrained(file: bytes, graph: SafeGraph, schema: Schema, seed: int) -> b
             return False
         model = build_model(name, schema.shape, schema.outputs, seed)
         own_graph, own_weights = export(model, torch.zeros(2, *schema.shape))
-    except P2pflError:  # the scientist's release has other models
+    except P2pflError:  # the name is not that of a model for this schema
         return False
     weights = load(file)
     return own_graph.digest == graph.digest and all(torch.equal(own_weights[key], weights[key]) for key in weights)

@@ -86,7 +86,7 @@ def describe_averaging(run: RunRecord, reply: OwnerReply) -> str:
     if not status.round or len(run.answers) == 1:
         return ""
     if (counts := run.averaged_with(reply)) is None:
-        return "runs an older release that does not report its averaging partners"
+        return "has no record of its averaging partners"
     partners = [f"{name} in {rounds} of {status.rounds} rounds" for name, rounds in counts.items()]
     text = f"averaged with {', '.join(partners)}" if partners else "did not average with any other owner"
     missing = run.contributions.missing_contributors(reply.owner) if status.state == "done" else set()

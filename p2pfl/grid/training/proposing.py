@@ -242,7 +242,6 @@ def propose(
     data = data if isinstance(data, str) else ", ".join(sorted({entry.name for entry in matches}))
     online, entries, schema = _select_datasets(session, matches, data)
     chosen = _largest_per_owner(entries)
-    settings = {**settings, "common_model": settings.get("common_model") or None}  # earlier releases reject the key
     explicit_settings: Mapping[str, Setting] = {key: value for key, value in settings.items() if value is not None}
     if optimizer is not None:
         parse_optimizer_options(optimizer)

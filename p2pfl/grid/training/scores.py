@@ -19,7 +19,7 @@ def pool_scores(disclosed: Sequence[Mapping[str, float]]) -> dict[str, Score]:
     if levels := [own[NOISE] for own in disclosed if NOISE in own]:
         scores[NOISE] = Score(math.hypot(*levels) / len(levels))  # of the mean over the owners
     needed = ("accuracy", SECOND_CLASS, SECOND_CLASS_FOUND)
-    shares = combine_scores(own for own in disclosed if own.keys() >= {*needed})  # earlier releases send no shares
+    shares = combine_scores(own for own in disclosed if own.keys() >= {*needed})
     if not shares.keys() >= {*needed}:
         return scores
     accuracy, second, found = (shares[name].mean for name in needed)

@@ -49,8 +49,7 @@ class TrainingRecord(msgspec.Struct, frozen=True, kw_only=True):
             baseline is never shared. Empty until it has been trained.
         tested: The number of test samples.
         told: The metrics that are disclosed to the proposer.
-        averaged: The averaging history with each other owner, or None if the run started under a release that did not
-            record it.
+        averaged: The averaging history with each other owner, or None if it was not recorded.
     """
 
     request: str
@@ -86,7 +85,7 @@ class TrainingRecord(msgspec.Struct, frozen=True, kw_only=True):
 
 def display_reason(reason: str) -> str:
     """Return the wording that users see for the reason why a run waits or ended. Others are returned unchanged."""
-    # Owners of all releases send this reason as a fixed phrase. A remark about unlisted owners adds nothing to it.
+    # A remark about unlisted owners adds nothing to this reason.
     if reason.startswith(ReasonCode.UNLISTED_PROPOSER):
         others = (each for each in reason.split("; ")[1:] if not each.endswith("are not listed in the policy"))
         return "; ".join(["its policy requires manual approval for this proposer", *others])

@@ -34,7 +34,6 @@ class LockoutDetector:
         self._connected: set[PeerId] = set()
         self._banned_by: set[PeerId] = set()
         self._has_key_mismatch = False
-        self._wrong_clock_address = ""  # address of a peer that rejects all connections because of its clock
         self._has_started = False
         self._reported: set[str] = set()
 
@@ -56,9 +55,6 @@ class LockoutDetector:
                 was_member = bool(other) or not self._addresses.isdisjoint(remote.split(", "))
                 self._has_key_mismatch |= was_member
                 return was_member
-            case Refusal(reason="wrong clock", remote=remote):
-                self._wrong_clock_address = remote
-                return True
             case Refusal(reason="banned there", other=other):
                 self._banned_by.add(other)
                 self._connected.discard(other)
@@ -100,13 +96,8 @@ class LockoutDetector:
         return ""
 
     def pop_warning(self) -> str:
-        """Return the lockout message or a warning about a peer's clock, or an empty string if already reported."""
+        """Return the lockout message, or an empty string if already reported."""
         text = self.message
-        if not text and self._wrong_clock_address:
-            text = (
-                f"the peer at {self._wrong_clock_address} cannot connect, because its clock is wrong by years and it "
-                "runs p2pfl 0.1.0. Correct the clock or update p2pfl on that machine."
-            )
         if text in self._reported:
             return ""
         self._reported.add(text)

@@ -70,8 +70,6 @@ async def translate_connection_errors(address: str, encrypted: bool) -> AsyncIte
         raise Unreachable(text, address=address, answered=True, reason=reason, symptom=symptom) from error
     except (aiohttp.ClientError, OSError, ValueError) as error:
         text, symptom = _explain_missing_response(error, encrypted)
-        if encrypted and _is_certificate_date_error(error):
-            raise Unreachable(text, address=address, answered=True, reason="wrong clock") from error
         raise Unreachable(text, address=address, symptom=symptom) from error
 
 
@@ -118,11 +116,6 @@ def _explain_connect_error(error: OSError) -> _Explanation:
     return _Explanation(text) if text else _NO_ANSWER
 
 
-def _is_certificate_date_error(error: Exception) -> bool:
-    """Return whether the remote peer rejected the local certificate as expired or not yet valid."""
-    return "ALERT_CERTIFICATE_EXPIRED" in str(error) or "ALERT_BAD_CERTIFICATE" in str(error)
-
-
 def _explain_missing_response(error: Exception, encrypted: bool) -> _Explanation:
     """Return a readable explanation of why a connection was closed without a response.
 
@@ -131,11 +124,6 @@ def _explain_missing_response(error: Exception, encrypted: bool) -> _Explanation
     text = str(error)
     if not encrypted:
         return _Explanation(text) if text else _NO_ANSWER
-    if _is_certificate_date_error(error):
-        return _Explanation(
-            "the peer's clock is wrong, and it runs p2pfl 0.1.0, which needs a correct clock. Set the clock or "
-            "update p2pfl on that machine."
-        )
     if "UNKNOWN_CA" in text or "CERTIFICATE" in text:
         return _Explanation(
             "the remote peer rejected this peer's certificate, so it is a member of another network", "other network"

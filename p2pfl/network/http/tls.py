@@ -12,8 +12,7 @@ unknown certificate.
     certificate                               →   verifies the certificate with the same CA
 
 Certificate dates are not checked, so TLS works with any clock, even on a board without a battery that boots in 1970.
-Certificates are dated 2020 to 2099 because peers running release 0.1.0 do check the dates. Session resumption is
-disabled because a session could outlive a key rotation.
+Session resumption is disabled because a session could outlive a key rotation.
 """
 
 import datetime

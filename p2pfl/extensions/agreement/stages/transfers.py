@@ -42,7 +42,7 @@ class NamedModel:
 
     Attributes:
         examples: The model's weight in a closing round: its owner's number of samples, averaged over the earlier
-            closing rounds. 0 if the run weights all peers alike, or if a member's release sends no number.
+            closing rounds. 0 if the run weights all peers alike.
     """
 
     vector: Vector

@@ -28,7 +28,7 @@ class MeanCall(msgspec.Struct, frozen=True, array_like=True):
 
 
 class MeanStatus(msgspec.Struct, frozen=True, array_like=True):
-    """Where a site's loop is. Every loop publishes one, so a member without it has an earlier release.
+    """Where a site's loop is. Every loop publishes one, so a member without it is not a loop.
 
     Attributes:
         call: The loop's latest call.

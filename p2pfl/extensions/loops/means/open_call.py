@@ -25,7 +25,7 @@ from p2pfl.privacy.aggregation.masks import MIN_SENDERS, KeyExchange, SecureSumS
 from p2pfl.protocol.mean_request import Sums
 from p2pfl.protocol.participant import Compute, Effect, Emit
 
-_SILENT_WAIT_S = 15.0  # a longer wait is reported. A member that has sent no status by then has an earlier release.
+_SILENT_WAIT_S = 15.0  # a longer wait is reported. A member that has sent no status by then is not a loop.
 _DECISION_WAIT_S = 120.0  # after the senders are fixed; much longer than it takes to detect a failure
 
 Release = Callable[[str, int], None]  # the release gate; takes a description, and the senders of a secure sum or 0
@@ -116,7 +116,8 @@ class OpenCall:
         silent = [tag for tag, site in present.items() if site.status is None]
         if silent and now >= min(self._report_at, self._give_up_at):
             raise UsageError(
-                f"mean() is missing in the release of p2pfl at {name_sites(self._board, silent)}. Upgrade it there."
+                f"mean() needs a loop at every site, but none has answered at {name_sites(self._board, silent)}. Use "
+                "p2pfl.gossip on all peers."
             )
 
     def _check_majority(self, count: int, missing: Collection[Tag]) -> None:
