@@ -2,9 +2,9 @@
 
 Containers, systemd and job schedulers restrict a process through its CPU affinity and its control groups (cgroups).
 A limit on any ancestor of the process's group applies too. So does Slurm's allocation, even if nothing enforces it.
+`psutil` is imported on demand, because it would slow the start of every command.
 """
 
-import ctypes
 import math
 import os
 import sys
@@ -19,7 +19,6 @@ INTERPRETER_BYTES = 512 << 20  # approximate memory of a new interpreter that ha
 FORK_BYTES = 128 << 20  # approximate memory that a fork of such an interpreter does not share with its parent
 
 _ROOT = Path("/")  # the folder that contains proc and sys
-_UNKNOWN_BYTES = 10**12
 _UNIFIED = ""  # stands for the controller of cgroup v2, which has one hierarchy for all resources
 
 
@@ -30,7 +29,7 @@ def machine_cores() -> int:
 
 def available_cores() -> int:
     """Return the number of CPU cores that this process may use. A fractional quota is rounded up."""
-    counts = [len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else machine_cores()]
+    counts = [os.process_cpu_count() or 1]
     for group in _find_groups(_ROOT, "cpu"):
         with suppress(ValueError):  # the files are missing, or the quota is "max"
             quota, period = map(int, _read_cpu_quota(group))
@@ -44,11 +43,11 @@ def available_cores() -> int:
 def machine_memory_bytes() -> int:
     """Return the most memory that this process can get: the physical memory, or a lower limit.
 
-    Limits come from `ulimit`, cgroups and Slurm. Returns 1 TB if the system reports none of these.
+    Limits come from `ulimit`, cgroups and Slurm.
     """
-    limits = []
-    with suppress(ValueError, OSError):
-        limits.append(_physical_memory_bytes())
+    import psutil
+
+    limits = [psutil.virtual_memory().total]
     if sys.platform == "linux":  # other systems do not enforce these limits
         import resource
 
@@ -57,16 +56,14 @@ def machine_memory_bytes() -> int:
         limits += _read_numbers(group, "memory.max", "memory.limit_in_bytes")
     if granted := slurm.node_memory_bytes():
         limits.append(granted)
-    return min((limit for limit in limits if limit > 0), default=_UNKNOWN_BYTES)
+    return min(limit for limit in limits if limit > 0)
 
 
 def free_memory_bytes() -> int:
-    """Return the memory that new processes can still use, including the page cache that the system can reclaim.
+    """Return the memory that new processes can still use, including the page cache that the system can reclaim."""
+    import psutil
 
-    Only Linux reports this. On other systems, half of the memory counts as free.
-    """
-    available_kib = _read_table(_ROOT / "proc/meminfo").get("MemAvailable")
-    amounts = [machine_memory_bytes() // 2 if available_kib is None else available_kib << 10]
+    amounts = [psutil.virtual_memory().available]
     for group in _find_groups(_ROOT, "memory"):
         # Above memory.high, a group is not killed, but slowed down until it hardly runs.
         if limits := _read_numbers(group, "memory.max", "memory.high", "memory.limit_in_bytes"):
@@ -77,14 +74,22 @@ def free_memory_bytes() -> int:
 
 
 def private_memory_bytes() -> int:
-    """Return the memory that this process uses apart from mapped files, or 0 if the system does not report it."""
-    return _read_table(_ROOT / "proc/self/status").get("RssAnon", 0) << 10
+    """Return the resident memory of this process. On Linux, mapped files are not counted."""
+    import psutil
+
+    memory = psutil.Process().memory_info()
+    return memory.rss - getattr(memory, "shared", 0)
 
 
-def used_cpu_ticks(pid: int | None) -> int:
-    """Return the CPU time that a process has used, in clock ticks, or 0 if the system does not report it."""
-    fields = _read(_ROOT / f"proc/{pid}/stat").rpartition(")")[2].split()
-    return sum(map(int, fields[11:13]))  # in user mode and in the kernel
+def used_cpu_s(pid: int | None) -> float:
+    """Return the CPU time that a process has used, or 0 if it has exited."""
+    import psutil
+
+    try:
+        times = psutil.Process(pid).cpu_times()
+    except psutil.Error:
+        return 0.0
+    return times.user + times.system
 
 
 def workers_fitting_memory(worker_bytes: int, reserved_bytes: int = 0) -> int:
@@ -153,34 +158,10 @@ def _read_numbers(group: Path, *names: str) -> list[int]:
 
 
 def _read_table(file: Path) -> dict[str, int]:
-    """Return the numbers in a file with lines such as "inactive_file 4096" or "MemAvailable: 512 kB"."""
+    """Return the numbers in a file with lines such as "inactive_file 4096"."""
     table = {}
     for line in _read(file).splitlines():
-        match line.split():
-            case [name, number, *_] if number.isdecimal():
-                table[name.removesuffix(":")] = int(number)
+        name, _, number = line.partition(" ")
+        if number.isdecimal():
+            table[name] = int(number)
     return table
-
-
-if sys.platform == "win32":
-
-    class _MemoryStatus(ctypes.Structure):
-        """The MEMORYSTATUSEX structure of the Windows API."""
-
-        _fields_ = (
-            ("size", ctypes.c_uint32),
-            ("load", ctypes.c_uint32),
-            ("total_physical", ctypes.c_uint64),
-            ("other_counters", ctypes.c_uint64 * 6),
-        )
-
-    def _physical_memory_bytes() -> int:
-        status = _MemoryStatus(size=ctypes.sizeof(_MemoryStatus))
-        if not ctypes.windll.kernel32.GlobalMemoryStatusEx(ctypes.byref(status)):
-            raise ctypes.WinError()
-        return int(status.total_physical)
-
-else:
-
-    def _physical_memory_bytes() -> int:
-        return os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE")

@@ -15,7 +15,7 @@ from p2pfl.runtime.thread_limits import (
     user_environment,
 )
 from tests.support import sources
-from tests.support.containers import HOST_CORES, use_container, use_system_files
+from tests.support.containers import HOST_BYTES, HOST_CORES, use_container, use_system_files
 
 MB = 1 << 20
 GROUPS = "sys/fs/cgroup"
@@ -23,7 +23,6 @@ V1_UNLIMITED = 9223372036854771712
 V2_JOB = {
     "proc/self/cgroup": "0::/slurm/job_7/step_0",
     "proc/self/mountinfo": "30 24 0:26 / /sys/fs/cgroup rw,nosuid shared:4 - cgroup2 cgroup2 rw,nsdelegate",
-    "proc/meminfo": "MemTotal: 8000000 kB\nMemAvailable: 4096000 kB",
 }
 V1_CONTAINER = {  # the mounts start at the container's group, and the process is in a group below that
     "proc/self/cgroup": "5:memory:/docker/ab/inner\n4:cpu,cpuacct:/docker/ab/inner\n3:cpuset:/other\n0::/",
@@ -31,7 +30,6 @@ V1_CONTAINER = {  # the mounts start at the container's group, and the process i
         "41 40 0:31 /docker/ab /groups/cpu,cpuacct ro master:9 - cgroup cgroup rw,cpu,cpuacct\n"
         "42 40 0:32 /docker/ab /groups/memory ro - cgroup cgroup rw,memory"
     ),
-    "proc/meminfo": "MemAvailable: 4096000 kB",
 }
 
 
@@ -65,7 +63,7 @@ def test_cores_follow_the_lowest_quota(monkeypatch, tmp_path, files, cores):
 
 def test_affinity_applies_below_the_quota(monkeypatch, tmp_path):
     use_container(monkeypatch, tmp_path, cores=4)
-    monkeypatch.setattr(os, "sched_getaffinity", lambda pid: {3, 7, 9})
+    monkeypatch.setattr(os, "process_cpu_count", lambda: 3)
     assert available_cores() == 3
 
 
@@ -102,7 +100,7 @@ def test_soft_limit_reduces_only_the_free_memory(monkeypatch, tmp_path):
 
 def test_free_memory_without_a_limit_is_that_of_the_machine(monkeypatch, tmp_path):
     use_system_files(monkeypatch, tmp_path, V2_JOB)
-    assert free_memory_bytes() == 4000 * MB
+    assert free_memory_bytes() == HOST_BYTES
 
 
 def count_threads() -> set[int]:

@@ -4,18 +4,17 @@ import pytest
 
 from p2pfl.runtime import resources
 from p2pfl.runtime.thread_limits import default_thread_limit
-from tests.support.containers import HOST_CORES, use_container, use_system_files
+from tests.support.containers import HOST_BYTES, HOST_CORES, use_container, use_system_files
 
 MB = 1 << 20
-HOST_MB = 64_000
+HOST_MB = HOST_BYTES // MB
 USED_MB = 100
 
 
 @pytest.fixture
 def start_job(monkeypatch, tmp_path):
-    files = {"proc/meminfo": f"MemAvailable: {HOST_MB << 10} kB", "proc/self/status": f"RssAnon: {USED_MB << 10} kB"}
-    use_system_files(monkeypatch, tmp_path, files)
-    monkeypatch.setattr(resources, "_physical_memory_bytes", lambda: HOST_MB * MB)
+    use_system_files(monkeypatch, tmp_path, {})
+    monkeypatch.setattr(resources, "private_memory_bytes", lambda: USED_MB * MB)
 
     def start(variables):
         for name, value in variables.items():

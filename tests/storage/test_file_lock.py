@@ -6,7 +6,6 @@ from threading import Timer
 import pytest
 
 from p2pfl.errors import UsageError
-from p2pfl.storage.files import file_lock
 from p2pfl.storage.files.file_lock import FileLock, read_lock_note
 from tests.support.locks import skip_lock_delays
 from tests.support.messages import mentions, naming
@@ -26,7 +25,7 @@ def shared_lock(tmp_path):
 
 @needs_flock
 def test_acquire_succeeds_while_another_process_inspects_lock(tmp_path, shared_lock, monkeypatch):
-    monkeypatch.setattr(file_lock.time, "sleep", lambda seconds: shared_lock())  # the reader finishes during the wait
+    monkeypatch.setattr("time.sleep", lambda seconds: shared_lock())  # the reader finishes during the wait
     lock = FileLock(tmp_path / "lock")
     assert lock.acquire()
     lock.release()
@@ -48,6 +47,12 @@ def test_held_lock_cannot_be_acquired_and_exposes_its_note(tmp_path):
     assert other.acquire()
     other.release(remove=True)
     assert not (tmp_path / "lock").exists()
+
+
+def test_lock_does_not_create_a_missing_folder(tmp_path):
+    with pytest.raises(FileNotFoundError):
+        FileLock(tmp_path / "removed" / "lock").acquire()
+    assert list(tmp_path.iterdir()) == []
 
 
 @pytest.mark.slow

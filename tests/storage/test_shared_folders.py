@@ -54,8 +54,9 @@ def test_graphs_of_the_same_name_get_their_own_files(race, tmp_path):
     assert [file.read_text(encoding="utf-8") for file in files] == [topology_to_toml(graph) for graph in graphs]
 
 
+@needs_flock
 def test_page_of_another_machine_is_kept_if_its_lock_is_invisible(home, monkeypatch):
-    remove_locks(monkeypatch)
+    monkeypatch.setattr("fcntl.flock", lambda descriptor, operation: None)
     monkeypatch.setattr("socket.gethostname", lambda: "elsewhere")
     with register_page(OpenPage(address="http://127.0.0.1:1/", kind="peer")):
         monkeypatch.setattr("socket.gethostname", lambda: "here")
@@ -65,9 +66,8 @@ def test_page_of_another_machine_is_kept_if_its_lock_is_invisible(home, monkeypa
 
 @needs_flock
 def test_lock_that_smb_denies_is_busy(tmp_path, monkeypatch):
-    monkeypatch.setattr("time.sleep", lambda seconds: None)
     monkeypatch.setattr("fcntl.flock", failing(errno.EACCES))
-    assert not FileLock(tmp_path / "lock").acquire()
+    assert not FileLock(tmp_path / "lock").acquire(0.0)
     with monkeypatch.context() as patch:
         patch.setattr(os, "read", failing(errno.EACCES))
         note = read_lock_note(tmp_path / "lock")

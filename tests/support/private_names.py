@@ -55,7 +55,6 @@ EFFECTS = {
     # the standard library
     "_forkserver _forkserver_pid _stop": "children start more slowly, or the idle fork server keeps its memory",
     "_config": "loader workers that are not forked cannot import the classes of a user's file",
-    "_winapi": "the temporary files of killed processes remain",
     "_call_connection_lost": "asyncio logs a harmless error",
     "_asyncio": "the search for random generators takes longer",
     "_abc_impl": "a sweep repeats the runs of a class with an abstract base",

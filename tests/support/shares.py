@@ -25,7 +25,8 @@ def fail_syncs(monkeypatch: pytest.MonkeyPatch, code: int) -> None:
 
 
 def remove_locks(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("msvcrt.locking" if sys.platform == "win32" else "fcntl.flock", failing(errno.ENOLCK))
+    function = "filelock.BaseFileLock.acquire" if sys.platform == "win32" else "fcntl.flock"
+    monkeypatch.setattr(function, failing(errno.ENOLCK))
 
 
 def use_bare_share(monkeypatch: pytest.MonkeyPatch) -> None:

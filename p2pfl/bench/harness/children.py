@@ -1,12 +1,13 @@
 """Runs benchmark code in synchronized child processes, forked from a server that has already imported torch."""
 
-import ctypes
 import sys
 from collections.abc import Callable
 from contextlib import suppress
 from multiprocessing.connection import Connection
 from pathlib import Path
 from typing import Any
+
+import psutil
 
 from p2pfl.errors import P2pflError
 from p2pfl.runtime.processes import (
@@ -18,6 +19,7 @@ from p2pfl.runtime.processes import (
     wait_for_children,
 )
 
+_MB = 1 << 20
 _PRELOADED = ["p2pfl.live.peer", "p2pfl.learning.training.learner_builder", "p2pfl.bench.harness.children"]
 
 
@@ -51,11 +53,8 @@ def _child_main(
 
 
 def resident_mb() -> float:
-    """Return the resident memory of this process in MB, or its peak if the current value is unavailable."""
-    text = _read_process_status()
-    if text is None:
-        return peak_mb()
-    return float(next(line for line in text.splitlines() if line.startswith("VmRSS")).split()[1]) / 1024
+    """Return the resident memory of this process in MB."""
+    return psutil.Process().memory_info().rss / _MB
 
 
 def reset_peak_memory() -> None:
@@ -68,42 +67,14 @@ def reset_peak_memory() -> None:
 
 def peak_mb() -> float:
     """Return the peak resident memory of this process since the last call of `reset_peak_memory`, in MB."""
-    text = _read_process_status()
-    if text is None:
-        return _lifetime_peak_bytes() / 1e6
-    return float(next(line for line in text.splitlines() if line.startswith("VmHWM")).split()[1]) / 1024
+    if sys.platform == "win32":
+        return psutil.Process().memory_info().peak_wset / _MB
+    else:  # noqa: RET505  # mypy checks only the branch of its platform
+        import resource
 
-
-def _read_process_status() -> str | None:
-    """Return Linux's report on this process, or None if it is unavailable."""
-    if sys.platform == "linux":
-        with suppress(OSError):
-            return Path("/proc/self/status").read_text(encoding="utf-8")
-    return None
-
-
-if sys.platform == "win32":
-
-    class _MemoryCounters(ctypes.Structure):
-        """The PROCESS_MEMORY_COUNTERS structure of the Windows API."""
-
-        _fields_ = (
-            ("size", ctypes.c_uint32),
-            ("page_faults", ctypes.c_uint32),
-            ("peak_working_set", ctypes.c_size_t),
-            ("other_counters", ctypes.c_size_t * 7),
-        )
-
-    def _lifetime_peak_bytes() -> int:
-        counters = _MemoryCounters(size=ctypes.sizeof(_MemoryCounters))
-        this_process = ctypes.c_void_p(-1)
-        if not ctypes.windll.psapi.GetProcessMemoryInfo(this_process, ctypes.byref(counters), counters.size):
-            raise ctypes.WinError()
-        return int(counters.peak_working_set)
-
-else:
-    import resource
-
-    def _lifetime_peak_bytes() -> int:
-        unit = 1 if sys.platform == "darwin" else 1024
-        return resource.getrusage(resource.RUSAGE_SELF).ru_maxrss * unit
+        with suppress(OSError):  # only Linux has a peak that can be reset
+            for line in Path("/proc/self/status").read_text(encoding="utf-8").splitlines():
+                if line.startswith("VmHWM"):
+                    return int(line.split()[1]) * 1024 / _MB
+        unit_bytes = 1 if sys.platform == "darwin" else 1024
+        return resource.getrusage(resource.RUSAGE_SELF).ru_maxrss * unit_bytes / _MB

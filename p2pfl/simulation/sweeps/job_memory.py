@@ -12,7 +12,7 @@ from multiprocessing.connection import Connection
 import torch
 
 from p2pfl.runtime.processes import can_fork, start_child, stop_children, wait_for_children
-from p2pfl.runtime.resources import private_memory_bytes, used_cpu_ticks
+from p2pfl.runtime.resources import private_memory_bytes, used_cpu_s
 from p2pfl.runtime.signals import block_sigterm, defer_sigterm
 from p2pfl.simulation.setup.memory import estimate_run_bytes
 from p2pfl.simulation.sweeps.jobs import SweepJob, resolve_job
@@ -34,7 +34,7 @@ def estimate_job_bytes(jobs: Sequence[SweepJob], stopped: Callable[[], bool]) ->
     with block_sigterm():
         probe = start_child(_send_estimates, _select_largest_jobs(jobs), method="fork")
     largest = 0
-    last_ticks = 0
+    last_cpu_s = 0.0
     deadline = time.monotonic() + _MAX_IDLE_S
     try:
         while not stopped() and time.monotonic() < deadline:
@@ -42,8 +42,9 @@ def estimate_job_bytes(jobs: Sequence[SweepJob], stopped: Callable[[], bool]) ->
                 if (message := probe.receive()) is None:
                     break
                 largest = max(largest, int(message))
-            if (ticks := used_cpu_ticks(probe.process.pid)) != last_ticks:
-                last_ticks = ticks
+            cpu_s = used_cpu_s(probe.process.pid)
+            if cpu_s != last_cpu_s:
+                last_cpu_s = cpu_s
                 deadline = time.monotonic() + _MAX_IDLE_S
     finally:
         stop_children([probe], 0.0)

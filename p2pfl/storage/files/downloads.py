@@ -8,7 +8,6 @@ import errno
 import filecmp
 import logging
 import shutil
-import time
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
@@ -27,9 +26,9 @@ def lock_download(root: Path, name: str) -> Iterator[None]:
     lock = FileLock(root / f".{name}.lock")
     with suppress(OSError):  # the lock file belongs to another user, or the download will report a read-only folder
         root.mkdir(parents=True, exist_ok=True)
-        if not _acquire_within(lock, _SILENT_WAIT_S):
+        if not lock.acquire(_SILENT_WAIT_S):
             logging.getLogger("p2pfl").warning("waiting for another process to download %s into %s", name, root)
-            _acquire_within(lock, _MAX_WAIT_S)
+            lock.acquire(_MAX_WAIT_S)
     try:
         yield
     finally:
@@ -52,14 +51,6 @@ def staging_folder(root: Path, name: str, archives: str) -> Iterator[Path]:
                 shutil.copyfile(archive, copy)  # a damaged archive is overwritten, so a link would not do
         yield staging
         _merge(staging, root)
-
-
-def _acquire_within(lock: FileLock, timeout_s: float) -> bool:
-    deadline = time.monotonic() + timeout_s
-    while not lock.acquire():  # each attempt waits briefly
-        if time.monotonic() > deadline:
-            return False
-    return True
 
 
 def _merge(source: Path, target: Path) -> None:

@@ -2,32 +2,27 @@
 
 import errno
 import time
-from collections.abc import Callable
 from pathlib import Path
 
 _RETRY_DELAYS_S = (0.001, 0.01, 0.04, 0.15, 0.3, 0.5)
 _IN_USE_ERRORS = frozenset({errno.EACCES, errno.EPERM, errno.EBUSY, errno.ETXTBSY})
 
 
-def retry_while_in_use[T](operation: Callable[[], T]) -> T:
-    """Call a file operation, and repeat it for up to a second while it fails as if the file were in use.
+def replace_path(source: Path, target: Path) -> None:
+    """Call `Path.replace`, and repeat it for up to a second while either path is in use. Raises OSError.
 
-    Windows cannot rename or replace an open file, or open a file that is being deleted. That also applies to the
-    folders that it shares with other systems. Virus scanners and the page open files briefly at any time.
+    Windows cannot rename or replace an open file. That also applies to the folders that it shares with other systems.
+    Virus scanners and the page open files briefly at any time.
     """
     for delay_s in _RETRY_DELAYS_S:
         try:
-            return operation()
+            source.replace(target)
+            return
         except OSError as error:
             if error.errno not in _IN_USE_ERRORS:
                 raise
             time.sleep(delay_s)  # no event reports that the other process has closed the file
-    return operation()
-
-
-def replace_path(source: Path, target: Path) -> None:
-    """Rename a file or folder like `Path.replace`, and wait briefly if either path is in use. Raises OSError."""
-    retry_while_in_use(lambda: source.replace(target))
+    source.replace(target)
 
 
 def is_deleted(error: OSError) -> bool:

@@ -1,6 +1,7 @@
 """Names temporary files and folders so that no two writers collide, and removes those that a crash has left.
 
 Several machines and containers may share a folder. A name therefore includes the writer's machine as well as its PID.
+`tempfile` would not do, because it leaves the files of a killed process forever, and they may contain private data.
 """
 
 import hashlib
@@ -9,7 +10,6 @@ import os
 import secrets
 import shutil
 import socket
-import sys
 import time
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
@@ -19,7 +19,7 @@ from pathlib import Path
 _PROCESS_TAG = secrets.token_hex(4)
 _ABANDONED_AFTER_S = 3600.0  # age from which another machine's temporary file counts as left by a crash
 _SUFFIX = ".tmp"
-_numbers = itertools.cycle(range(256))  # reuse names, because Python 3.12 keeps all path components in memory
+_numbers = itertools.count()
 
 
 @contextmanager
@@ -83,36 +83,8 @@ def _remove(temporary: Path) -> None:
 
 def _is_process_alive(pid: int, tag: str) -> bool:
     """Return whether the process that created a temporary file may still be running."""
+    import psutil
+
     if pid == os.getpid():
         return tag == _PROCESS_TAG
-    return _is_running(pid)
-
-
-if sys.platform == "win32":
-
-    def _is_running(pid: int) -> bool:
-        try:
-            import _winapi
-        except ImportError:
-            return True  # keeps the temporary files of the process
-        try:
-            process = _winapi.OpenProcess(_winapi.SYNCHRONIZE, False, pid)  # signal 0 would be Ctrl-C
-        except PermissionError:
-            return True  # the process belongs to another user
-        except OSError, OverflowError:
-            return False
-        try:
-            return _winapi.WaitForSingleObject(process, 0) == _winapi.WAIT_TIMEOUT
-        finally:
-            _winapi.CloseHandle(process)
-
-else:
-
-    def _is_running(pid: int) -> bool:
-        try:
-            os.kill(pid, 0)
-        except ProcessLookupError, OverflowError:
-            return False
-        except OSError:
-            pass  # the process belongs to another user
-        return True
+    return pid < 1 << 31 and psutil.pid_exists(pid)
