@@ -282,7 +282,7 @@ def test_unknown_option_is_usage_error(run: Run, arguments: list[str]) -> None:
 
 
 def list_commands() -> list[list[str]]:
-    """Return the words that invoke each command, including legacy aliases."""
+    """Return the words that invoke each command."""
     leaves: list[list[str]] = []
 
     def walk(command: object, words: list[str]) -> None:
@@ -305,7 +305,6 @@ def test_main_commands_are_registered() -> None:
 @pytest.mark.parametrize("words", list(list_commands()), ids=" ".join)
 def test_command_help_shows_example(run: Run, words: list[str], monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("COLUMNS", "200")
-    monkeypatch.setenv("TERMINAL_WIDTH", "200")
     status, out, err = run(*words, "--help")
     assert (status, err) == (0, "")
     assert re.search(r"Examples?:", out)
@@ -332,7 +331,7 @@ def test_command_help_shows_example(run: Run, words: list[str], monkeypatch: pyt
                 "32",
                 "0",
                 "runs/demo-…",
-                "on",
+                "True",
             ],
         ),
         (
@@ -352,9 +351,9 @@ def test_command_help_shows_example(run: Run, words: list[str], monkeypatch: pyt
     ],
 )
 def test_help_shows_defaults(run: Run, words: str, defaults: list[str], monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setenv("TERMINAL_WIDTH", "200")
-    out = " ".join(run(words, "--help-all")[1].split())
-    assert [default for default in defaults if f"[default: {default}]" not in out] == []
+    monkeypatch.setenv("COLUMNS", "200")
+    shown = re.findall(r"\[default: \(?(.*?)\)?\]", run(words, "--help-all")[1])
+    assert set(defaults) <= set(shown)
 
 
 @pytest.mark.exhaustive

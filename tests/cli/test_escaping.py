@@ -166,9 +166,8 @@ def test_table_columns_stay_aligned(capsys: pytest.CaptureFixture[str]) -> None:
 
 
 BYPASSES = {  # calls that can bypass escaping, and the modules allowed to use them
-    "Console": {"cli/output/help.py"},
+    "Console": set(),
     "unescaped_stream": {"cli/output/help.py", "cli/output/terminal.py"},
-    "print_help": {"cli/output/help.py", "cli/output/main_help.py"},
     "Status": set(),
     "Text.from_markup": set(),
     "Text.from_ansi": set(),

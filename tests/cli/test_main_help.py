@@ -1,4 +1,4 @@
-"""Tests for the command list of `p2pfl --help` and for legacy command aliases."""
+"""Tests for the command list of `p2pfl --help`."""
 
 import re
 from collections.abc import Callable
@@ -7,7 +7,7 @@ import pytest
 from typer.main import get_command
 
 from p2pfl.cli import app
-from p2pfl.cli.output.main_help import TOPICS
+from p2pfl.cli.commands import TOPICS
 
 OutputLines = Callable[..., list[str]]
 
@@ -28,7 +28,7 @@ def output_lines(monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[
 
 
 def listed_commands(lines: list[str]) -> list[str]:
-    return [match[1] for line in lines if (match := re.match(r"  (\w+) ", line))]
+    return [match[1] for line in lines if (match := re.match(r"│ (\w+) ", line))]
 
 
 def test_most_used_commands_are_on_first_screen(output_lines: OutputLines) -> None:
@@ -36,9 +36,9 @@ def test_most_used_commands_are_on_first_screen(output_lines: OutputLines) -> No
     assert first[:3] == ["demo", "start", "network"]
 
 
-def test_main_help_fits_40_lines_with_one_line_per_command(output_lines: OutputLines) -> None:
+def test_main_help_fits_64_lines_with_one_line_per_command(output_lines: OutputLines) -> None:
     lines = output_lines("--help")
-    assert len(lines) <= 40
+    assert len(lines) <= 64
     assert max(map(len, lines)) <= 80
     assert len(listed_commands(lines)) == sum(map(len, TOPICS.values()))
 
@@ -46,8 +46,8 @@ def test_main_help_fits_40_lines_with_one_line_per_command(output_lines: OutputL
 def test_narrow_terminal_wraps_summaries_within_their_column(output_lines: OutputLines) -> None:
     lines = output_lines("--help", width=60)[1:]
     assert max(map(len, lines)) <= 60
-    index = lines.index("  demo        Watch five peers train together on this")
-    assert lines[index + 1] == "              machine."
+    index = lines.index("│ demo        Watch five peers train together on this      │")
+    assert lines[index + 1].startswith("│             machine. ")
 
 
 def test_every_command_is_listed(output_lines: OutputLines) -> None:

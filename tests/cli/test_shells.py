@@ -7,7 +7,7 @@ import pytest
 import typer
 
 from p2pfl.cli.app import app
-from p2pfl.cli.output.help import expand_paths
+from p2pfl.cli.output.arguments import expand_paths
 from p2pfl.printable import quote_for_cmd, quote_for_powershell, quote_for_windows
 
 

@@ -28,7 +28,7 @@ ROWS = [
 
 
 def render_table(
-    width: int, columns: tuple[str | TableColumn, ...], rows: list[tuple[Cell, ...]], keys: int = 0
+    width: int, columns: tuple[str | TableColumn, ...], rows: list[tuple[Cell, ...]], keys: int = 1
 ) -> list[str]:
     out = io.StringIO()
     print_table(Console(file=out, width=width, highlight=False), columns, rows, keys=keys)
@@ -46,53 +46,31 @@ def test_table_that_fits_has_one_line_per_row() -> None:
 
 def test_headers_wrap_first() -> None:
     assert render_table(52, COLUMNS, ROWS) == [
-        "topology              alpha  seeds  accuracy,  noise",
-        "                                            %  floor",
+        "                                    accuracy,  noise",
+        "topology              alpha  seeds          %  floor",
         "ring                    0.1      3   15.6±4.0   1.47",
         "ring                     10      3   36.7±8.0   1.47",
         "one-peer-exponential     10      3  39.7±10.4  0.688",
     ]
 
 
-def test_constant_column_becomes_footer_in_narrow_terminal() -> None:
+def test_wide_table_is_split_into_parts_that_repeat_the_keys() -> None:
     assert render_table(45, COLUMNS, ROWS, keys=2) == [
-        "topology              alpha  accuracy,  noise",
-        "                                     %  floor",
-        "ring                    0.1   15.6±4.0   1.47",
-        "ring                     10   36.7±8.0   1.47",
-        "one-peer-exponential     10  39.7±10.4  0.688",
-        "",
-        "same in every row: seeds 3",
-    ]
-
-
-def test_wide_table_with_keys_is_split_into_parts() -> None:
-    assert render_table(40, COLUMNS, ROWS, keys=2) == [
-        "topology              alpha  accuracy, %",
-        "ring                    0.1     15.6±4.0",
-        "ring                     10     36.7±8.0",
-        "one-peer-exponential     10    39.7±10.4",
+        "                                    accuracy,",
+        "topology              alpha  seeds          %",
+        "ring                    0.1      3   15.6±4.0",
+        "ring                     10      3   36.7±8.0",
+        "one-peer-exponential     10      3  39.7±10.4",
         "",
         "topology              alpha  noise floor",
         "ring                    0.1         1.47",
         "ring                     10         1.47",
         "one-peer-exponential     10        0.688",
-        "",
-        "same in every row: seeds 3",
     ]
 
 
-def test_wide_table_without_keys_prints_one_block_per_row() -> None:
-    rows: list[tuple[Cell, ...]] = [("ann", "training", "10.0.0.1:7470\n[2001:db8::1]:7470"), ("bob", "–", "b:1")]
-    assert render_table(30, ("name", "state", "addresses"), rows) == [
-        "ann",
-        "  state      training",
-        "  addresses  10.0.0.1:7470",
-        "             [2001:db8::1]:7470",
-        "",
-        "bob",
-        "  addresses  b:1",
-    ]
+def test_markup_and_emoji_codes_are_literal() -> None:
+    assert render_table(80, ("[b]name",), [("[red]:smile:[/x]",)]) == ["[b]name", "[red]:smile:[/x]"]
 
 
 def test_key_value_text_wraps_between_words_within_column() -> None:

@@ -436,4 +436,4 @@ def compare_packages(packages: Sequence[str], python: str, turns: int, quick: bo
         )
         for index, row in enumerate(results["packages"])
     ]
-    print_table(console, columns, rows, keys=1)
+    print_table(console, columns, rows)

@@ -79,7 +79,7 @@ def _print_member_table(console: Console, members: Sequence[Mapping[str, Any]], 
         rows.append(row)
     contents = f"model trained alone → {model}" if has_baseline else model
     print_prose(console, f"Each cell shows: {contents}.")
-    print_table(console, columns, rows, keys=1)
+    print_table(console, columns, rows)
 
 
 def _print_accuracy_summary(console: Console, members: Sequence[Mapping[str, Any]]) -> None:

@@ -66,7 +66,7 @@ def print_mistakes(console: Console, matrices: Mapping[str, Mapping[str, Confusi
         (voice, *(format_mistakes(models.get(variant, ())) for variant in ("alone", "together")))
         for voice, models in matrices.items()
     ]
-    print_table(console, (TableColumn("voice"), text_column("trained alone"), text_column("together")), rows, keys=1)
+    print_table(console, (TableColumn("voice"), text_column("trained alone"), text_column("together")), rows)
 
 
 def format_mistakes(confusion: ConfusionCounts) -> str:

@@ -208,10 +208,10 @@ def print_comparison(console: Console, comparison: ComparisonTables, with_tests:
         tables.format_comparison(comparison.groups, labels, tables.main_columns(study)),
         study.names,
     )
-    shown = print_frame(console, compose.title(study), results, len(labels))
+    print_frame(console, compose.title(study), results, len(labels))
     for line in (*compose.reference_lines(study), *compose.study_notes(study)):
         console.print(Text(line))
-    print_legend(console, shown)
+    print_legend(console, results.columns)
     if comparison.target is not None and study.has_accuracy:
         heading = f"Cost of first reaching a mean accuracy of {100 * comparison.target:g} %, over the seeds that did"
         print_frame(

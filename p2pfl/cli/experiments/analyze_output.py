@@ -63,8 +63,8 @@ class AnalysisOutput:
         }
 
 
-def print_frame(console: Console, title: str, frame: "pd.DataFrame", key_columns: int = 1) -> list[str]:
-    """Print a data frame of strings as a titled table, and return the titles of the columns that are shown.
+def print_frame(console: Console, title: str, frame: "pd.DataFrame", key_columns: int = 1) -> None:
+    """Print a data frame of strings as a titled table.
 
     The first `key_columns` columns identify the row.
     """
@@ -76,4 +76,4 @@ def print_frame(console: Console, title: str, frame: "pd.DataFrame", key_columns
         columns.append(number_column(str(column)) if is_numeric else text_column(str(column)))
     rows = [[str(cell).replace(" ± ", "±") for cell in row] for row in frame.itertuples(index=False)]
     console.print(Text(f"\n{title}\n", style="bold"))
-    return print_table(console, columns, rows, keys=key_columns)
+    print_table(console, columns, rows, keys=key_columns)

@@ -386,7 +386,7 @@ def _print_own_scores(console: Console, by_peer: Mapping[str, Mapping[str, Any]]
         )
         for name, own in by_peer.items()
     ]
-    print_table(console, ("client", number_column("own test samples"), number_column("score on them")), rows, keys=1)
+    print_table(console, ("client", number_column("own test samples"), number_column("score on them")), rows)
     console.print()
 
 

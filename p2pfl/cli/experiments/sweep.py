@@ -75,7 +75,7 @@ def command(
     file: Annotated[
         Path | None,
         typer.Argument(
-            metavar="[SWEEP]",
+            metavar="SWEEP",
             help="Sweep file (see p2pfl recipe new --sweep), recipe file or project folder.",
             show_default=False,
         ),

@@ -242,9 +242,9 @@ def _print_ranking(rows: Sequence[dict[str, Any]], ranked: "Sequence[Prediction]
             f"{rows[0]['latency_s']:g} s (--latency)."
         )
     console = printing.console(False)
-    shown = print_table(console, ("topology", *map(number_column, titles)), cells, keys=1)
-    print_legend(console, shown)
-    gamma_note = " Effective neighbors are for γ=0.9." if "effective neighbors" in shown else ""
+    print_table(console, ("topology", *map(number_column, titles)), cells)
+    print_legend(console, titles)
+    gamma_note = " Effective neighbors are for γ=0.9." if "effective neighbors" in titles else ""
     estimate_note = " ~ marks an estimate." if any(cell.startswith("~") for row in cells for cell in row[1:]) else ""
     notes = [
         f"{order}{estimate_note}{gamma_note} MB per round is the "
@@ -289,7 +289,7 @@ def _compare_on_data(names: Sequence[str], settings: Mapping[str, Setting], json
             (name, format_range(degree), format_number(gap, 3), format_number(skew, 3))
             for name, degree, gap, skew in map(dict.values, rows)
         ]
-        shown = print_table(console, ("topology", *map(number_column, titles)), cells, keys=1)
-        print_legend(console, shown)
+        print_table(console, ("topology", *map(number_column, titles)), cells)
+        print_legend(console, titles)
         console.print()
     return rows

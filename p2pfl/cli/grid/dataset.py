@@ -212,7 +212,6 @@ def columns(
         console,
         ("column", "use as input", text_column("contents"), number_column("empty cells")),
         [[printable(cell) for cell in row] for row in rows],
-        keys=1,
     )
     if target is None and (target := guess_target_column(table.columns)):
         printing.print_line(console, printable(f"The target {target!r} is a guess. To choose another, add --target."))

@@ -24,7 +24,7 @@ _Policy = Annotated[str, typer.Argument(help="Name of a policy preset, or path o
 _PolicyOrAll = Annotated[
     str | None,
     typer.Argument(
-        metavar="[POLICY]", help="Name of a policy preset, or path of a TOML file.", show_default="all presets"
+        metavar="POLICY", help="Name of a policy preset, or path of a TOML file.", show_default="all presets"
     ),
 ]
 

@@ -61,7 +61,7 @@ def command(
     source: Annotated[
         str | None,
         typer.Argument(
-            metavar="[DATA]",
+            metavar="DATA",
             help="Dataset to evaluate on: mnist10k, a torchvision dataset name, a folder of images or texts, a .csv "
             "or .npz file, or module:function.",
             show_default=False,

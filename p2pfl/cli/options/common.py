@@ -23,9 +23,9 @@ Data = Annotated[str, setting_option("data")]
 Column = Annotated[
     list[str] | None,
     typer.Option(
-        metavar="NAME=LOW:HIGH|NAME=A,B,…",
-        help="Declare a .csv column's range or categories instead of inferring them from the rows. For a "
-        "published table, NAME=date declares dates. Can be repeated.",
+        metavar="NAME=VALUES",
+        help="Declare a .csv column's range (NAME=LOW:HIGH) or categories (NAME=A,B,…) instead of inferring them from "
+        "the rows. For a published table, NAME=date declares dates. Can be repeated.",
         show_default=False,
         rich_help_panel=DATA,
     ),
@@ -57,7 +57,7 @@ Recipe = Annotated[
 Query = Annotated[
     str,
     typer.Argument(
-        metavar="[QUERY]",
+        metavar="QUERY",
         help='Tags, such as "#mnist #train", and words to find in names and descriptions. All terms must match.',
     ),
 ]

@@ -19,7 +19,7 @@ from p2pfl.types import Setting
 ProjectFolderArgument = Annotated[
     Path | None,
     typer.Argument(
-        metavar="[PROJECT]",
+        metavar="PROJECT",
         help="Project folder created by p2pfl recipe new. Flags override its settings.",
         show_default=False,
     ),

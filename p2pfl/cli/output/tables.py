@@ -1,22 +1,24 @@
-"""Prints tables that fit a terminal of any width without breaking numbers or names across lines."""
+"""Prints Rich tables whose cells are literal text, and whose numbers and names are never cut off."""
 
 from collections.abc import Iterable, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
+from functools import cached_property
 from typing import TYPE_CHECKING
 
 from rich.cells import cell_len
 from rich.console import Console
+from rich.segment import Segment
+from rich.table import Table
 from rich.text import Text
 
 from p2pfl.cli.output.terminal import escape_text
-from p2pfl.printable import escape_control_characters, printable
+from p2pfl.printable import printable
 
 if TYPE_CHECKING:
     from p2pfl.data.examples import Data
 
 _COLUMN_GAP = 2  # spaces between columns
 _MIN_TEXT_WIDTH = 16  # minimum width of a column of wrapping text
-_EMPTY_CELLS = {"", "–"}
 
 Cell = str | Text
 
@@ -48,45 +50,33 @@ def print_table(
     columns: Iterable[str | TableColumn],
     rows: Iterable[Sequence[Cell]],
     *,
-    keys: int = 0,
+    keys: int = 1,
     indent: int = 0,
-) -> list[str]:
-    """Print a table that fits the width of the console, and return the titles of the columns that are shown.
+) -> None:
+    """Print a table. The header is omitted if no column has a title.
 
-    If the table is too wide, columns with the same value in every row are moved to a line below it. If it is still too
-    wide, the table is split into several tables or printed as one block of lines per row. The header is omitted if no
-    column has a title.
+    Rich would shorten the cells of a table that is too wide for the console, so such a table is printed in parts.
 
     Args:
-        keys: The number of leading columns that identify a row and are repeated in every split table. With 0, a wide
-            table is printed as blocks instead.
+        keys: The number of leading columns that identify a row. Every part repeats them.
         indent: The number of spaces before each line.
     """
-    normalized = (TableColumn(column) if isinstance(column, str) else column for column in columns)
-    table = _Table(
-        tuple(replace(column, title=escape_control_characters(column.title)) for column in normalized),
-        [[escape_text(cell) for cell in row] for row in rows],  # escaped here, so that the widths include the escapes
-    )
+    rows = list(rows)
+    filled = []
+    for index, column in enumerate(columns):
+        layout = TableColumn(column) if isinstance(column, str) else column
+        cells = [escape_text(row[index]) for row in rows]  # escaped here, so that the widths include the escapes
+        filled.append(_FilledColumn(layout, escape_text(layout.title), cells))
     width = console.width - indent
-    constants: list[str] = []
-    titles = [column.title for column in table.columns]
-    filled_titles = table.filled_titles()
-    if not table.fits(width):
-        table, constants = table.without_constant_columns(max(1, keys))
-    headings = [column.title for column in table.columns]
-    if table.fits(width):
-        lines = table.render_lines(console, width)
-    elif keys and (parts := table.split_to_fit(keys, width)):
-        lines = [line for part in parts for line in (Text(), *part.render_lines(console, width))][1:]
-    else:
-        lines = table.render_blocks(console, width)
-        headings = []  # blocks name only the cells that have a value
-    if constants:
-        lines += [Text(), *Text(f"same in every row: {' · '.join(constants)}", style="dim").wrap(console, width)]
-    for line in lines:
-        line.rstrip()
-        console.print(Text(" " * indent).append_text(line), soft_wrap=True)
-    return [title for title in titles if title in headings or title in filled_titles]
+    for number, part in enumerate(_split_to_fit(filled, keys, width)):
+        if number > 0:
+            console.print()
+        options = console.options.update_width(max(width, _min_width(part)))
+        for segments in Segment.split_lines(console.render(_build_table(part, width), options)):
+            line = Text(" " * indent)
+            line.append_tokens((segment.text, segment.style) for segment in segments)
+            line.rstrip()
+            console.print(line, soft_wrap=True)
 
 
 def print_column_summary(console: Console, data: "Data") -> None:
@@ -106,136 +96,66 @@ def print_key_values(console: Console, items: Iterable[tuple[str, Cell]], *, ind
 
 
 @dataclass(frozen=True)
-class _Table:
-    columns: tuple[TableColumn, ...]
-    rows: list[list[Text]]
+class _FilledColumn:
+    layout: TableColumn
+    title: Text
+    cells: list[Text]
 
-    def fits(self, width: int) -> bool:
-        return sum(self._min_widths) + _COLUMN_GAP * (len(self.columns) - 1) <= width
+    @cached_property
+    def full_width(self) -> int:
+        """The width at which nothing wraps."""
+        return _longest_line([self.title, *self.cells])
 
-    def filled_titles(self) -> list[str]:
-        """Return the titles of the columns that have a value in any row."""
-        return [
-            column.title
-            for index, column in enumerate(self.columns)
-            if any(row[index].plain not in _EMPTY_CELLS for row in self.rows)
-        ]
-
-    def select_columns(self, indices: Sequence[int]) -> "_Table":
-        """Return a table that contains only the columns at the given indices."""
-        return _Table(
-            tuple(self.columns[index] for index in indices), [[row[index] for index in indices] for row in self.rows]
-        )
-
-    def without_constant_columns(self, keys: int) -> "tuple[_Table, list[str]]":
-        """Return the table without its constant columns, and a "title value" string for each removed column."""
-        if len(self.rows) < 2:
-            return self, []
-        values = [{row[index].plain for row in self.rows} for index in range(len(self.columns))]
-        retained = [index for index in range(len(self.columns)) if index < keys or len(values[index]) > 1]
-        constants = [
-            f"{column.title} {next(iter(values[index]))}"
-            for index, column in enumerate(self.columns)
-            if index not in retained and values[index] - _EMPTY_CELLS
-        ]
-        return self.select_columns(retained), constants
-
-    def split_to_fit(self, keys: int, width: int) -> "list[_Table]":
-        """Split the table into narrower tables that fit `width`, each of which repeats the key columns.
-
-        Return an empty list if a single column does not fit next to the key columns.
-        """
-        key_indices, groups = list(range(keys)), [list(range(keys))]
-        for index in range(keys, len(self.columns)):
-            if self.select_columns([*groups[-1], index]).fits(width):
-                groups[-1].append(index)
-            elif self.select_columns([*key_indices, index]).fits(width):
-                groups.append([*key_indices, index])
-            else:
-                return []
-        return [self.select_columns(indices) for indices in groups if len(indices) > keys]
-
-    def render_lines(self, console: Console, width: int) -> list[Text]:
-        """Render the header and rows as lines with aligned columns."""
-        widths = _distribute_width(self._min_widths, self._max_widths, width - _COLUMN_GAP * (len(self.columns) - 1))
-        header = [Text(column.title, style="bold") for column in self.columns]
-        lines: list[Text] = []
-        for row in [header, *self.rows] if any(column.title for column in self.columns) else self.rows:
-            wrapped = [
-                cell.wrap(console, column_width, overflow="fold") if cell.plain else [Text()]
-                for cell, column_width in zip(row, widths, strict=True)
-            ]
-            for index in range(max(map(len, wrapped))):
-                parts = [cell[index] if index < len(cell) else Text() for cell in wrapped]
-                lines.append(_join_cells(parts, widths, [column.align_right for column in self.columns]))
-        return lines
-
-    def render_blocks(self, console: Console, width: int) -> list[Text]:
-        """Render each row as a block: its first cell as a heading, then one line per remaining non-empty cell."""
-        title_width = max((cell_len(column.title) for column in self.columns[1:]), default=0)
-        lines: list[Text] = []
-        for row in self.rows:
-            lines += [Text(), Text(style="bold").append_text(row[0])]
-            for column, cell in zip(self.columns[1:], row[1:], strict=True):
-                if cell.plain in _EMPTY_CELLS:
-                    continue
-                prefix = Text(f"  {column.title:<{title_width}}  " if title_width else "  ")
-                available_width = max(width - len(prefix), _longest_word(cell)) if column.wraps else _longest_line(cell)
-                for line in cell.wrap(console, available_width):
-                    lines.append(prefix.copy().append_text(line))
-                    prefix = Text(" " * len(prefix))
-        return lines[1:]
-
-    @property
-    def _min_widths(self) -> list[int]:
-        """The minimum width of each column at which no number, name or word is broken."""
-        widths = []
-        for index, column in enumerate(self.columns):
-            cells = [row[index] for row in self.rows]
-            if column.wraps:
-                cell_width = max([min(_MIN_TEXT_WIDTH, _longest_line(cell)) for cell in cells], default=0)
-                cell_width = max([cell_width, *map(_longest_word, cells)])
-            else:
-                cell_width = max(map(_longest_line, cells), default=0)
-            widths.append(max(cell_width, _longest_word(Text(column.title))))
-        return widths
-
-    @property
-    def _max_widths(self) -> list[int]:
-        """The width that each column needs to avoid any wrapping."""
-        return [
-            max([cell_len(column.title), *(_longest_line(row[index]) for row in self.rows)])
-            for index, column in enumerate(self.columns)
-        ]
+    @cached_property
+    def min_width(self) -> int:
+        """The smallest width at which no number, name or word is broken."""
+        cell_width = _longest_line(self.cells)
+        if self.layout.wraps:
+            cell_width = min(cell_width, _MIN_TEXT_WIDTH)
+        return max(cell_width, _longest_word([self.title, *self.cells]))
 
 
-def _longest_line(cell: Text) -> int:
-    return max(map(cell_len, cell.plain.splitlines()), default=0)
+def _longest_line(texts: Iterable[Text]) -> int:
+    return max((cell_len(line) for text in texts for line in text.plain.splitlines()), default=0)
 
 
-def _longest_word(cell: Text) -> int:
-    return max(map(cell_len, cell.plain.split()), default=0)
+def _longest_word(texts: Iterable[Text]) -> int:
+    return max((cell_len(word) for text in texts for word in text.plain.split()), default=0)
 
 
-def _distribute_width(min_widths: Sequence[int], max_widths: Sequence[int], width: int) -> list[int]:
-    """Distribute `width` among the columns within their minimum and maximum widths, widening the narrowest first."""
-    widths = list(min_widths)
-    for _ in range(width - sum(min_widths)):
-        growing = [index for index, column_width in enumerate(widths) if column_width < max_widths[index]]
-        if not growing:
-            break
-        widths[min(growing, key=lambda index: widths[index])] += 1
-    return widths
+def _min_width(columns: Sequence[_FilledColumn]) -> int:
+    return sum(column.min_width + _COLUMN_GAP for column in columns) - _COLUMN_GAP
 
 
-def _join_cells(parts: Sequence[Text], widths: Sequence[int], align_right: Sequence[bool]) -> Text:
-    line = Text()
-    for index, (part, column_width) in enumerate(zip(parts, widths, strict=True)):
-        space = " " * (column_width - cell_len(part.plain))
-        if index > 0:
-            line.append(" " * _COLUMN_GAP)
-        if align_right[index]:
-            line.append(space).append_text(part)
+def _split_to_fit(columns: list[_FilledColumn], keys: int, width: int) -> list[list[_FilledColumn]]:
+    """Return groups of columns that fit `width` if possible. Each has the key columns and at least one more."""
+    parts = [columns[: keys + 1]]
+    for column in columns[keys + 1 :]:
+        if _min_width([*parts[-1], column]) <= width:
+            parts[-1].append(column)
         else:
-            line.append_text(part).append(space)
-    return line
+            parts.append([*columns[:keys], column])
+    return parts
+
+
+def _build_table(columns: Sequence[_FilledColumn], width: int) -> Table:
+    """Return the Rich table. If it is wider than `width`, the longest titles wrap first, and then the text columns."""
+    has_titles = any(column.title for column in columns)
+    table = Table(box=None, padding=(0, _COLUMN_GAP, 0, 0), pad_edge=False, show_header=has_titles)
+    for column in columns:
+        table.add_column(
+            column.title,
+            justify="right" if column.layout.align_right else "left",
+            overflow="fold",
+            min_width=column.min_width,
+            width=None if column.layout.wraps else column.full_width,
+        )
+    excess = sum(column.full_width + _COLUMN_GAP for column in columns) - _COLUMN_GAP - width
+    savings = [column.full_width - column.min_width for column in columns]
+    for index in sorted(range(len(columns)), key=lambda index: -savings[index]):
+        if excess > 0 and not columns[index].layout.wraps:
+            table.columns[index].width = columns[index].min_width
+            excess -= savings[index]
+    for row in zip(*(column.cells for column in columns), strict=True):
+        table.add_row(*row)
+    return table

@@ -70,7 +70,7 @@ def create(name: Name, json: options.Json = False) -> None:
 def invite(
     name: Annotated[
         str | None,
-        typer.Argument(metavar="[NAME]", help="Name of the network.", show_default="the only network on this machine"),
+        typer.Argument(metavar="NAME", help="Name of the network.", show_default="the only network on this machine"),
     ] = None,
     machines: Annotated[int, typer.Option(metavar="N", help="Number of machines that can join with the code.")] = 1,
     minutes: Annotated[
@@ -176,7 +176,7 @@ def join(
     file: Annotated[
         str | None,
         typer.Argument(
-            metavar="[CODE]",
+            metavar="CODE",
             help="The code or line that `p2pfl network invite` shows on a member's machine, or the path to a copy of "
             "that machine's `key` file. Pass - to enter the key at a prompt.",
             show_default="prompt for the code",
@@ -336,7 +336,7 @@ def retire(name: Name, json: options.Json = False) -> None:
 def renew(
     name: Annotated[
         str | None,
-        typer.Argument(metavar="[NAME]", help="Name of the network.", show_default="all networks on this machine"),
+        typer.Argument(metavar="NAME", help="Name of the network.", show_default="all networks on this machine"),
     ] = None,
     json: options.Json = False,
 ) -> None:

@@ -41,7 +41,7 @@ def command(
     folders: Annotated[
         list[Path] | None,
         typer.Argument(
-            metavar="[FOLDER]",
+            metavar="FOLDER",
             help="Run or sweep folders to show, or folders that contain them.",
             show_default="runs",
         ),

@@ -262,7 +262,6 @@ def _print_similarities(console: "Console", result: dict[str, Any]) -> None:
         console,
         [number_column(title) for title in ("sample", "class", "inferred", "mean sample", *attacks)],
         rows,
-        keys=1,
     )
 
 

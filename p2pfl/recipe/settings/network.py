@@ -295,7 +295,7 @@ class NetworkSettings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_
     optimizer: Annotated[
         str,
         SettingInfo(
-            "Optimizer: sgd, sgd:momentum=.9,nesterov=true,weight_decay=1e-4, adam, adamw, or "
+            "Optimizer: sgd, sgd:momentum=.9,nesterov=true, sgd:weight_decay=1e-4, adam, adamw, or "
             "package.module:function. The optimizer state stays local to each peer. With adam and adamw, lr defaults "
             "to .001.",
             TRAINING,

@@ -371,7 +371,7 @@ class RunSettings(NetworkSettings, frozen=True, kw_only=True, forbid_unknown_fie
         str,
         SettingInfo(
             "Simulated crashes, departures and joins of peers: a rate per second, such as crash:rate=.01, or a list "
-            'of EVENT@SECOND=PEER, such as "crash@3.5=4;leave@7=2;join@9=17".',
+            'of EVENT@SECOND=PEER, such as "crash@3.5=4;join@9=17" or "leave@7=2".',
             NETWORK,
         ),
     ] = ""

@@ -16,7 +16,7 @@ from typing import Any, Literal, get_args, get_origin
 from typer.main import get_command
 
 from p2pfl.cli.app import app
-from p2pfl.cli.output.main_help import TOPICS
+from p2pfl.cli.commands import TOPICS
 from p2pfl.recipe.settings import SETTINGS
 from tests.support.reference.formatting import (
     anchor,
