@@ -214,7 +214,6 @@ nav:
           - implementers/data_heuristics.md
           - implementers/local_training.md
           - implementers/own_loops.md
-          - implementers/divergence.md
       - Experiments:
           - implementers/simulator.md
           - implementers/sweeps.md
@@ -228,4 +227,3 @@ nav:
       - Files:
           - implementers/run_folder.md
           - implementers/file_formats.md
-          - implementers/home_folder.md

@@ -88,7 +88,10 @@ def test_summary_of_a_real_simulation_is_documented(engine: str, tmp_path: Path)
     p2pfl.simulate({**TINY_SIMULATION, "engine": engine}, out=tmp_path / "run", references=["alone"])
     written = json.loads((tmp_path / "run" / run_layout.SUMMARY_FILE).read_bytes())
     assert undocumented(written["metrics"], "run_files.md", "## metrics.csv") == set()
-    assert undocumented(nested_keys({**written, "metrics": {}}), "run_files.md", "## summary.json") == set()
+    keys = nested_keys({**written, "metrics": {}, "outcome": {}})
+    assert undocumented(keys, "run_files.md", "## summary.json") == set()
+    outcome_keys = undocumented(nested_keys(written["outcome"]), "run_files.md", "## summary.json")
+    assert undocumented(outcome_keys, "python_api/peers.md") == set()
 
 
 @pytest.mark.slow

@@ -170,8 +170,10 @@ def _describe_command(path: str, has_subcommands: bool, level: str) -> list[str]
     if has_subcommands:
         usage.append("[SUBCOMMAND]" if command.invoke_without_command else "SUBCOMMAND")
     blocks = [paragraph(format_help(" ".join(text.split()))) for text in command.help.split("\n\n")]
-    blocks.append(fence("text", " ".join(usage)))
-    if examples := [line for line in (command.epilog or "").splitlines()[1:] if line]:
+    examples = [line for line in (command.epilog or "").splitlines()[1:] if line]
+    if usage[2:] not in ([], ["[OPTIONS]"]) or not examples:  # otherwise the examples show as much
+        blocks.append(fence("text", " ".join(usage)))
+    if examples:
         blocks += [title("Examples" if len(examples) > 1 else "Example"), fence("console", "\n".join(examples))]
 
     own_parameters: dict[str, list[str]] = {"Arguments": [], "Options": []}

@@ -26,7 +26,7 @@ Every event has these three fields in addition to the fields that are listed in 
 
 - `event` (string): The name of the event, which is also the name of its class in `p2pfl.events`.
 - `peer` (string): The ID of the peer that reports the event, or `"simulation"` for an event about an entire simulation.
-- `time_s` (float; default `0.0`): The seconds since the peer started. The value restarts from 0 when a live peer
+- `time_s` (float): The seconds since the peer started. The value restarts from 0 when a live peer
   resumes a run. Simulated peers report virtual time.
 
 The following rules apply to all events:
@@ -34,7 +34,7 @@ The following rules apply to all events:
 - Rounds are numbered from 0, whereas messages and plots number them from 1.
 - A *map* is a JSON object, and a *float* is a JSON number. Python's `None` is written as `null`.
 - NaN is written as `null`. In `events.jsonl`, infinity is written as `1e999` or `-1e999`.
-- A parser should ignore unknown events and fields, and use the default of a field that a stored file lacks.
+- A parser should ignore unknown events and fields.
 
 ## List of events"""
 

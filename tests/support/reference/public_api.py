@@ -116,7 +116,7 @@ MEMBERS = {
     "Examples": "classes batch subset batches",
     "FederatedDataset": "at",
     "FitResult": "title formatted plot save",
-    "FoundDatasets": "ask fit study check_study count mean std histogram counts rows",
+    "FoundDatasets": "ask fit study check_study count mean std histogram counts",
     "Learner": "layout data parameters load train evaluate",
     "Ledger": "releases append budget_names releases_for limit separate_budget_hint epsilon",
     "LocalNetwork": "add run run_async",
@@ -124,8 +124,8 @@ MEMBERS = {
     "Network": "search owners mocks propose run models model publish close",
     "Outcome": "scores mean",
     "Peer": "run_sync run comparison stop start_run end_run ready request_settings completed_model_path",
-    "Prediction": "spectral_gap contraction mixing_time consensus_rounds effective_neighbors noise_floor",
-    "ProposedRun": "state metrics outcome questions answer refresh wait model",
+    "Prediction": "spectral_gap contraction mixing_time consensus_rounds noise_floor",
+    "ProposedRun": "state metrics outcome questions answer wait model",
     "Recipe": "network learner_kwargs privacy method is_plain_dpsgd averages_models averaging_summary schedule "
     "unweighted_schedule",
     "Recommendation": "settings summary",
@@ -143,7 +143,7 @@ MEMBERS = {
     "SweepOverview": "table formatted caption to_latex plot",
     "Topology": "from_weighted_edges from_matrix from_networkx to_networkx sources targets degree edges arcs links "
     "weights degrees regular components connected",
-    "TorchLearner": "leave_out_frozen evaluate_on",
+    "TorchLearner": "leave_out_frozen",
     "Verdict": "table",
 }
 
@@ -167,6 +167,12 @@ DESCRIPTIONS = {"build_model": "[Components](../components.md#models) lists the 
 RESULT_TYPES = (
     "Agreement Diagnosis FitResult LoopPeer Outcome Paired Preset RankCorrelation Rate Report Result Run SimulatedRun "
     "Statistics Study StudyResult SweepOverview Verdict"
+)
+
+# The subclasses of `P2pflError` that are worth catching. Users catch the others by their base classes.
+ERRORS = (
+    "UsageError TopologyError DataError ModelError RecipeError FolderInUse MissingExtra BudgetError TrainingError "
+    "TrainingDiverged NetworkError IdentityTaken Denied"
 )
 
 # Constants have no docstrings.

@@ -17,6 +17,7 @@ from tests.support.reference.formatting import anchor, bullets, escape, fence, p
 from tests.support.reference.public_api import (
     CONSTANTS,
     DESCRIPTIONS,
+    ERRORS,
     INTERNAL_FIELDS,
     MEMBERS,
     MODULES,
@@ -83,7 +84,7 @@ def render_index() -> str:
 def render_page(name: str) -> str:
     if name in MODULES:
         topic = MODULES[name]
-        blocks = [f"{topic.introduction}. See also the [overview of the API](../python_api.md)."]
+        blocks = [f"{topic.introduction}."]
     else:
         topic = TOPICS[name]
         blocks = [paragraph(topic.introduction)]
@@ -215,16 +216,15 @@ def _definitions(cls: type) -> dict[str, _Member]:
 
 
 def _error_types() -> list[str]:
-    def subclass_rows(base: type) -> Iterator[tuple[str, str, str]]:
-        for name, value in vars(errors).items():
-            if inspect.isclass(value) and base in value.__bases__ and name == value.__name__:
-                yield f"`{name}`", f"`{base.__name__}`", Docstring.parse(value.__doc__).summary
-                yield from subclass_rows(value)
-
+    rows = []
+    for name in ERRORS.split():
+        error = getattr(errors, name)
+        base = next(base for base in error.__bases__ if issubclass(base, errors.P2pflError))
+        rows.append((f"`{name}`", f"`{base.__name__}`", Docstring.parse(error.__doc__).summary))
     return [
         "## Subclasses",
         "The following subclasses appear in tracebacks and in the **Raises** sections of this reference.",
-        table(("Error", "Base class", "Meaning"), subclass_rows(errors.P2pflError)),
+        table(("Error", "Base class", "Meaning"), rows),
     ]
 
 

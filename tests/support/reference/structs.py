@@ -6,7 +6,6 @@ import re
 from collections.abc import Callable, Collection, Iterable, Iterator
 from functools import partial
 
-import msgspec
 from msgspec import inspect as types
 
 from tests.support.reference.formatting import bullets, paragraph
@@ -43,7 +42,7 @@ def describe_struct(struct: type, on_page: Collection[type], *, note: str = "", 
 
 
 def describe_fields(struct: type, on_page: Collection[type], *, skip: Collection[str] = ()) -> str:
-    """Return a list with the name, type, default and meaning of each field of a struct.
+    """Return a list with the name, type and meaning of each field of a struct.
 
     Raises:
         ValueError: The struct's docstring does not describe one of the fields.
@@ -55,9 +54,8 @@ def describe_fields(struct: type, on_page: Collection[type], *, skip: Collection
             continue
         if field.name not in descriptions:
             raise ValueError(f"the docstring of {struct.__name__} does not describe the field {field.name!r}")
-        details = describe_type(field.type) + ("" if field.required else f"; default {_format_default(field)}")
         meaning = to_manual_text(descriptions[field.name], on_page)
-        items.append(f"`{field.encode_name}` ({details}): {meaning}")
+        items.append(f"`{field.encode_name}` ({describe_type(field.type)}): {meaning}")
     return bullets(items)
 
 
@@ -121,11 +119,6 @@ def _fields(struct: type) -> tuple[types.Field, ...]:
     info = types.type_info(struct)
     assert isinstance(info, types.StructType)
     return info.fields
-
-
-def _format_default(field: types.Field) -> str:
-    value = field.default_factory() if field.default is msgspec.NODEFAULT else field.default
-    return "empty" if value in ("", b"", (), {}) else f"`{json.dumps(value)}`"
 
 
 def _format_length(minimum: int | None, maximum: int | None) -> str:
