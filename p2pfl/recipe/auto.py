@@ -135,10 +135,9 @@ def _adapt_to_owners(
     choices: Mapping[str, Setting], settings: Mapping[str, Any], data: DataProfile, samples: Sequence[int]
 ) -> dict[str, Setting]:
     """Return the choices for a proposal to data owners who have about these numbers of samples."""
-    # Owners release no validation loss, final model or exact sample count, and may run a release that lacks newer
-    # settings. That rules out early stopping, a common model, weighting, `drop_last` and the `expander` topology.
-    topology = str(choices["topology"]).replace("expander", "random-regular")
-    adapted: dict[str, Setting] = {"topology": topology, "optimizer": "sgd"}
+    # Owners release no validation loss, final model or exact sample count. That rules out early stopping, a common
+    # model and weighting.
+    adapted: dict[str, Setting] = {"topology": choices["topology"], "optimizer": "sgd"}
     # Momentum needs the plain algorithm and a constant rate. An explicit learning rate is one for plain SGD.
     has_momentum = data.kind == "table" and not settings.keys() & {"lr", "lr_schedule", "algorithm"}
     if not _is_private(settings):

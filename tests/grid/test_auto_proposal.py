@@ -77,7 +77,7 @@ def test_small_table_gets_more_epochs_with_noise(samples, epochs):
 
 
 def test_many_owners_get_a_topology_of_the_first_release():
-    assert choose(TABLE, *["research"] * 13)[2]["topology"] == "random-regular:k=8"
+    assert choose(TABLE, *["research"] * 13)[2]["topology"] == "expander:k=8"
 
 
 def test_larger_clip_is_recommended_only_for_a_clipped_table():
