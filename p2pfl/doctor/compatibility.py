@@ -81,12 +81,9 @@ def check_protocol_versions(versions: dict[str, int | None], supported: tuple[in
     for label, version in sorted(versions.items()):
         if version is None or supported[0] <= version <= supported[1]:
             continue
-        text = (
-            f"the peer uses protocol version {version}, but this machine supports versions {supported[0]} to "
-            f"{supported[1]}"
-        )
+        text = f"the peer uses protocol version {version}, but this machine uses version {supported[1]}"
         if version < supported[0]:
             findings.append(problem("old version", label[:16], text, "update p2pfl on the peer's machine"))
-        else:  # no release also supports an older protocol version
+        else:
             findings.append(problem("new version", label[:16], text, "update p2pfl on this machine"))
     return findings

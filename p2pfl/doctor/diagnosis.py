@@ -24,6 +24,7 @@ from p2pfl.live.access.entry_points import is_public
 from p2pfl.live.monitors.link_monitor import OPEN_PORT_ADVICE
 from p2pfl.live.probes.findings import Finding, note, problem
 from p2pfl.live.probes.reachability import (
+    MemberStatus,
     PeerProbeResult,
     check_reachability,
     probe_peers,
@@ -85,6 +86,18 @@ class Diagnosis:
         return f"no problem found. This machine {outbound}. {inbound}"
 
 
+@dataclass(frozen=True)
+class _Probes:
+    """The results of probing peers, sorted by where the peers are."""
+
+    results: Sequence[PeerProbeResult]
+    remote: Sequence[PeerProbeResult]  # peers on other machines that responded
+    local: Sequence[MemberStatus]  # of all other results; empty unless the peer is on this machine
+    linked: Sequence[MemberStatus]  # peers on this machine that have a link to another machine
+    reached_nearby: int  # the number of remote results on a local subnet
+    is_across_sites: bool  # whether addresses were given or remembered, and none is on a local subnet
+
+
 async def diagnose(network: str | None, seconds: float, addresses: Sequence[str]) -> Diagnosis:
     """Check this machine, listen for peers on the LAN for `seconds`, probe them, and return the findings.
 
@@ -98,78 +111,156 @@ async def diagnose(network: str | None, seconds: float, addresses: Sequence[str]
     """
     validate_seed_addresses(addresses)
     rings, findings = _load_key_rings(network)
-    all_nics = list_nics()
-    findings += check_nics(all_nics)
-    findings += check_descriptor_limit(descriptor_limit())
-    findings += check_ports(PORTS)
-    findings += check_home_folder(home())
-    for ring in rings:
-        findings += report_exposed_paths(*exposed_paths(ring.name))
-    active_nics = [nic for nic in all_nics if nic.up and nic.addresses and not nic.is_virtual]
-    listen_task = asyncio.create_task(probe_multicast(active_nics, seconds))
-    warnings: list[str] = []
-    candidates = await discover_peers(seconds, None, warnings.append)
-    multicast_results = await listen_task
-    findings += [note("discovery", "this machine", warning) for warning in warnings if warning != NO_INTERFACE_WARNING]
+    nics = list_nics()
+    findings += _check_machine(nics, rings)
+    multicast_results, candidates, discovery_notes = await _listen_for_peers(nics, seconds)
+    findings += discovery_notes
+
     all_rings = [*rings, *(ring.beside(GRID_PURPOSE) for ring in rings)]
     credentials = [TlsCredentials(Identity(secrets.token_bytes(SECRET_BYTES)), ring) for ring in all_rings]
-    remembered = [address for ring in rings for address in load_join_addresses(ring.name)]
-    remembered += (address for ring in all_rings for peer in load_known_peers(ring.name) for address in peer.given)
-    seeds = addresses or list(dict.fromkeys(remembered))[:_MAX_REMEMBERED_ADDRESSES]
-    targets = [(address, "", "") for address in seeds]
-    targets += [(address, peer.peer, peer.network) for peer in candidates for address in peer.addresses]
-    probe_results = await probe_peers(targets, credentials)
-    remote = remote_probe_results(probe_results, all_nics)
-    nearby = {address for address, _, _ in targets if is_on_local_subnet(await resolve_host(address))}
-    is_across_sites = bool(seeds) and nearby.isdisjoint(seeds)
-    local = [result.status for result in probe_results if result not in remote]
-    local_ids = {status.id for status in local}
-    with suppress(UsageError):  # a damaged identity is reported by the command that uses it
-        local_ids.update(peer for ring in rings for peer in local_peer_ids(ring.name).values())
-    linked = [status for status in local if any(link.id not in local_ids for link in status.links)]
-    is_linked = bool(linked)  # whether a peer on this machine has a link to another machine
-    reached_nearby = sum(result.address in nearby for result in remote)
-    if reached_nearby or not (is_across_sites or is_linked):  # otherwise the members are beyond the reach of multicast
-        findings += check_multicast(all_nics, multicast_results, reached_nearby)
-    current_tags = {mode.key.tag: ring.name for ring in rings for mode in (ring, ring.beside(GRID_PURPOSE))}
-    former_tags = {key.tag: ring.name for ring in rings for key in ring.former}
-    findings += check_network_tags(candidates, network, current_tags, former_tags)
+    seeds = addresses or _remembered_addresses(rings, all_rings)
+    probes = await _probe(seeds, candidates, credentials, nics, rings)
+    is_beyond_multicast = not probes.reached_nearby and (probes.is_across_sites or probes.linked)
+    if not is_beyond_multicast:
+        findings += check_multicast(nics, multicast_results, probes.reached_nearby)
+    findings += _check_keys(candidates, network, rings)
+
     tags = {key.tag for ring in all_rings for key in ring.keys}
-    local_addresses = {address for nic in all_nics if not nic.is_loopback for address in nic.addresses}
-    outbound = check_reachability(probe_results, tags if network is None else {*tags, network}, local_addresses)
-    if is_across_sites and not (remote or is_linked or any(finding.code == "proxy" for finding in outbound)):
-        text = "no member is reachable, so this machine cannot train with other sites"
-        outbound.append(problem("no reachable member", seeds[0], text, OPEN_PORT_ADVICE))
-    # Many routers do not loop a connection to their public address back, so only another site can test that address.
-    announced = {
-        status.addresses[0]
-        for status in local
-        if status.addresses and is_public(status.addresses[0]) and not is_local_address(parse_host(status.addresses[0]))
-    }
-    outbound = [item for item in outbound if item.place not in announced]
-    for address in () if is_linked else sorted(announced):
-        text = "a peer on this machine announces this address, but no other machine is connected to it"
-        fix = f"check that the port is open by running  {command_line('doctor', '--peer', address)}  at another site"
-        findings.append(note("announced address", address, text, fix))
-    findings += [replace(item, level="note") if item.place in seeds and not addresses else item for item in outbound]
-    reachability = await _find_reachability(
-        [status.reachability for status in linked], remote, credentials[: len(rings)]
-    )
+    local_addresses = {address for nic in nics if not nic.is_loopback for address in nic.addresses}
+    expected_tags = tags if network is None else {*tags, network}
+    for finding in _check_outbound(probes, seeds, expected_tags, local_addresses):
+        is_remembered = not addresses and finding.place in seeds
+        findings.append(replace(finding, level="note") if is_remembered else finding)
+    reports = [status.reachability for status in probes.linked]
+    reachability = await _find_reachability(reports, probes.remote, credentials[: len(rings)])
     findings += check_inbound(reachability, local_addresses)
-    labels = {candidate.peer for candidate in candidates if candidate.network in tags}
-    versions = {
-        label: version
-        for result in multicast_results.values()
-        for label, version in result.peers.items()
-        if label in labels
-    }
-    findings += check_protocol_versions(versions, PROTOCOL_VERSIONS)
+
+    findings += check_protocol_versions(_member_versions(candidates, multicast_results, tags), PROTOCOL_VERSIONS)
     device, device_findings = check_device()  # last, because loading PyTorch blocks the event loop
     findings += device_findings
     ordered = sorted(dict.fromkeys(findings), key=lambda finding: finding.level != "problem")
     return Diagnosis(
-        all_nics, multicast_results, tuple(candidates), tuple(probe_results), tuple(ordered), reachability, device
+        nics, multicast_results, tuple(candidates), tuple(probes.results), tuple(ordered), reachability, device
     )
+
+
+def _check_machine(nics: Sequence[Nic], rings: Sequence[KeyRing]) -> list[Finding]:
+    """Return the findings about this machine's interfaces, limits, ports and file permissions."""
+    findings = [
+        *check_nics(nics),
+        *check_descriptor_limit(descriptor_limit()),
+        *check_ports(PORTS),
+        *check_home_folder(home()),
+    ]
+    for ring in rings:
+        findings += report_exposed_paths(*exposed_paths(ring.name))
+    return findings
+
+
+async def _listen_for_peers(
+    nics: Sequence[Nic], seconds: float
+) -> tuple[dict[str, MulticastResult], Sequence[PeerCandidate], list[Finding]]:
+    """Test multicast and discover peers at the same time. Return both results, and the warnings of the discovery."""
+    active_nics = [nic for nic in nics if nic.up and nic.addresses and not nic.is_virtual]
+    listen_task = asyncio.create_task(probe_multicast(active_nics, seconds))
+    warnings: list[str] = []
+    candidates = await discover_peers(seconds, None, warnings.append)
+    notes = [note("discovery", "this machine", warning) for warning in warnings if warning != NO_INTERFACE_WARNING]
+    return await listen_task, candidates, notes
+
+
+def _remembered_addresses(rings: Sequence[KeyRing], all_rings: Sequence[KeyRing]) -> list[str]:
+    """Return the addresses that the user gave when joining a network, and in earlier runs."""
+    addresses: list[str] = []
+    for ring in rings:
+        addresses += load_join_addresses(ring.name)
+    for ring in all_rings:
+        for peer in load_known_peers(ring.name):
+            addresses += peer.given
+    return list(dict.fromkeys(addresses))[:_MAX_REMEMBERED_ADDRESSES]
+
+
+async def _probe(
+    seeds: Sequence[str],
+    candidates: Sequence[PeerCandidate],
+    credentials: Sequence[TlsCredentials],
+    nics: Sequence[Nic],
+    rings: Sequence[KeyRing],
+) -> _Probes:
+    """Probe the given addresses and the discovered peers, and sort the results by where the peers are."""
+    targets = [(address, "", "") for address in seeds]
+    targets += [(address, peer.peer, peer.network) for peer in candidates for address in peer.addresses]
+    results = await probe_peers(targets, credentials)
+    remote = remote_probe_results(results, nics)
+    local = [result.status for result in results if result not in remote]
+    nearby = {address for address, _, _ in targets if is_on_local_subnet(await resolve_host(address))}
+    return _Probes(
+        results=results,
+        remote=remote,
+        local=local,
+        linked=_linked_to_other_machines(local, rings),
+        reached_nearby=sum(result.address in nearby for result in remote),
+        is_across_sites=bool(seeds) and nearby.isdisjoint(seeds),
+    )
+
+
+def _linked_to_other_machines(local: Sequence[MemberStatus], rings: Sequence[KeyRing]) -> list[MemberStatus]:
+    """Return the peers of this machine that have a link to a peer of another machine."""
+    local_ids = {status.id for status in local}
+    with suppress(UsageError):  # a damaged identity is reported by the command that uses it
+        for ring in rings:
+            local_ids.update(local_peer_ids(ring.name).values())
+    return [status for status in local if any(link.id not in local_ids for link in status.links)]
+
+
+def _check_keys(candidates: Sequence[PeerCandidate], network: str | None, rings: Sequence[KeyRing]) -> list[Finding]:
+    """Return the findings about discovered peers whose network key differs from this machine's."""
+    current_tags = {}
+    former_tags = {}
+    for ring in rings:
+        current_tags[ring.key.tag] = ring.name
+        current_tags[ring.beside(GRID_PURPOSE).key.tag] = ring.name
+        for key in ring.former:
+            former_tags[key.tag] = ring.name
+    return check_network_tags(candidates, network, current_tags, former_tags)
+
+
+def _check_outbound(probes: _Probes, seeds: Sequence[str], tags: set[str], local_addresses: set[str]) -> list[Finding]:
+    """Return the findings about connections from this machine to the probed addresses."""
+    outbound = check_reachability(probes.results, tags, local_addresses)
+    blames_proxy = any(finding.code == "proxy" for finding in outbound)
+    if probes.is_across_sites and not (probes.remote or probes.linked or blames_proxy):
+        text = "no member is reachable, so this machine cannot train with other sites"
+        outbound.append(problem("no reachable member", seeds[0], text, OPEN_PORT_ADVICE))
+    # Many routers do not loop a connection to their public address back, so only another site can test that address.
+    announced = _router_addresses(probes.local)
+    findings = []
+    if not probes.linked:
+        for address in sorted(announced):
+            text = "a peer on this machine announces this address, but no other machine is connected to it"
+            command = command_line("doctor", "--peer", address)
+            fix = f"check that the port is open by running  {command}  at another site"
+            findings.append(note("announced address", address, text, fix))
+    return findings + [finding for finding in outbound if finding.place not in announced]
+
+
+def _router_addresses(local: Sequence[MemberStatus]) -> set[str]:
+    """Return the public addresses that this machine's peers announce first, but that are not this machine's own."""
+    announced = {status.addresses[0] for status in local if status.addresses}
+    return {address for address in announced if is_public(address) and not is_local_address(parse_host(address))}
+
+
+def _member_versions(
+    candidates: Sequence[PeerCandidate], multicast_results: dict[str, MulticastResult], tags: set[str]
+) -> dict[str, int | None]:
+    """Return the protocol version that each discovered member of this machine's networks announces."""
+    members = {candidate.peer for candidate in candidates if candidate.network in tags}
+    versions = {}
+    for result in multicast_results.values():
+        for label, version in result.peers.items():
+            if label in members:
+                versions[label] = version
+    return versions
 
 
 async def _find_reachability(

@@ -18,7 +18,7 @@ _POLL_INTERVAL_S = 0.05
 async def probe_inbound(address: str, credentials: Sequence[TlsCredentials]) -> Reachability | None:
     """Listen on the port that a new peer would use, and let the member at `address` try to dial it.
 
-    Returns None if the member does not try, as with an earlier release.
+    Returns None if the member cannot be reached, or does not report the attempt in time.
     """
     handlers = TransportHandlers(lambda link: link.close("left"), lambda *_: None, lambda *_: None, lambda: b"{}")
     for candidate in credentials:

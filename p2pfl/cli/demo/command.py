@@ -138,16 +138,7 @@ def command(
         scenario = DIGITS
         if peers > _MAX_PEERS:
             raise UsageError(f"{peers} peers are too many for a demo. Set --peers to at most {_MAX_PEERS}.")
-    selected = scenario_named(scenario)
-    if selected and data is not None and _is_text(data):  # the scenario's model and settings do not work for text
-        selected = None
-    if selected and data is None:
-        selected.check_installed()
-        selected = selected.with_peers(peers or selected.peers)
-    if peers is None:
-        peers = selected.peers if selected else _count_writers(data) or _DEFAULT_PEERS
-    if data is None:
-        data = selected.data if selected else DIGITS_DATA
+    selected, peers, data = _choose_scenario(scenario, peers, data)
     defaults: Settings = {
         "seed": SETTINGS["seed"].default,
         # Label skew is off by default for tables, texts and scenarios, which may have no classes.
@@ -158,12 +149,10 @@ def command(
     from p2pfl.telemetry.trackers.resolve import resolve_tracker
     from p2pfl.telemetry.trackers.tracker_sink import TrackerSink
 
-    # The peers represent the scenario's data holders only if the data is split by holder.
-    holder_scenario = None
-    if selected and selected.owns(data):
-        is_split_by_holder = len(selected.holders) == peers and not settings.get("alpha")
-        if is_split_by_holder:
-            holder_scenario = selected
+    def print_notice(text: str) -> None:
+        console.print(Text(text))
+
+    holder_scenario = selected if _is_split_by_holder(selected, data, peers, settings) else None
     names = holder_scenario.names if holder_scenario else default_peer_names(peers)
     with ExitStack() as stack:
         folder = stack.enter_context(_run_folder(out))
@@ -183,13 +172,11 @@ def command(
         check_default_model({**settings, **read_settings, "data": data})
         checks.check_secure_has_tls(settings, insecure)
         demo_page.show_settings(settings)
-        telemetry = stack.enter_context(
-            start_monitoring(None, log_json, verbose, lambda text: console.print(Text(text)))
-        )
+        telemetry = stack.enter_context(start_monitoring(None, log_json, verbose, print_notice))
         metric_options = checks.evaluation_options(metrics, validation, keep)
         sinks = telemetry.sinks
         if track is not None:
-            tracked = TrackerSink(resolve_tracker(track), lambda text: console.print(Text(text)), folder)
+            tracked = TrackerSink(resolve_tracker(track), print_notice, folder)
             stack.callback(tracked.close)
             sinks = (*sinks, tracked)
         demo = Demo(
@@ -210,18 +197,42 @@ def command(
             print_json(summary)
         else:
             print_results(console, summary, holder_scenario, demo.next_commands())
-        unsaved = [name for name in demo.survivors if not demo.model_path(name).exists()]
-        if unsaved:
-            noun = "models" if len(unsaved) > 1 else "model"
-            models = f"the {noun} of {', '.join(unsaved)}"
-            raise P2pflError(f"{models} could not be saved to {demo.folder / MODELS_DIR}. See the messages above.")
+        _check_models_saved(demo)
         if not json:
             if ending and holder_scenario and summary["members"]:
-                model = str(settings.get("model", ""))
-                _try_models_interactively(
-                    holder_scenario, folder, console, model if is_function_reference(model) else None
-                )
+                _try_models_interactively(holder_scenario, folder, console, str(settings.get("model", "")))
             demo_page.wait_until_closed(console)
+
+
+def _choose_scenario(name: str, peers: int | None, data: str | None) -> tuple[Scenario | None, int, str]:
+    """Return the scenario, the number of peers and the dataset, with defaults for what the user has left open.
+
+    The scenario is None for the digits demo, and for text data, for which a scenario's model and settings do not work.
+    """
+    scenario = scenario_named(name)
+    if scenario is None or (data is not None and _is_text(data)):
+        peers = peers or _count_writers(data) or _DEFAULT_PEERS
+        return None, peers, DIGITS_DATA if data is None else data
+    if data is None:
+        scenario.check_installed()
+        scenario = scenario.with_peers(peers or scenario.peers)
+        data = scenario.data
+    return scenario, peers or scenario.peers, data
+
+
+def _is_split_by_holder(scenario: Scenario | None, data: str, peers: int, settings: Settings) -> bool:
+    """Return whether each peer represents one of the scenario's data holders."""
+    if scenario is None or not scenario.owns(data):
+        return False
+    return len(scenario.holders) == peers and not settings.get("alpha")
+
+
+def _check_models_saved(demo: Demo) -> None:
+    unsaved = [name for name in demo.survivors if not demo.model_path(name).exists()]
+    if unsaved:
+        noun = "models" if len(unsaved) > 1 else "model"
+        models = f"the {noun} of {', '.join(unsaved)}"
+        raise P2pflError(f"{models} could not be saved to {demo.folder / MODELS_DIR}. See the messages above.")
 
 
 def _with_implied_encoding(read_settings: Settings, settings: Settings) -> Settings:
@@ -269,10 +280,11 @@ def _count_writers(data: str | None) -> int:
     return writers if writers <= _MAX_WRITERS else 0
 
 
-def _try_models_interactively(scenario: Scenario, folder: Path, console: Console, custom_model: str | None) -> None:
+def _try_models_interactively(scenario: Scenario, folder: Path, console: Console, model: str) -> None:
     """Let the user try the trained models, if the demo runs in an interactive terminal. Ctrl-C exits."""
     if not (sys.stdin.isatty() and writes_to_terminal(console)):
         return
+    custom_model = model if is_function_reference(model) else None
     console.print()
     try:
         _ENDINGS[scenario.name](folder, console, custom_model)

@@ -54,32 +54,32 @@ def print_combined_gains(console: Console, members: Sequence[Mapping[str, Any]],
 
 
 def _print_member_table(console: Console, members: Sequence[Mapping[str, Any]], scenario: Scenario, model: str) -> None:
+    """Print one row per member, with its scores when trained alone and with `model`."""
     has_baseline = all("alone" in member for member in members)
-    is_binary = all("auc" in member["together"] for member in members)
-    columns: list[str | TableColumn] = [scenario.member, number_column("tested on")]
     has_counts = all("counts" in member for member in members)
-    columns += (
-        [number_column(_PREDICTOR_LABELS["counts"]), number_column("top-3 accuracy")]
-        if has_counts
-        else [number_column("accuracy")]
-    )
-    verdicts_differ = (
-        has_baseline and len({member["verdict"] for member in members}) > 1
-    )  # otherwise one sentence reports it
-    columns += ["verdict"] if verdicts_differ else []
-    columns += [number_column("AUC"), number_column("sensitivity"), number_column("specificity")] if is_binary else []
+    is_binary = all("auc" in member["together"] for member in members)
+    # A verdict that is the same for all members is reported in a sentence instead.
+    verdicts_differ = has_baseline and len({member["verdict"] for member in members}) > 1
     rows = []
     for member in members:
-        metrics = [member[name] for name in ("alone", "together") if name in member]
-        row = [printable(member["holder"]), _format_test_size(member, scenario)]
-        row += [_format_change([member["counts"]], "accuracy")] if has_counts else []
-        row.append(_format_change(metrics, "accuracy"))
-        row += [member["verdict"]] if verdicts_differ else []
-        row += [_format_change(metrics, name) for name in ("auc", "sensitivity", "specificity") if is_binary]
-        rows.append(row)
+        results = [member[name] for name in ("alone", "together") if name in member]
+        cells: dict[str | TableColumn, str] = {scenario.member: printable(member["holder"])}
+        cells[number_column("tested on")] = _format_test_size(member, scenario)
+        if has_counts:
+            cells[number_column(_PREDICTOR_LABELS["counts"])] = _format_change([member["counts"]], "accuracy")
+            cells[number_column("top-3 accuracy")] = _format_change(results, "accuracy")
+        else:
+            cells[number_column("accuracy")] = _format_change(results, "accuracy")
+        if verdicts_differ:
+            cells["verdict"] = member["verdict"]
+        if is_binary:
+            for title in ("AUC", "sensitivity", "specificity"):
+                cells[number_column(title)] = _format_change(results, title.lower())
+        rows.append(cells)
     contents = f"model trained alone → {model}" if has_baseline else model
     print_prose(console, f"Each cell shows: {contents}.")
-    print_table(console, columns, rows)
+    if rows:
+        print_table(console, rows[0].keys(), [list(cells.values()) for cells in rows])
 
 
 def _print_accuracy_summary(console: Console, members: Sequence[Mapping[str, Any]]) -> None:
@@ -108,9 +108,17 @@ def _positive_class_name(scenario: Scenario) -> str:
     return list(scenario.classes.values())[1] if len(scenario.classes) > 1 else "cases"
 
 
-def _format_change(metrics: Sequence[Mapping[str, Any]], name: str) -> str:
-    values = (each[name] for each in metrics)
-    return " → ".join("–" if v is None else f"{v:.2f}" if name == "auc" else f"{100 * v:.0f} %" for v in values)
+def _format_change(results: Sequence[Mapping[str, Any]], name: str) -> str:
+    """Format the score `name` of each result, such as "71 % → 84 %"."""
+    texts = []
+    for result in results:
+        if result[name] is None:
+            texts.append("–")
+        elif name == "auc":
+            texts.append(f"{result[name]:.2f}")
+        else:
+            texts.append(f"{100 * result[name]:.0f} %")
+    return " → ".join(texts)
 
 
 def _explain_gains(members: Sequence[Mapping[str, Any]], scenario: Scenario) -> list[str]:

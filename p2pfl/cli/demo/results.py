@@ -4,12 +4,11 @@ from collections.abc import Mapping, Sequence
 from typing import Any
 
 from rich.console import Console
-from rich.table import Table
 from rich.text import Text
 
 from p2pfl.cli.demo.gains_table import print_combined_gains, print_gains
 from p2pfl.cli.output.printing import format_bytes, print_line, print_prose
-from p2pfl.cli.output.tables import TableColumn, number_column, print_table
+from p2pfl.cli.output.tables import TableColumn, bold_row, number_column, print_table
 from p2pfl.command_lines import command_line
 from p2pfl.demo.scenarios import Scenario
 from p2pfl.printable import format_percent, pluralize
@@ -62,21 +61,19 @@ def print_results(
 
 
 def _print_accuracies(console: Console, outcome: Outcome, member: str) -> None:
-    table = Table(box=None, pad_edge=False, padding=(0, 3, 0, 0), header_style="bold")
-    table.add_column("test accuracy")
-    table.add_column("mean", justify="right")
-    table.add_column(f"worst {member}", justify="right")
-    rows = {
+    results = {
         f"each {member} alone": outcome.baselines.get("alone", {}),
         "together": outcome.scores,
         "all data in one place": outcome.baselines.get("pooled", {}),
     }
-    for title, scores in rows.items():
+    rows = []
+    for title, scores in results.items():
         if (accuracy := scores.get("accuracy")) is not None:
             worst = "" if accuracy.worst is None else format_percent(accuracy.worst)
-            table.add_row(title, format_percent(accuracy.mean), worst, style="bold" if title == "together" else "")
-    if table.row_count:
-        console.print(table)
+            row = (title, format_percent(accuracy.mean), worst)
+            rows.append(bold_row(row) if title == "together" else row)
+    if rows:
+        print_table(console, ("test accuracy", number_column("mean"), number_column(f"worst {member}")), rows)
     if "accuracy" not in outcome.scores and (loss := outcome.scores.get("loss")) is not None:
         worst = "" if loss.worst is None else f", worst {member} {format_score('loss', loss.worst)}"
         console.print(Text(f"test loss: mean {format_score('loss', loss.mean)}{worst}"))

@@ -270,21 +270,33 @@ class Demo:
         members: list[dict[str, Any]],
         privacy_cost: dict[str, Any] | None,
     ) -> DemoSummary:
+        """Build the summary of the demo, write it to the run folder, and return it."""
         from p2pfl.live.processes.pool import consensus_distance_from_files
         from p2pfl.recipe.from_settings import build_network_recipe
         from p2pfl.telemetry.version import installed_version
 
         recipe = build_network_recipe(self.settings)
-        last_events = {files.peer_name(peer): event for peer, event in files.last_rounds.items()}
-        finished = {name: last_events[name] for name in self.survivors if name in last_events}
-        finals = {name: demo_peers.results[name] for name in finished if name in demo_peers.results}
-        accuracies = [final.accuracy for final in finals.values() if final.accuracy is not None]
+        finished_rounds = self._finished_rounds(files)
         rounds = recipe.rounds
         if demo_peers.stopped or recipe.stops_early:
-            rounds = min((event.round + 1 for event in finished.values()), default=0)
-        peers = [final.outcome for final in finals.values() if final.outcome is not None]
+            rounds = min(finished_rounds.values(), default=0)
+        accuracy_by_peer: dict[str, float | None] = dict.fromkeys(sorted(finished_rounds))
+        accuracies = []
+        losses = []
+        peer_outcomes = []
+        for name in finished_rounds:
+            final = demo_peers.results.get(name)
+            if final is None:
+                continue
+            accuracy_by_peer[name] = final.accuracy
+            if final.accuracy is not None:
+                accuracies.append(final.accuracy)
+            if final.loss is not None:
+                losses.append(final.loss)
+            if final.outcome is not None:
+                peer_outcomes.append(final.outcome)
         outcome = msgspec.structs.replace(
-            _merge_peers(demo_peers, peers, rounds),
+            _merge_peers(demo_peers, peer_outcomes, rounds),
             planned_rounds=recipe.rounds or None,
             baselines=_baseline_scores(alone, pooled),
         )
@@ -304,8 +316,8 @@ class Demo:
             "accuracy": mean_and_worst(accuracies),
             "alone": main_score_entry(outcome.baselines.get("alone", {})),
             "pooled": main_score_entry(outcome.baselines.get("pooled", {})),
-            "loss": mean_and_worst([final.loss for final in finals.values() if final.loss is not None], worst=max),
-            "by_peer": {name: finals[name].accuracy if name in finals else None for name in sorted(finished)},
+            "loss": mean_and_worst(losses, worst=max),
+            "by_peer": accuracy_by_peer,
             "alone_by_peer": dict(zip(self.names, alone, strict=True)) if len(alone) == self.peers else None,
             "consensus_distance": consensus_distance_from_files(
                 [self.model_path(name) for name in self.survivors], recipe.share
@@ -336,6 +348,11 @@ class Demo:
         except OSError as error:
             self._warn_not_written(error)
         return summary
+
+    def _finished_rounds(self, files: "RunFolderSink") -> dict[str, int]:
+        """Return the number of finished rounds by name, for the surviving peers that have finished one."""
+        rounds = {files.peer_name(peer): event.round + 1 for peer, event in files.last_rounds.items()}
+        return {name: rounds[name] for name in self.survivors if name in rounds}
 
     def _warn_not_written(self, error: OSError) -> None:
         self.console.print(Text(f"cannot write to {self.folder}: {error.strerror}. The run continues."))

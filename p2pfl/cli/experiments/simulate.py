@@ -9,7 +9,6 @@ import msgspec
 import typer
 from rich.console import Console
 from rich.progress import BarColumn, Progress, TaskID, TextColumn
-from rich.table import Table
 from rich.text import Text
 
 from p2pfl.cli.options import checks
@@ -31,7 +30,7 @@ from p2pfl.cli.output.printing import (
     print_prose,
     progress_bars,
 )
-from p2pfl.cli.output.tables import number_column, print_table
+from p2pfl.cli.output.tables import bold_row, number_column, print_table, text_column
 from p2pfl.command_lines import command_line
 from p2pfl.errors import P2pflError, UsageError
 from p2pfl.printable import format_percent, pluralize
@@ -350,14 +349,10 @@ def _print_results(
     print_prose(
         console, f"{ending} {pluralize(summary['rounds'], 'round')} in {summary['wall_s']:.1f} s{simulated_text}."
     )
-    table = Table(box=None, pad_edge=False, padding=(0, 3, 0, 0), header_style="bold")
-    headings, rows = comparison_table(summary, outcome)
-    for position, heading in enumerate(headings):
-        table.add_column(heading, justify="right" if position else "left")
-    for row in rows:
-        table.add_row(*row, style="bold" if row[0] == TOGETHER else "")
+    (label_heading, *score_headings), rows = comparison_table(summary, outcome)
     if any(row[0] == TOGETHER for row in rows):
-        console.print(table)
+        styled_rows = [bold_row(row) if row[0] == TOGETHER else row for row in rows]
+        print_table(console, (label_heading, *map(number_column, score_headings)), styled_rows)
         if costs:
             print_prose(console, costs)
         console.print()
@@ -419,12 +414,7 @@ def _print_engines(console: Console, json: bool) -> None:
     if json:
         print_json({"engines": rows})
         return
-    shown = Table(box=None, pad_edge=False, padding=(0, 2, 0, 0), header_style="bold")
-    for title in rows[0]:
-        shown.add_column(title)
-    for row in rows:
-        shown.add_row(*(Text(cell) for cell in row.values()))
-    console.print(shown)
+    print_table(console, map(text_column, rows[0]), [list(row.values()) for row in rows])
     console.print()
     console.print(
         Text("--engine auto selects the matrix engine by default. It selects the event engine if the run sets latency,")

@@ -22,7 +22,7 @@ from p2pfl.cli.options.recipe_flags import Settings, with_settings
 from p2pfl.cli.options.run_folders import safe_file_name
 from p2pfl.cli.output import printing
 from p2pfl.cli.output.printing import print_json, print_line, print_prose, progress_bars
-from p2pfl.cli.output.tables import TableColumn, number_column, print_column_summary, print_table, text_column
+from p2pfl.cli.output.tables import number_column, print_column_summary, print_table, text_column
 from p2pfl.command_lines import command_line
 from p2pfl.errors import DataError, P2pflError, UsageError
 from p2pfl.printable import format_percent, pluralize
@@ -392,38 +392,12 @@ def _print_results(
     roster: Roster,
 ) -> None:
     """Print the results of a sweep, grouped by the swept settings and averaged over seeds and folds."""
-    from p2pfl.simulation.sweeps.results_table import own_columns
-
     groups = [key for key in varied if not is_repetition_setting(key)]
-    candidates = ("accuracy_mean", "accuracy_worst", "loss_mean", "excess_loss", "train_objective", "suboptimality")
-    metrics = [name for name in candidates if name in frame and frame[name].notna().any()]
-    on_own_data = [name for name in ("own_accuracy_mean",) if name in frame and frame[name].notna().any()]
-    custom = own_columns(frame.drop(columns="is_finished"))
-    budgets = [name for name in custom if name in _EPSILON_COLUMNS]
-    custom = [name for name in custom if name not in budgets]
-    distance = [name for name in ("consensus_distance",) if frame[name].notna().any()]
-    metrics = [*metrics[:2], *on_own_data, *distance, *custom[:_MAX_CUSTOM_METRICS]]
-    quantities = {name: quantity_of(_QUANTITY_KEYS.get(name, name)) for name in metrics}
-    headings = ["runs", *(quantity.heading.replace("_", " ") for quantity in quantities.values())]
-    columns = [*map(TableColumn, groups), *map(number_column, headings)]
-    columns += [number_column("largest epsilon") for _ in budgets]
     failed = frame["error"].notna()
     finished = frame[frame["is_finished"]]
-    cells: list[tuple[Any, pd.DataFrame]] = (
-        list(frame.groupby(groups, sort=False, dropna=False)) if groups else [((), frame)]
-    )
-    table_rows = []
-    for values, all_rows in cells[:_MAX_ROWS]:
-        rows = all_rows[all_rows.index.isin(finished.index)]
-        runs = f"{len(rows)} of {len(all_rows)}" if len(rows) < len(all_rows) else str(len(rows))
-        spreads = (_format_mean_std(rows[name], quantity) for name, quantity in quantities.items())
-        largest = (_format_upper_bound(rows[name]) for name in budgets)
-        table_rows.append((*map(_format_setting_value, values), runs, *spreads, *largest))
     console.print()
     if len(finished):
-        print_table(console, columns, table_rows, keys=len(groups))
-        if len(cells) > _MAX_ROWS:
-            console.print(f"… and {len(cells) - _MAX_ROWS} more")
+        _print_group_table(console, frame, groups)
         if costs := _describe_costs(finished, groups):
             print_prose(console, costs)
         console.print()
@@ -446,6 +420,50 @@ def _print_results(
         console.print(Text("Next:", style="bold"))
         for command in ("analyze", "page"):
             print_line(console, f"  {command_line(command, folder)}")
+
+
+def _choose_result_columns(frame: "pd.DataFrame") -> tuple[list[str], list[str]]:
+    """Return the columns of the results to show: the metrics, and the privacy budgets that were spent."""
+    from p2pfl.simulation.sweeps.results_table import own_columns
+
+    def with_values(*names: str) -> list[str]:
+        return [name for name in names if name in frame and frame[name].notna().any()]
+
+    main = with_values(
+        "accuracy_mean", "accuracy_worst", "loss_mean", "excess_loss", "train_objective", "suboptimality"
+    )
+    custom = []
+    budgets = []
+    for name in own_columns(frame.drop(columns="is_finished")):
+        if name in _EPSILON_COLUMNS:
+            budgets.append(name)
+        else:
+            custom.append(name)
+    metrics = [*main[:2], *with_values("own_accuracy_mean", "consensus_distance"), *custom[:_MAX_CUSTOM_METRICS]]
+    return metrics, budgets
+
+
+def _print_group_table(console: Console, frame: "pd.DataFrame", groups: list[str]) -> None:
+    """Print one row for each combination of the settings `groups`, with the means over its finished runs."""
+    metrics, budgets = _choose_result_columns(frame)
+    quantities = {name: quantity_of(_QUANTITY_KEYS.get(name, name)) for name in metrics}
+    headings = ["runs"]
+    headings += [quantity.heading.replace("_", " ") for quantity in quantities.values()]
+    headings += ["largest epsilon"] * len(budgets)
+    combinations: list[tuple[Any, pd.DataFrame]] = [((), frame)]
+    if groups:
+        combinations = list(frame.groupby(groups, sort=False, dropna=False))
+    rows = []
+    for values, runs in combinations[:_MAX_ROWS]:
+        finished = runs[runs["is_finished"]]
+        count = f"{len(finished)} of {len(runs)}" if len(finished) < len(runs) else str(len(runs))
+        row = [*map(_format_setting_value, values), count]
+        row += [_format_mean_std(finished[name], quantity) for name, quantity in quantities.items()]
+        row += [_format_upper_bound(finished[name]) for name in budgets]
+        rows.append(row)
+    print_table(console, [*groups, *map(number_column, headings)], rows, keys=len(groups))
+    if len(combinations) > _MAX_ROWS:
+        console.print(f"… and {len(combinations) - _MAX_ROWS} more")
 
 
 def _describe_warnings(finished: "pd.DataFrame", groups: list[str]) -> str:

@@ -34,6 +34,7 @@ p2pfl topology measure runs/ --out network.toml
 
 p2pfl topology leakage ring --peers 16"""
 
+_NOT_COMPUTED = "not computed for this many peers"
 _DEFAULT_PARAMETERS = 101_770  # parameter count of the default model, a 784-128-10 MLP
 
 # Definitions of the technical terms that appear in result tables.
@@ -178,11 +179,15 @@ def prediction_to_json(prediction: "Prediction", model_bytes: int) -> dict[str, 
     schedule = prediction.schedule
     links = prediction.links
     finite_rounds = finite_time_rounds(schedule.at(0)) if schedule.static else None
-    floor, contraction = prediction.noise_floor, prediction.contraction
+    floor = prediction.noise_floor
+    exact_floor = None
+    estimated_floor = None
+    if floor is not None and floor.how == "monte carlo":
+        estimated_floor = floor
+    else:
+        exact_floor = floor
     consensus = prediction.consensus_rounds
-    is_estimated = floor is not None and floor.how == "monte carlo"
     neighbors = {gamma: prediction.effective_neighbors(gamma) for gamma in GAMMAS}
-    first = neighbors[GAMMAS[0]]
     summary: dict[str, Any] = {
         "name": schedule.name,
         "peers": schedule.nodes,
@@ -197,15 +202,13 @@ def prediction_to_json(prediction: "Prediction", model_bytes: int) -> dict[str, 
         "gaps_how": prediction.estimation_method,
         "mixing_time": prediction.mixing_time,
         "consensus_rounds": None if consensus is None else int(consensus.value),
-        "consensus_rounds_how": None if consensus is None else consensus.how,
-        "contraction": _estimate_to_json(contraction),
-        "effective_neighbors": {
-            str(gamma): estimate.value if estimate else None for gamma, estimate in neighbors.items()
-        },
-        "effective_neighbors_how": first.how if first else None,
-        "noise_floor": None if floor is None or is_estimated else floor.value,
-        "noise_floor_how": floor.how if floor else None,
-        "noise_floor_estimate": _estimate_to_json(floor) if is_estimated else None,
+        "consensus_rounds_how": _method_of(consensus),
+        "contraction": _estimate_to_json(prediction.contraction),
+        "effective_neighbors": {str(gamma): _value_of(estimate) for gamma, estimate in neighbors.items()},
+        "effective_neighbors_how": _method_of(neighbors[GAMMAS[0]]),
+        "noise_floor": _value_of(exact_floor),
+        "noise_floor_how": _method_of(floor),
+        "noise_floor_estimate": _estimate_to_json(estimated_floor),
         "exact_rounds": prediction.exact_rounds,
         "finite_time_rounds": finite_rounds,
         "finite_time_serves": finite_rounds is not None and supports_finite_time(schedule.at(0)),
@@ -363,40 +366,48 @@ def _consensus_rows(summary: dict[str, Any], prediction: "Prediction") -> dict[s
     from p2pfl.graphs.named import is_generator_spec
 
     rows: dict[str, str] = {}
-    is_estimated = summary["gaps_how"] == "monte carlo"
-    mean_square = ", estimated from the mean squared contraction" if is_estimated else ""
-    gaps = (
-        f"{format_number(summary['spectral_gap'])} from eigenvalues, {format_number(summary['singular_gap'])} from "
-        "singular values"
-    )
-    rows["spectral gap"] = f"{format_number(summary['spectral_gap'])}{mean_square}" if is_estimated else gaps
+    spectral_gap = format_number(summary["spectral_gap"])
+    if summary["gaps_how"] == "monte carlo":
+        rows["spectral gap"] = f"{spectral_gap}, estimated from the mean squared contraction"
+        bound = ""
+    else:
+        singular_gap = format_number(summary["singular_gap"])
+        rows["spectral gap"] = f"{spectral_gap} from eigenvalues, {singular_gap} from singular values"
+        bound = "at most "
     if summary["contraction"]:
-        contraction_text = f"{'' if is_estimated else 'at most '}{_format_estimate(summary['contraction'])}"
         rows["contraction"] = (
-            f"{contraction_text} of the models' squared distance from their average remains after one round"
+            f"{bound}{_format_estimate(summary['contraction'])} of the models' squared distance from their average "
+            "remains after one round"
         )
-    mixing_time = summary["mixing_time"]
-    unknown = "not computed for this many peers"
-    never = unknown if "spectral_gap" in summary["left_out"] else "never"
-    rows["mixing time"] = (
-        never
-        if mixing_time is None
-        else f"{mixing_time:,} rounds until the models are 1,000 times closer to their average"
-    )
+    rows["mixing time"] = _describe_mixing_time(summary)
     if summary["mixing"] != "auto":
         rows["mixing"] = summary["mixing"]
     elif not is_generator_spec(summary["name"]) and prediction.schedule.at(0).link_weights is not None:
         rows["mixing"] = "link weights defined by the topology"
     neighbors = summary["effective_neighbors"]
-    neighbors_text = ", ".join(f"{format_number(value)} at γ={gamma}" for gamma, value in neighbors.items())
-    simulated = summary["effective_neighbors_how"] == "monte carlo"
-    rows["effective neighbors"] = f"{neighbors_text}{' (Monte Carlo estimate)' if simulated else ''}"
+    rows["effective neighbors"] = ", ".join(
+        f"{format_number(value)} at γ={gamma}" for gamma, value in neighbors.items()
+    )
+    if summary["effective_neighbors_how"] == "monte carlo":
+        rows["effective neighbors"] += " (Monte Carlo estimate)"
     rows["noise floor"] = _describe_noise_floor(summary)
-    exact_rounds, finite_rounds = summary["exact_rounds"], summary["finite_time_rounds"]
-    never = unknown if "exact_rounds" in summary["left_out"] else "never"
-    never += f" (after {finite_rounds} with --mixing finite-time)" if summary["finite_time_serves"] else ""
-    rows["exact consensus"] = never if exact_rounds is None else f"after {pluralize(exact_rounds, 'round')}"
+    rows["exact consensus"] = _describe_exact_consensus(summary)
     return rows
+
+
+def _describe_mixing_time(summary: dict[str, Any]) -> str:
+    if summary["mixing_time"] is not None:
+        return f"{summary['mixing_time']:,} rounds until the models are 1,000 times closer to their average"
+    return _NOT_COMPUTED if "spectral_gap" in summary["left_out"] else "never"
+
+
+def _describe_exact_consensus(summary: dict[str, Any]) -> str:
+    if summary["exact_rounds"] is not None:
+        return f"after {pluralize(summary['exact_rounds'], 'round')}"
+    text = _NOT_COMPUTED if "exact_rounds" in summary["left_out"] else "never"
+    if summary["finite_time_serves"]:
+        text += f" (after {summary['finite_time_rounds']} with --mixing finite-time)"
+    return text
 
 
 def print_legend(console: Console, labels: Iterable[object]) -> None:
@@ -426,6 +437,14 @@ def format_noise_floor(summary: dict[str, Any]) -> str:
 def _format_estimate(estimate: dict[str, float]) -> str:
     error = estimate["standard_error"]
     return format_number(estimate["value"]) + (f" ± {error:.1g}" if error > 1e-12 else "")
+
+
+def _value_of(estimate: "Estimate | None") -> float | None:
+    return None if estimate is None else estimate.value
+
+
+def _method_of(estimate: "Estimate | None") -> str | None:
+    return None if estimate is None else estimate.how
 
 
 def _estimate_to_json(estimate: "Estimate | None") -> dict[str, float] | None:

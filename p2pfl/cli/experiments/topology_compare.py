@@ -128,22 +128,22 @@ def command(
     json: options.Json = False,
 ) -> None:
     """Rank topologies by their predicted training quality or time, or recommend training settings for a dataset."""
-    names = names and [name for text in names for name in split_alternatives(text)]
-    flags = {
-        "alpha": alpha,
-        "model": model,
-        "rounds": rounds,
+    names = [name for text in names or () for name in split_alternatives(text)]
+    provided = _given_options(
+        alpha=alpha,
+        model=model,
+        rounds=rounds,
         **settings,
-        "split": split,
-        "steps": steps,
-        "epochs": epochs,
-        "batch_size": batch_size,
-        "optimizer": optimizer,
-        "compressor": compressor,
-    }
-    provided = {name: value for name, value in flags.items() if value is not None}
-    given = {"upload_limit": upload_limit, "download_limit": download_limit, "network_file": network_file}
-    limits = {name: value for name, value in {**given, "step_s": step_s}.items() if value is not None}
+        split=split,
+        steps=steps,
+        epochs=epochs,
+        batch_size=batch_size,
+        optimizer=optimizer,
+        compressor=compressor,
+    )
+    limits = _given_options(
+        upload_limit=upload_limit, download_limit=download_limit, network_file=network_file, step_s=step_s
+    )
     budget = NetworkBudget(seconds, bandwidth, latency)
     if data is not None or "clients" in provided:
         has_size_option = parameters or model_mb or dtype != "float32"
@@ -153,22 +153,18 @@ def command(
                 "--parameters, --dtype, --model-mb, --width and --plot cannot be combined with --data or --clients. "
                 "Remove these options. To plot a designed graph, save it with p2pfl topology save."
             )
-        if data is not None:
-            provided["data"] = data
-        provided["seed"] = seed
-        provided |= limits
-        if peers:
-            provided["peers"] = peers
+        provided |= _given_options(data=data, seed=seed, **limits, peers=peers or None)
         if mixing != "auto":
             provided["mixing"] = mixing
-        report = {"topologies": _compare_on_data(names, provided, json)} if names else {}
+        report: dict[str, Any] = {}
+        if names:
+            report["topologies"] = _compare_on_data(names, provided, json)
         if limit or not names:
-            report |= run_recommendation(provided, names or (), budget, limit, json)
+            report |= run_recommendation(provided, names, budget, limit, json)
         if json:
             printing.print_json(report)
         return
-    unused = [*provided, *(name for name, value in vars(budget).items() if value)]
-    _reject_trial_options([name for name in unused if not (limits and name in ("steps", "latency"))])
+    _reject_trial_options(provided, budget, has_limits=bool(limits))
     if not names:
         raise UsageError(
             "no topologies were specified. Name two or more, such as ring torus, or add --data to get a "
@@ -176,7 +172,9 @@ def command(
         )
     network = NetworkOptions(seed, latency, steps or 0, **limits) if limits else None
     file = read_network_file(network_file or "")
-    model_bytes = model_size_bytes(parameters, dtype, model_mb if parameters or model_mb is not None else file.model_mb)
+    if not parameters and model_mb is None:
+        model_mb = file.model_mb
+    model_bytes = model_size_bytes(parameters, dtype, model_mb)
     check_plot_options(plot, width)
     with printing.console(True).status(f"computing {', '.join(names)} …"):
         ranked = predict_topologies(names, peers, mixing, seed, len(file.names))
@@ -187,7 +185,8 @@ def command(
             with style.width(width):
                 style.save(topologies.plot_topology_comparison(ranked, [row["bytes_per_round"] for row in rows]), plot)
         if network is not None:
-            rows = [row | predict_times(each, network, model_bytes) for row, each in zip(rows, ranked, strict=True)]
+            for row, prediction in zip(rows, ranked, strict=True):
+                row.update(predict_times(prediction, network, model_bytes))
             rows.sort(key=lambda row: (row["consensus_s"] is None, row["consensus_s"]))
     if json:
         printing.print_json({"topologies": rows})
@@ -197,8 +196,17 @@ def command(
         typer.echo(f"Saved the plot to {plot}")
 
 
-def _reject_trial_options(names: Sequence[str]) -> None:
-    for name in names:
+def _given_options(**values: Any) -> dict[str, Any]:
+    """Return the options whose value is not None."""
+    return {name: value for name, value in values.items() if value is not None}
+
+
+def _reject_trial_options(provided: Mapping[str, Setting], budget: NetworkBudget, has_limits: bool) -> None:
+    """Raise `UsageError` if an option was given that has no effect without training trials."""
+    budget_options = [name for name, value in vars(budget).items() if value]
+    for name in (*provided, *budget_options):
+        if has_limits and name in ("steps", "latency"):  # a ranking by time uses these too
+            continue
         hint = " To rank by time without a dataset, use --upload-limit." if name in ("bandwidth", "latency") else ""
         raise UsageError(
             f"--{name.replace('_', '-')} applies only to training trials, which need a dataset. Add --data.{hint}"

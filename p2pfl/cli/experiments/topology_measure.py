@@ -6,6 +6,7 @@ from typing import TYPE_CHECKING, Annotated
 
 import msgspec
 import typer
+from rich.console import Console
 
 from p2pfl.cli.options import common as options
 from p2pfl.cli.output import printing
@@ -13,6 +14,7 @@ from p2pfl.cli.output.tables import number_column, print_table
 from p2pfl.command_lines import command_line
 from p2pfl.errors import DataError, UsageError
 from p2pfl.printable import pluralize, printable
+from p2pfl.simulation.network.file import AtLeast, Limit, NetworkFile, format_network_file
 from p2pfl.storage.files.permissions import SHARED_FILE_MODE
 from p2pfl.storage.run_layout import EVENTS_FILE, ROUNDS_FILE
 
@@ -45,24 +47,24 @@ def command(
 ) -> None:
     """Measure the peers' speeds and bandwidth limits from a live run, for predictions on the same network."""
     from p2pfl.simulation.network.estimation import estimate_network
-    from p2pfl.simulation.network.file import AtLeast, Limit, format_network_file
     from p2pfl.storage.files import atomic_files
     from p2pfl.telemetry.run_folder.folder import RunFolder
     from p2pfl.telemetry.run_folder.machines import describe_shared_machines, read_machines
 
     if out.exists():
         raise UsageError(f"{out} already exists. Delete it, or choose another file with --out.")
-    runs: dict[Path, Path] = {}  # by resolved path
-    for folder in folders:
-        if not (found := sorted(folder.rglob(EVENTS_FILE))):
-            raise DataError(f"{folder} is not a run folder, and contains none. Pass the folders that the peers wrote.")
-        runs |= {file.parent.resolve(): file.parent for file in found}
-    machines = {folder: read_machines(folder, RunFolder(folder).summary_or_empty()) for folder in runs.values()}
-    lan_runs = [folder for folder in machines if machines[folder]]
+    run_folders = _find_run_folders(folders)
+    machines = {folder: read_machines(folder, RunFolder(folder).summary_or_empty()) for folder in run_folders}
+    lan_runs = [folder for folder in run_folders if machines[folder]]
+    chosen = None  # the run of a sweep that is measured
+    caveat = ""
     with printing.console(True).status("reading the run …"):
-        chosen, run = _observe_best_run(lan_runs) if lan_runs else (None, _observe(list(runs.values())))
+        if lan_runs:
+            chosen, run = _observe_best_run(lan_runs)
+            caveat = describe_shared_machines([machines[chosen]])
+        else:
+            run = _observe(run_folders)
         network = estimate_network(run)
-    caveat = "" if chosen is None else describe_shared_machines([machines[chosen]])
     header = f"{_HEADER}# {caveat}\n" if caveat else _HEADER
     try:
         atomic_files.write(out, f"{header}\n{format_network_file(network)}".encode(), mode=SHARED_FILE_MODE)
@@ -72,23 +74,13 @@ def command(
         source = {} if chosen is None else {"run": str(chosen), "machines": machines[chosen]}
         printing.print_json({"file": str(out), "rounds": run.rounds, **source, **msgspec.to_builtins(network)})
         return
-
-    def describe(limit: Limit | None) -> str:
-        return f"≥ {limit.at_least:.3g}" if isinstance(limit, AtLeast) else f"{limit:.3g}" if limit else "–"
-
     console = printing.console(False)
-    rows = [
-        (printable(name), describe(peer.upload_limit), describe(peer.download_limit), f"{peer.step_s:.3g}")
-        for name, peer in network.peers.items()
-    ]
-    print_table(console, ("peer", *map(number_column, ("upload MB/s", "download MB/s", "s per step"))), rows)
-    for name, entry in network.shared.items():
-        printing.print_prose(console, f"Shared by the links of {printable(name)}: {describe(entry.limit)} MB/s")
-    rounds = pluralize(run.rounds, "round") + ("" if chosen is None else f" of {printable(str(chosen))}")
+    _print_limits(console, network)
+    rounds = pluralize(run.rounds, "round")
+    if chosen is not None:
+        rounds += f" of {printable(str(chosen))}"
     summary = f"Saved {out}, from {rounds}. The latency is {1e3 * run.latency_s:.2g} ms."
-    limits = [limit for peer in network.peers.values() for limit in (peer.upload_limit, peer.download_limit)]
-    limits += [entry.limit for entry in network.shared.values()]
-    if any(isinstance(limit, AtLeast) for limit in limits):
+    if _has_lower_bound(network):
         summary += " ≥ marks a lower bound: the run did not reach that limit, or cannot tell it apart from another one."
     printing.print_prose(console, summary)
     if caveat:
@@ -99,6 +91,42 @@ def command(
     printing.print_line(
         console, f"Next: {command_line('topology compare', 'ring', 'complete', '--network-file', str(out))}"
     )
+
+
+def _find_run_folders(folders: Sequence[Path]) -> list[Path]:
+    """Return the run folders in or below `folders`, each once. Raise `DataError` for a folder without any."""
+    by_resolved_path = {}
+    for folder in folders:
+        event_files = sorted(folder.rglob(EVENTS_FILE))
+        if not event_files:
+            raise DataError(f"{folder} is not a run folder, and contains none. Pass the folders that the peers wrote.")
+        for file in event_files:
+            by_resolved_path[file.parent.resolve()] = file.parent
+    return list(by_resolved_path.values())
+
+
+def _print_limits(console: Console, network: NetworkFile) -> None:
+    """Print the limits and the speed of each peer, and the limits that several links share."""
+    rows = [
+        (printable(name), _format_limit(peer.upload_limit), _format_limit(peer.download_limit), f"{peer.step_s:.3g}")
+        for name, peer in network.peers.items()
+    ]
+    print_table(console, ("peer", *map(number_column, ("upload MB/s", "download MB/s", "s per step"))), rows)
+    for name, entry in network.shared.items():
+        printing.print_prose(console, f"Shared by the links of {printable(name)}: {_format_limit(entry.limit)} MB/s")
+
+
+def _format_limit(limit: Limit | None) -> str:
+    if isinstance(limit, AtLeast):
+        return f"≥ {limit.at_least:.3g}"
+    return f"{limit:.3g}" if limit else "–"
+
+
+def _has_lower_bound(network: NetworkFile) -> bool:
+    limits: list[Limit | None] = [entry.limit for entry in network.shared.values()]
+    for peer in network.peers.values():
+        limits += [peer.upload_limit, peer.download_limit]
+    return any(isinstance(limit, AtLeast) for limit in limits)
 
 
 def _observe(folders: Sequence[Path]) -> "Observations":

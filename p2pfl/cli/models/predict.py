@@ -232,31 +232,24 @@ def _print_note(text: str) -> None:
 
 
 def _print_predictions(predictions: Sequence[Mapping[str, Any]], console: Console, is_next_word: bool = False) -> None:
+    """Print a table of the first predictions, and notes on its row numbers and on the rows that are left out."""
     first = predictions[0]
     show_input = "row" not in first or len({prediction["input"] for prediction in predictions}) > 1
-    columns = [TableColumn("input")] if show_input else []
-    columns += [number_column("row")] if "row" in first else []
-    classes = [text_column("next word" if is_next_word else "label"), number_column("probability")]
-    columns += classes if "label" in first else [number_column(printable(first.get("target", "value")))]
-    rows: list[list[str | Text]] = []
+    columns = []
+    if show_input:
+        columns.append(TableColumn("input"))
+    if "row" in first:
+        columns.append(number_column("row"))
+    if "label" in first:
+        columns += [text_column("next word" if is_next_word else "label"), number_column("probability")]
+    else:
+        columns.append(number_column(printable(first.get("target", "value"))))
+    rows = []
     for prediction in predictions[:_MAX_PRINTED_ROWS]:
-        leading_cells = [printable(prediction["input"])] if show_input else []
-        leading_cells += [str(prediction["row"])] if "row" in prediction else []
-        if "label" not in prediction:
-            values = prediction["value"] if isinstance(prediction["value"], list) else [prediction["value"]]
-            rows.append([*leading_cells, "  ".join(format_digits(value, 6) for value in values)])
-            continue
-        for rank, candidate in enumerate(prediction["top"]):
-            label = Text(printable(candidate["label"]), style="" if rank else "bold")
-            rows.append(
-                [
-                    *([""] * len(leading_cells) if rank else leading_cells),
-                    label,
-                    format_percent(candidate["probability"]),
-                ]
-            )
+        rows += _prediction_rows(prediction, show_input)
     print_table(console, columns, rows)
-    for prediction in {prediction["input"]: prediction for prediction in reversed(predictions)}.values():
+    first_of_each_input = {prediction["input"]: prediction for prediction in reversed(predictions)}
+    for prediction in first_of_each_input.values():
         if prediction.get("file_row") != prediction.get("row"):
             location = f"row {prediction['file_row']} when {printable(prediction['input'])} is opened in a spreadsheet"
             typer.echo(f"Note: row {prediction['row']} of this output is {location}.", err=True)
@@ -265,3 +258,21 @@ def _print_predictions(predictions: Sequence[Mapping[str, Any]], console: Consol
             f"p2pfl: {len(predictions) - _MAX_PRINTED_ROWS} more rows are not shown. Add --out or --json to get them.",
             err=True,
         )
+
+
+def _prediction_rows(prediction: Mapping[str, Any], show_input: bool) -> list[list[str | Text]]:
+    """Return the table rows of a prediction: one for a value, or one for each of the most likely labels."""
+    leading_cells = []
+    if show_input:
+        leading_cells.append(printable(prediction["input"]))
+    if "row" in prediction:
+        leading_cells.append(str(prediction["row"]))
+    if "label" not in prediction:
+        values = prediction["value"] if isinstance(prediction["value"], list) else [prediction["value"]]
+        return [[*leading_cells, "  ".join(format_digits(value, 6) for value in values)]]
+    rows: list[list[str | Text]] = []
+    for rank, candidate in enumerate(prediction["top"]):
+        label = Text(printable(candidate["label"]), style="bold" if rank == 0 else "")
+        rows.append([*leading_cells, label, format_percent(candidate["probability"])])
+        leading_cells = [""] * len(leading_cells)  # only the first row names the input
+    return rows

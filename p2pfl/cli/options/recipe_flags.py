@@ -2,7 +2,7 @@
 
 import functools
 import inspect
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Collection, Sequence
 from typing import Annotated, Any, TypeAlias, get_args
 
 import typer
@@ -15,6 +15,7 @@ from p2pfl.specs import join_names, split_names
 from p2pfl.types import AUTO, Setting
 
 Settings: TypeAlias = dict[str, Setting]
+_SettingGroups: TypeAlias = dict[str, list[SettingDefinition]]
 _METAVARS = {str: "TEXT", int: "N", float: "NUMBER", bool: None}
 _MAX_METAVAR_LENGTH = 16  # in characters; longer lists of choices appear in the help text instead
 
@@ -34,28 +35,12 @@ def with_settings(command: str, **defaults: str) -> Callable[[Callable[..., None
 
     def decorated(function: Callable[..., None]) -> Callable[..., None]:
         declared = inspect.signature(function).parameters
-        entries = [
-            entry for name, entry in SETTINGS.items() if command in entry.about.commands and name not in declared
-        ]
-        groups: dict[str, list[SettingDefinition]] = {
-            name: [] for name in ("settings", "read_settings") if name in declared
-        }
-        for entry in entries:
-            groups["read_settings" if entry.about.reads and "read_settings" in groups else "settings"].append(entry)
+        groups = _group_settings(command, declared)
         extras = extension_options() if "extensions" in declared else {}
 
         @functools.wraps(function)
         def called(**arguments: Any) -> None:
-            values = {entry.name: arguments.pop(entry.name) for entry in entries}
-            values |= {
-                entry.name: _join_values(entry, values[entry.name] or ()) for entry in entries if entry.about.listed
-            }
-            for given in (values, arguments):  # some commands declare --model themselves
-                if isinstance(given.get("model"), str):
-                    given["model"] = _complete_model(given["model"])
-            _check_sizes(values)
-            for name, group in groups.items():
-                arguments[name] = {entry.name: values[entry.name] for entry in group if values[entry.name] is not None}
+            _collect_settings(arguments, groups)
             if "extensions" in declared:
                 arguments["extensions"] = {name: arguments.pop(name) for name in extras}
             function(**arguments)
@@ -70,10 +55,43 @@ def with_settings(command: str, **defaults: str) -> Callable[[Callable[..., None
                 parameters.append(parameter.replace(kind=inspect.Parameter.KEYWORD_ONLY))
         called.__signature__ = inspect.Signature(parameters)  # type: ignore[attr-defined]  # `inspect` reads this first
         called.__annotations__ = {parameter.name: parameter.annotation for parameter in parameters}
-        vars(called)["setting_names"] = [entry.name for entry in entries]  # read by `help.TieredHelpCommand`
+        vars(called)["setting_names"] = _setting_names(groups)  # read by `help.TieredHelpCommand`
         return called
 
     return decorated
+
+
+def _group_settings(command: str, declared: Collection[str]) -> _SettingGroups:
+    """Return the settings that become flags of a command, by the parameter that receives them."""
+    groups: _SettingGroups = {name: [] for name in ("settings", "read_settings") if name in declared}
+    for name, entry in SETTINGS.items():
+        if command not in entry.about.commands or name in declared:
+            continue
+        if entry.about.reads and "read_settings" in groups:
+            groups["read_settings"].append(entry)
+        else:
+            groups["settings"].append(entry)
+    return groups
+
+
+def _setting_names(groups: _SettingGroups) -> list[str]:
+    return [entry.name for entries in groups.values() for entry in entries]
+
+
+def _collect_settings(arguments: dict[str, Any], groups: _SettingGroups) -> None:
+    """Replace the flags in a command's `arguments` with one dictionary of the given settings per group."""
+    values = {}
+    for name in _setting_names(groups):
+        value = arguments.pop(name)
+        if SETTINGS[name].about.listed:
+            value = _join_values(SETTINGS[name], value or ())
+        values[name] = value
+    for given in (values, arguments):  # some commands declare --model themselves
+        if isinstance(given.get("model"), str):
+            given["model"] = _complete_model(given["model"])
+    _check_sizes(values)
+    for parameter, entries in groups.items():
+        arguments[parameter] = {entry.name: values[entry.name] for entry in entries if values[entry.name] is not None}
 
 
 def _check_sizes(values: dict[str, Any]) -> None:

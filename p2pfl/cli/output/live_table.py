@@ -47,6 +47,43 @@ class _PeerRow:
     waits: int = 0
 
 
+@dataclass
+class _LastRounds:
+    """The values that several peers have reported for their latest rounds."""
+
+    peers: int = 0  # that have finished a round
+    neighbors: int = 0
+    received: int = 0  # models of neighbors
+    losses: list[float] = field(default_factory=list)
+    accuracies: list[float] = field(default_factory=list)
+    distances: list[float] = field(default_factory=list)
+    epsilons_spent: list[float] = field(default_factory=list)
+    epsilons_left: list[float] = field(default_factory=list)
+
+    @classmethod
+    def of(cls, rows: list[_PeerRow]) -> Self:
+        results = cls()
+        for row in rows:
+            if row.last_round is not None:
+                results._add(row.last_round)
+        return results
+
+    def _add(self, event: RoundFinished) -> None:
+        self.peers += 1
+        self.neighbors += event.neighbors
+        self.received += event.neighbors - event.missing
+        if event.train_loss is not None:
+            self.losses.append(event.train_loss)
+        if event.test_accuracy is not None:
+            self.accuracies.append(event.test_accuracy)
+        if event.neighbor_distance is not None:
+            self.distances.append(event.neighbor_distance)
+        if "epsilon" in event.metrics:
+            self.epsilons_spent.append(event.metrics["epsilon"])
+        if "epsilon_left" in event.metrics:
+            self.epsilons_left.append(event.metrics["epsilon_left"])
+
+
 class LiveTable:
     """A progress display for one or more peers, updated from their events.
 
@@ -143,40 +180,24 @@ class LiveTable:
         if completed_rounds <= self._printed_rounds:
             return
         self._printed_rounds = completed_rounds
-        limit_suffix = f"/{self._rounds}" if self._rounds else ""
-        parts = [f"round {completed_rounds}{limit_suffix}"]
-        losses = [row.last_round.train_loss for row in rows if row.last_round and row.last_round.train_loss is not None]
-        accuracies = [
-            row.last_round.test_accuracy for row in rows if row.last_round and row.last_round.test_accuracy is not None
-        ]
-        if losses:
-            parts.append(f"training loss {sum(losses) / len(losses):.3f}")
-        if accuracies:
-            mean = format_percent(sum(accuracies) / len(accuracies))
-            parts.append(
-                f"test accuracy {mean}" + (f" (worst {format_percent(min(accuracies))})" if len(rows) > 1 else "")
-            )
-        distances = [
-            row.last_round.neighbor_distance
-            for row in rows
-            if row.last_round and row.last_round.neighbor_distance is not None
-        ]
-        spent = [
-            row.last_round.metrics["epsilon"] for row in rows if row.last_round and "epsilon" in row.last_round.metrics
-        ]
-        remaining = [
-            row.last_round.metrics["epsilon_left"]
-            for row in rows
-            if row.last_round and "epsilon_left" in row.last_round.metrics
-        ]
-        if spent:
-            limit_suffix = f" of {self._budget:g}" if self._budget else ""
-            parts.append(
-                f"epsilon {max(spent):.2f}{limit_suffix}"
-                + (f" ({min(remaining):.2f} remaining for this dataset)" if remaining else "")
-            )
-        if distances:
-            parts.append(f"distance {sum(distances) / len(distances):.2g}")
+        parts = [f"round {completed_rounds}/{self._rounds}" if self._rounds else f"round {completed_rounds}"]
+        results = _LastRounds.of(rows)
+        if results.losses:
+            parts.append(f"training loss {_mean(results.losses):.3f}")
+        if results.accuracies:
+            text = f"test accuracy {format_percent(_mean(results.accuracies))}"
+            if len(rows) > 1:
+                text += f" (worst {format_percent(min(results.accuracies))})"
+            parts.append(text)
+        if results.epsilons_spent:
+            text = f"epsilon {max(results.epsilons_spent):.2f}"
+            if self._budget:
+                text += f" of {self._budget:g}"
+            if results.epsilons_left:
+                text += f" ({min(results.epsilons_left):.2f} remaining for this dataset)"
+            parts.append(text)
+        if results.distances:
+            parts.append(f"distance {_mean(results.distances):.2g}")
         if self._lost_models:
             parts.append(f"{pluralize(self._lost_models, 'model')} missing")
             self._lost_models = 0
@@ -224,27 +245,7 @@ class LiveTable:
         groups: dict[str, list[_PeerRow]] = {}
         for row in self._rows.values():
             groups.setdefault(row.state, []).append(row)
-        cells = []
-        for state, rows in sorted(groups.items()):
-            first, last = min(row.round for row in rows), max(row.round for row in rows)
-            finished = [row.last_round for row in rows if row.last_round is not None]
-            neighbor_count = sum(event.neighbors for event in finished)
-            received_count = neighbor_count - sum(event.missing for event in finished)
-            losses = [event.train_loss for event in finished if event.train_loss is not None]
-            accuracies = [event.test_accuracy for event in finished if event.test_accuracy is not None]
-            cells.append(
-                {
-                    "state": Text(state, style=_STATE_STYLES.get(state, "")),
-                    "peers": Text(str(len(rows)), style="bold"),
-                    "rounds done": Text(f"{first}" if first == last else f"{first} to {last}"),
-                    "neighbors": Text(f"{received_count}/{neighbor_count}" if finished else "–"),
-                    "training loss": Text(f"{sum(losses) / len(losses):.3f}" if losses else "–"),
-                    "accuracy": Text(format_percent(sum(accuracies) / len(accuracies) if accuracies else None)),
-                    "worst": Text(format_percent(min(accuracies, default=None))),
-                    "MB sent": Text(_format_mb(sum(row.sent_bytes for row in rows))),
-                }
-            )
-        return cells
+        return [_state_cells(state, rows) for state, rows in sorted(groups.items())]
 
     def _peer_cells(self, row: _PeerRow) -> dict[str, Text]:
         """Return the table cells of one peer, keyed by column title."""
@@ -265,6 +266,27 @@ class LiveTable:
         cells["MB sent"] = Text(_format_mb(row.sent_bytes))
         cells["MB received"] = Text(_format_mb(row.received_bytes))
         return cells
+
+
+def _state_cells(state: str, rows: list[_PeerRow]) -> dict[str, Text]:
+    """Return the table cells that summarize the peers in one state, keyed by column title."""
+    rounds = [row.round for row in rows]
+    first, last = min(rounds), max(rounds)
+    results = _LastRounds.of(rows)
+    return {
+        "state": Text(state, style=_STATE_STYLES.get(state, "")),
+        "peers": Text(str(len(rows)), style="bold"),
+        "rounds done": Text(f"{first}" if first == last else f"{first} to {last}"),
+        "neighbors": Text(f"{results.received}/{results.neighbors}" if results.peers else "–"),
+        "training loss": Text(f"{_mean(results.losses):.3f}" if results.losses else "–"),
+        "accuracy": Text(format_percent(_mean(results.accuracies) if results.accuracies else None)),
+        "worst": Text(format_percent(min(results.accuracies, default=None))),
+        "MB sent": Text(_format_mb(sum(row.sent_bytes for row in rows))),
+    }
+
+
+def _mean(values: list[float]) -> float:
+    return sum(values) / len(values)
 
 
 def _format_mb(size: int) -> str:

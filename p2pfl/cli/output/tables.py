@@ -45,6 +45,11 @@ def text_column(title: str = "") -> TableColumn:
     return TableColumn(title, wraps=True)
 
 
+def bold_row(cells: Iterable[str]) -> list[Text]:
+    """Return the cells of a table row that stands out."""
+    return [Text(cell, style="bold") for cell in cells]
+
+
 def print_table(
     console: Console,
     columns: Iterable[str | TableColumn],
