@@ -57,6 +57,7 @@ class Network(Session):
 
         Raises:
             UsageError: If the query is malformed.
+            NetworkError: If this machine is banned from the network.
         """
         return search(self, query, wait_s)
 

@@ -121,3 +121,13 @@ def test_editing_a_dataset_closes_its_requests_only_if_it_is_renamed(tmp_path: P
     assert state_of(waiting) == "waiting"
     replace_dataset("scans", "chests", source, description="Chest scans", policy="research")
     assert state_of(waiting) == "closed"
+
+
+def test_open_and_closed_requests_show_whether_they_use_secure_aggregation(tmp_path: Path, run: Run) -> None:
+    data = publish_scans(tmp_path)
+    secure = proposal(1, secure=True, topology="complete", min_peers=5)
+    masked = RequestQueue().put(request(MANUAL_APPROVAL_POLICY, secure, data=data, now=datetime.now(UTC)), WEIGHTS)
+    assert "not masked" in run("requests", "show", queue(0).id)[1]
+    assert "secure aggregation, in sums over at least 4 owners" in run("requests", "show", masked.id)[1]
+    withdraw_dataset("scans")
+    assert mentions(run("requests", "show", masked.id)[1], "closed", "secure aggregation")

@@ -361,6 +361,10 @@ def test_ban_includes_the_peers_that_are_linked_to_the_same_machine(named: str, 
     status, out, _ = run("network", "ban", "home", named)
     assert (status, mentions(out, "sci", "same machine")) == (0, True)
     assert require_key_ring("home").banned == {sci.peer, scientist.peer, standby.peer}
+    lines = run("network", "list")[1].splitlines()
+    marked = {line.split()[1] for line in lines if "is banned" in line}
+    assert marked == {peer.peer[:8] for peer in (sci, scientist, standby)}
+    assert any(line.startswith(f"honest {honest.peer[:8]} was admitted") for line in lines)
 
 
 @pytest.mark.parametrize(("earlier_bans", "new_bans"), [(0, 16), (253, 3), (255, 1)])

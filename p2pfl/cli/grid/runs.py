@@ -22,7 +22,7 @@ from p2pfl.storage.files.permissions import open_private
 
 if TYPE_CHECKING:
     from p2pfl.grid.training.proposing import ProposedRun
-    from p2pfl.grid.training.run_records import RunRecord
+    from p2pfl.grid.training.run_records import OwnerReply, RunRecord
     from p2pfl.storage.models.model_metadata import ModelPrivacy
 
 app = CommandApp(
@@ -228,7 +228,6 @@ def print_run(console: Console, run: "RunRecord", json: bool, model: Path | None
         model: Path that the model was written to, if the user specified one.
     """
     from p2pfl.grid.training.participation import INCOMPLETE_ADVICE, describe_averaging, describe_participation
-    from p2pfl.grid.training.training_records import display_reason
 
     if json:
         printing.print_json(run_to_json(run))
@@ -239,20 +238,9 @@ def print_run(console: Console, run: "RunRecord", json: bool, model: Path | None
     if participants := describe_participation(run):
         print_line(console, printable(participants))
     for answer in run.answers:
-        status = answer.standing
-        detail = (
-            f"{status.round} of {status.rounds} rounds done"
-            if status.state == "running"
-            else display_reason(status.why)
-        )
-        unreachable_note = f"; currently unreachable: {answer.unheard}" if answer.unheard else ""
-        status_text = (
-            f"{status.state}{f' ({without_period(detail)})' if detail else ''}{unreachable_note}"
-            if answer.asked
-            else f"proposal not delivered yet: {answer.unheard}"
-        )
-        averaging = describe_averaging(run, answer)
-        text = f"  {answer.name}, {answer.dataset}: {status_text}{f'; {averaging}' if averaging else ''}"
+        text = f"  {answer.name}, {answer.dataset}: {_describe_status(answer)}"
+        if averaging := describe_averaging(run, answer):
+            text += f"; {averaging}"
         print_line(console, printable(text))
     if run.state == "incomplete":
         print_line(console, INCOMPLETE_ADVICE)
@@ -264,6 +252,23 @@ def print_run(console: Console, run: "RunRecord", json: bool, model: Path | None
     if not run.epsilon_warning and (privacy := _model_privacy(run)) is not None:
         print_line(console, f"privacy: {_describe_privacy(run, privacy)}")
     print_line(console, f"model: {model or run.model_path}")
+
+
+def _describe_status(answer: "OwnerReply") -> str:
+    """Describe the state of a run at one owner, with its progress or the reason for it."""
+    from p2pfl.grid.training.training_records import display_reason
+
+    status = answer.standing
+    if not answer.asked and answer.unheard:
+        return f"proposal not delivered yet: {answer.unheard}"
+    text: str = status.state
+    if status.state == "running":
+        text += f" ({status.round} of {status.rounds} rounds done)"
+    elif status.why:
+        text += f" ({without_period(display_reason(status.why))})"
+    if answer.unheard:
+        text += f"; currently unreachable: {answer.unheard}"
+    return text
 
 
 def _describe_privacy(run: "RunRecord", privacy: "ModelPrivacy") -> str:

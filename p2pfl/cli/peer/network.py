@@ -227,12 +227,7 @@ def join(
 @app.command(name="list", epilog="Examples:\n\np2pfl network list\n\np2pfl network list --json")
 def list_(json: options.Json = False) -> None:
     """List the networks whose key is stored on this machine, without showing the keys."""
-    from p2pfl.storage.keys.admissions import (
-        admissions_to_json,
-        describe_admissions,
-        group_by_admitted_peer,
-        load_admissions,
-    )
+    from p2pfl.storage.keys.admissions import admissions_to_json, load_admissions
     from p2pfl.storage.keys.identities import local_peer_ids, running_peers
     from p2pfl.storage.keys.network_keys import exposed, key_path, networks
 
@@ -258,12 +253,7 @@ def list_(json: options.Json = False) -> None:
     elif entries:
         _print_networks(entries, printing.console(False))
         for ring in networks():
-            for peer, admissions in group_by_admitted_peer(load_admissions(ring.name)).items():
-                name = printable(admissions[0].name)
-                print_line(
-                    printing.console(False),
-                    f"{name} {peer[:8]} was admitted to network {ring.name} {describe_admissions(admissions)}",
-                )
+            _print_members(ring, printing.console(False))
     else:
         typer.echo(
             "p2pfl: this machine has no network key. To create a network, run: p2pfl network create home", err=True
@@ -490,3 +480,26 @@ def _print_networks(entries: Sequence[dict[str, Any]], console: Console) -> None
         text_column("local peers"),
     )
     print_table(console, columns, rows)
+
+
+def _print_members(ring: "KeyRing", console: Console) -> None:
+    """Print who admitted each known member of a network, and which members are banned."""
+    from p2pfl.storage.keys.admissions import describe_admissions, group_by_admitted_peer, load_admissions
+
+    admitted = group_by_admitted_peer(load_admissions(ring.name))
+    for peer, admissions in admitted.items():
+        if peer not in ring.banned:
+            name = printable(admissions[0].name)
+            print_line(
+                console, f"{name} {peer[:8]} was admitted to network {ring.name} {describe_admissions(admissions)}"
+            )
+    if not ring.banned:
+        return
+    from p2pfl.live.access.key_changes import all_peer_names
+
+    names = all_peer_names(ring.name)
+    for peer in sorted(ring.banned):
+        text = f"{printable(names.get(peer) or 'peer')} {peer[:8]} is banned from network {ring.name}"
+        if peer in admitted:
+            text += f". It was admitted {describe_admissions(admitted[peer])}"
+        print_line(console, text)

@@ -78,6 +78,7 @@ def request_details(
             f"{loss}; gradients clipped to norm {terms.clip:g}, "
             f"{f'noise multiplier {terms.noise:g}' if terms.noise else 'no noise'}",
         ),
+        ("averaging", _describe_averaging(terms.summed)),
         ("graph", terms.graph),
         ("operations", ", ".join(f"{name} ×{count}" for name, count in request.operations.items())),
         ("shapes", ", ".join(shapes[:_MAX_LISTED_SHAPES]) + suffix),
@@ -97,6 +98,12 @@ def request_details(
     if request.epsilon is not None:
         rows += [("privacy loss", _format_privacy_loss(privacy_loss, request)) for privacy_loss in privacy_losses]
     return rows
+
+
+def _describe_averaging(sum_size: int) -> str:
+    if sum_size:
+        return f"secure aggregation, in sums over at least {sum_size} owners"
+    return "the model is not masked"
 
 
 def _format_privacy_loss(privacy_loss: RecipientPrivacyLoss, request: TrainingRequest) -> str:

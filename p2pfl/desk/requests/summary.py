@@ -338,7 +338,7 @@ def _describe_update_recipients(request: TrainingRequest, other_owners: Sequence
     if not other_owners:
         return "No one sees them during training, because you are the only participating owner."
     if request.asked.summed:
-        return f"No one. They are hidden in secure sums over at least {request.asked.summed} owners."
+        return f"No one. Secure aggregation hides them in sums over at least {request.asked.summed} owners."
     noise = "with added noise" if request.asked.noise else "without noise"
     return (
         f"Your model is sent to {format_names(other_owners, _MAX_LISTED_NAMES, conjunction='and')} after each round, "

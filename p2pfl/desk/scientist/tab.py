@@ -29,7 +29,7 @@ from p2pfl.desk.scientist.proposal_form import (
 from p2pfl.desk.scientist.status_poller import RunStatusPoller
 from p2pfl.desk.shared.console_tab import ConsoleContext, TabAction
 from p2pfl.desk.shared.refusals import explain_all_denials
-from p2pfl.errors import NetworkError, P2pflError, UsageError, suppress_warnings
+from p2pfl.errors import P2pflError, UsageError, suppress_warnings
 from p2pfl.grid.catalog.cards import DatasetCard
 from p2pfl.grid.catalog.comparison import DIFFERENCE_FIXES, schema_differences
 from p2pfl.grid.catalog.schemas import Schema
@@ -43,7 +43,6 @@ from p2pfl.types import PeerId
 
 if TYPE_CHECKING:
     from p2pfl.grid.client import Network
-    from p2pfl.grid.node.node import GridNode
     from p2pfl.grid.questions.found_datasets import FoundDatasets
     from p2pfl.grid.training.run_records import RunRecord
     from p2pfl.page.inference.client import InferenceClient
@@ -369,7 +368,6 @@ class ScientistTab:
         network = self._network
         try:
             session = self._context.session(network)
-            session.run_coroutine(partial(_check_not_banned, session.node))
             online = _online_owners(session)
             cards = tuple(session.search())
             if (network, online, cards) == self._last_search_result:
@@ -388,11 +386,6 @@ class ScientistTab:
         if network == self._network:  # the user may have switched networks during the search
             self._groups = _sanitize(group_states)
             self._search_error = error_message
-
-
-async def _check_not_banned(node: "GridNode") -> None:
-    if node.is_banned:
-        raise NetworkError(f"this machine was banned from the network {node.network}, and can no longer use its data.")
 
 
 def _online_owners(session: "Network") -> frozenset[PeerId]:

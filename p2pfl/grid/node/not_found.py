@@ -1,8 +1,15 @@
 """Explains why a scientist's request found nothing in the network that it was sent to."""
 
+from p2pfl.errors import NetworkError
 from p2pfl.grid.node.node import GridNode
 from p2pfl.printable import without_period
 from p2pfl.storage.keys.network_keys import other_networks_hint
+
+
+def check_not_banned(node: GridNode) -> None:
+    """Raise `NetworkError` if the members report that they have banned this node. Call it on the node's event loop."""
+    if node.is_banned:
+        raise NetworkError(f"this machine was banned from the network {node.network}, and can no longer use its data.")
 
 
 def explain_not_found(node: GridNode, problem: str) -> str:

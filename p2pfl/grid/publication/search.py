@@ -9,7 +9,7 @@ from p2pfl.errors import UsageError
 from p2pfl.grid.catalog.cards import ModelCard
 from p2pfl.grid.catalog.queries import CatalogQuery, explain_no_match
 from p2pfl.grid.catalog.titles import display_rows
-from p2pfl.grid.node.not_found import explain_not_found
+from p2pfl.grid.node.not_found import check_not_banned, explain_not_found
 from p2pfl.grid.node.session import Session
 from p2pfl.grid.publication.model_download import download_model
 from p2pfl.printable import format_columns, pluralize, printable
@@ -87,6 +87,7 @@ def find_models(session: Session, query: str, wait_s: float) -> FoundModels:
         await node.wait_until(lambda: bool(node.table.search_models(query)), wait_s)
         cards = node.table.search_models(query)
         offline = await node.wait_for_peers({card.owner for card in cards}, _CONNECT_TIMEOUT_S)
+        check_not_banned(node)
         if cards:
             return FoundModels(cards, "", offline)
         problem = explain_no_match(CatalogQuery.parse(query), node.table.models, "model")

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, TypeAlias, overload
 from p2pfl.errors import SuspectData, UsageError
 from p2pfl.grid.catalog.cards import DatasetCard
 from p2pfl.grid.catalog.titles import display_rows
-from p2pfl.grid.node.not_found import explain_not_found
+from p2pfl.grid.node.not_found import check_not_banned, explain_not_found
 from p2pfl.grid.node.session import Session
 from p2pfl.printable import format_columns, printable
 from p2pfl.types import PeerId
@@ -238,6 +238,7 @@ def search(session: Session, query: str, wait_s: float = 0.0) -> FoundDatasets:
         await node.wait_until(lambda: bool(node.table.search(query)), wait_s)
         entries = node.table.search(query)
         offline = await node.wait_for_peers({entry.owner for entry in entries}, _CONNECT_TIMEOUT_S)
+        check_not_banned(node)
         advice = "" if entries else explain_not_found(node, node.table.explain_empty_search(query))
         return FoundDatasets(entries, advice, offline, session)
 

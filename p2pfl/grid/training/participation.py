@@ -3,7 +3,7 @@
 from collections.abc import Collection
 
 from p2pfl.grid.policy.queue import DATASET_REMOVED
-from p2pfl.grid.training.run_records import TRAINED_STATES, OwnerReply, RunRecord
+from p2pfl.grid.training.run_records import OWNER_BANNED, TRAINED_STATES, OwnerReply, RunRecord
 from p2pfl.grid.training.training_records import ENDED_BEFORE_DECISION
 from p2pfl.types import PeerId
 
@@ -31,8 +31,10 @@ def describe_participation(run: RunRecord, *, is_brief: bool = False) -> str:
             summary = f"trained by {len(participants)} of {count} owners"
         case "running":
             summary = f"{len(participants)} of {count} owners are training"
+        case "failed" if run.outcome.rounds:
+            summary = f"the training failed after {run.outcome.rounds} of {run.outcome.planned_rounds} rounds"
         case _ if run.possible < run.needed:
-            summary = "no owner is taking part"
+            summary = "the training failed before its first round" if state == "failed" else "no owner is taking part"
             if run.possible:
                 summary = (
                     f"the training needs {run.needed} of {count} owners to start, but only {run.possible} can take "
@@ -133,6 +135,8 @@ def _is_participating(reply: OwnerReply, *, has_ended: bool) -> bool:
 def _describe_absence(reply: OwnerReply, *, has_ended: bool) -> str:
     """Describe why an owner is not taking part in a run or left early, or return "" if it is about to start."""
     name, status = reply.name, reply.standing
+    if status.why == OWNER_BANNED:
+        return f"{name} is banned from the network"
     if status.round:
         rounds = f"{status.round} of {status.rounds} rounds"
         return (

@@ -18,6 +18,7 @@ from p2pfl.errors import Denied, NetworkError, P2pflError, UsageError
 from p2pfl.grid.catalog.cards import DatasetCard
 from p2pfl.grid.messages.training import Ask, Hand, ProposalStatus, Propose
 from p2pfl.grid.node.node import GridNode
+from p2pfl.grid.node.not_found import check_not_banned
 from p2pfl.grid.policy.owner_errors import OwnersRefused
 from p2pfl.grid.policy.proposal import Proposal
 from p2pfl.grid.training.contributions import Contributions
@@ -46,6 +47,7 @@ _CHECK_FAILED_REASONS = ("not ready", "broke down", "data changed")  # the owner
 # The state of a run is the first state in this list that any owner reports.
 _ENDS: dict[State, End] = {"done": "completed", "incomplete": "failed", "failed": "failed", "denied": "failed"}
 _STATE_PRIORITY: tuple[State, ...] = ("done", "running", "approved", "waiting", "failed", "denied")
+OWNER_BANNED = "the owner is banned from the network"
 _UNSENT_STATUS = ProposalStatus(state="waiting")
 
 
@@ -312,12 +314,16 @@ async def refresh_run(node: GridNode, run: RunRecord) -> RunRecord:
 
     Raises:
         UsageError: If the record cannot be written.
+        NetworkError: If this machine is banned, which ends an unfinished run.
     """
     has_ended = run.state in TRAINED_STATES
 
     async def poll_owner(answer: OwnerReply, has_ended: bool = has_ended) -> OwnerReply:
         if answer.standing.state in ("denied", "failed") and not answer.standing.rounds:
             return answer  # the owner did not store the proposal
+        if answer.owner in node.banned and answer.standing.state not in FINAL_STATES:  # it will never report again
+            status = msgspec.structs.replace(answer.standing, state="failed", why=OWNER_BANNED, question="")
+            return msgspec.structs.replace(answer, standing=status, unheard="")
         if not answer.asked:
             return (
                 answer
@@ -343,6 +349,8 @@ async def refresh_run(node: GridNode, run: RunRecord) -> RunRecord:
     if answers != run.answers:
         run = msgspec.structs.replace(run, answers=answers)
         run.save()
+    if run.state not in FINAL_STATES:
+        check_not_banned(node)
     return run
 
 

@@ -5,6 +5,7 @@ from datetime import datetime
 import msgspec
 
 from p2pfl.budget.log import open_release_log
+from p2pfl.command_lines import command_line
 from p2pfl.grid.messages.training import MAX_TEXT_LENGTH, ProposalStatus
 from p2pfl.grid.policy.disclosure import round_up_epsilon
 from p2pfl.grid.policy.queue import TrainingRequest
@@ -83,7 +84,7 @@ def _disclosed_reason(request: TrainingRequest, training: TrainingRecord) -> str
         return request.closed
     if training.why in ("", FINISHED_ELSEWHERE, ENDED_BEFORE_JOINING, OWNERS_BANNED):
         return training.why
-    return "the reason is only shown to the owner, in the output of p2pfl serve"
+    return f"only the owner can see the reason, by running {command_line('requests show', request.id[:8])}"
 
 
 def _lacks_epsilon(request: TrainingRequest, training: TrainingRecord | None) -> bool:
