@@ -416,11 +416,8 @@ def _print_engines(console: Console, json: bool) -> None:
         return
     print_table(console, map(text_column, rows[0]), [list(row.values()) for row in rows])
     console.print()
-    console.print(
-        Text("--engine auto selects the matrix engine by default. It selects the event engine if the run sets latency,")
-    )
-    console.print(
-        Text(
-            "bandwidth, message loss, churn or step times, or if the model cannot be vectorized. The choice is printed."
-        )
+    print_prose(
+        console,
+        "--engine auto selects the matrix engine by default. It selects the event engine if the run sets latency, "
+        "bandwidth, message loss, churn or step times, or if the model cannot be vectorized. The choice is printed.",
     )
