@@ -8,9 +8,9 @@ from pathlib import Path
 from typing import Annotated, Any, TypeAlias
 
 import msgspec
+import tomlkit
 from msgspec import Meta
 
-from p2pfl.data.tables.declarations.schema_file import toml_value
 from p2pfl.fits.requests.formula import make_request
 from p2pfl.fits.requests.plan import DerivedColumn, ParsedPlan, StudyPlan, parse_plan, prefix_errors_with
 from p2pfl.fits.requests.request import FitError, FitRequest
@@ -78,7 +78,7 @@ def load_plan(source: PlanSource) -> tuple[StudyPlan, str]:
         raise FitError(f"{name}: {printable(problem)}. The manual page 'Study plans' lists the keys.") from error
     except (TextDecodeError, FitError) as error:
         raise FitError(f"{name}: {error}") from error
-    return plan, text or _to_toml(msgspec.to_builtins(written))
+    return plan, text or tomlkit.dumps(msgspec.to_builtins(written))
 
 
 def _to_plan(written: _PlanFile) -> StudyPlan:
@@ -179,15 +179,3 @@ def _to_merge(name: str, written: _Derivation) -> DerivedColumn:
             text = value if isinstance(value, str) else f"{value:.15g}"
             targets.append((text, labels.index(label)))
     return DerivedColumn(name, "merge", (written.merge,), labels, targets=tuple(targets), others=labels.index("others"))
-
-
-def _to_toml(content: Mapping[str, Any]) -> str:
-    """Return a plan as TOML: first its general keys, and then one `[[analysis]]` table for each analysis."""
-
-    def format_keys(table: Mapping[str, Any]) -> str:
-        return "".join(f"{key} = {toml_value(value)}\n" for key, value in table.items())
-
-    text = format_keys({key: value for key, value in content.items() if key != "analysis"})
-    for analysis in content["analysis"]:
-        text += "\n[[analysis]]\n" + format_keys(analysis)
-    return text
