@@ -4,13 +4,17 @@ import json
 import shutil
 import tomllib
 
+import msgspec
 import pytest
 
+from p2pfl.grid.policy.proposal import pin_current_defaults
+from p2pfl.migrations import settings as frozen
 from p2pfl.migrations.settings import complete_settings
 from p2pfl.recipe.from_settings import RequestedSettings
 from p2pfl.recipe.settings import SETTINGS
 from p2pfl.storage.models.model_files import read_checkpoint_metadata
 from tests.support import programs, stored_files
+from tests.support.proposals import proposal
 from tests.support.setting_changes import CHANGES
 
 
@@ -38,7 +42,7 @@ def unchanged(originals, tmp_path_factory):
 
 @pytest.mark.exhaustive
 @pytest.mark.parametrize("name", SETTINGS)
-def test_changed_default_changes_no_stored_run_checkpoint_or_sweep(name, originals, unchanged, tmp_path):
+def test_changed_default_changes_no_stored_run_checkpoint_sweep_or_proposal(name, originals, unchanged, tmp_path):
     facts = describe(originals, tmp_path, name, repr(CHANGES[name].value))
     assert [topic for topic in facts if facts[topic] != unchanged[topic]] == []
 
@@ -69,3 +73,10 @@ def test_peer_requests_a_stated_value_that_equals_the_default():
         "optimizer": "sgd",
         "overlap": False,
     }
+
+
+def test_stored_proposal_keeps_an_old_default_and_a_new_one_states_the_current(monkeypatch):
+    monkeypatch.setitem(frozen._FIRST_NETWORK_SETTINGS, "clip", 7.0)
+    stored = msgspec.structs.replace(proposal(), settings={"rounds": 3})
+    assert stored.recipe == {"rounds": 3, "clip": 7.0}
+    assert pin_current_defaults({"rounds": 3}) == {"rounds": 3, "clip": SETTINGS["clip"].default}

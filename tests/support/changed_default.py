@@ -17,6 +17,12 @@ import msgspec
 
 from tests.support import stored_files
 
+_PROPOSED_SETTINGS = (
+    {},
+    {"rounds": 3, "steps": 2, "epsilon": 4.0},
+    {"rounds": 3, "min_peers": 3, "algorithm": "fedavg"},
+)
+
 
 def change_default(name: str, value: object) -> dict[str, object]:
     """Import p2pfl anew as if its source had another default, and return the original setting."""
@@ -45,6 +51,21 @@ def change_default(name: str, value: object) -> dict[str, object]:
     return original
 
 
+def describe_proposal(settings: dict[str, object]) -> dict[str, object]:
+    """Return the ID that an approval is bound to, and the recipe that an owner would train."""
+    from p2pfl.grid.policy.proposal import Proposal
+    from p2pfl.recipe.from_settings import RequestedSettings, build_network_recipe
+
+    fields = {"name": "", "data": "", "graph": b"", "weights": "0" * 64, "weights_bytes": 0, "nonce": bytes(16)}
+    proposal = Proposal(**fields, owners=("a", "b", "c"), settings=settings)
+    requested = {name: value for name, value in proposal.recipe.items() if value or name not in ("epsilon", "noise")}
+    RequestedSettings.from_arguments(**requested)  # as the owner's peer does
+    recipe = msgspec.structs.asdict(build_network_recipe(proposal.recipe))
+    if "steps" in settings:
+        del recipe["epochs"]
+    return {"id": proposal.request_id("scientist"), **recipe}
+
+
 def describe(parent: Path, original: dict[str, object]) -> dict[str, object]:
     import p2pfl
     from p2pfl.live.state.peer_files import PeerFiles
@@ -54,7 +75,7 @@ def describe(parent: Path, original: dict[str, object]) -> dict[str, object]:
     def final_loss(recipe, **settings):
         return p2pfl.simulate(recipe, **settings).summary["mean_model"]["loss"]
 
-    facts = {}
+    facts = {f"proposal {settings}": describe_proposal(settings) for settings in _PROPOSED_SETTINGS}
     with contextlib.chdir(parent / "1"):
         facts["first recipe"] = msgspec.structs.asdict(p2pfl.load_run("sim").recipe)
     with contextlib.chdir(parent / "2"):

@@ -2,11 +2,14 @@
 
 import base64
 import hashlib
+from collections.abc import Mapping
 from typing import Annotated, TypeAlias
 
 import msgspec
 from msgspec import Meta
 
+from p2pfl.errors import UsageError
+from p2pfl.migrations.settings import recipe_of_requests
 from p2pfl.types import PeerId, Setting
 
 MAX_GRAPH_BYTES = 1 << 20  # size of the JSON; the largest models in the literature need a tenth of this
@@ -29,8 +32,8 @@ class Proposal(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
         purpose: The scientist's description of the purpose of the run.
         loss: The name of a loss function, or the JSON encoding of a graph that takes (outputs, targets).
         optimizer: "sgd", "sgd:momentum=.9" or "adam". The learning rate is part of `settings`.
-        settings: The recipe settings of the run, such as topology, rounds and epsilon. If the owners declared different
-            schemas, the key "schema" contains the JSON schema of the model's inputs.
+        settings: The recipe settings of the run, such as topology, rounds and epsilon. An omitted one has its frozen
+            default. If the owners declared different schemas, the key "schema" has the JSON schema of the inputs.
         moments: The mean and standard deviation of each column that has no declared range, so that all owners scale the
             column identically.
     """
@@ -50,8 +53,17 @@ class Proposal(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
 
     @property
     def recipe(self) -> dict[str, Setting]:
-        """The recipe settings of the run, without the schema entry."""
-        return {key: value for key, value in self.settings.items() if key != SCHEMA_KEY}
+        """The settings to build the run's recipe from: the stated ones, and any whose default has changed since."""
+        from p2pfl.recipe.from_settings import restore_settings  # lazy, since it imports PyTorch
+
+        stated = {key: value for key, value in self.settings.items() if key != SCHEMA_KEY}
+        try:
+            restored = restore_settings(stated, recipe_of_requests(stated))
+        except UsageError:  # the checks of the proposal report the invalid setting
+            return stated
+        if stated.get("steps") and "epochs" not in stated:  # the two cannot be requested together
+            restored.pop("epochs", None)
+        return restored
 
     @property
     def schema(self) -> str:
@@ -63,3 +75,15 @@ class Proposal(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
         content = proposer.encode() + b"\n" + msgspec.msgpack.encode(self, order="sorted")
         digest = hashlib.blake2b(content, digest_size=16, person=b"p2pfl proposal").digest()
         return base64.b32encode(digest).decode().rstrip("=").lower()
+
+
+def pin_current_defaults(settings: Mapping[str, Setting]) -> dict[str, Setting]:
+    """Return the settings for a new proposal, which must state each default that differs from the frozen one."""
+    from p2pfl.recipe.from_settings import effective_settings  # lazy, since it imports PyTorch
+
+    frozen = recipe_of_requests(settings)
+    pinned = dict(settings)
+    for name, value in effective_settings(settings).items():
+        if name != "model" and value != frozen[name]:  # the graph replaces the model
+            pinned[name] = value
+    return pinned

@@ -21,7 +21,7 @@ from p2pfl.grid.catalog.comparison import DIFFERENCE_FIXES, coding_warnings, sch
 from p2pfl.grid.catalog.schema_inference import Moments
 from p2pfl.grid.catalog.schemas import Schema
 from p2pfl.grid.node.session import Session
-from p2pfl.grid.policy.proposal import SCHEMA_KEY, Proposal
+from p2pfl.grid.policy.proposal import SCHEMA_KEY, Proposal, pin_current_defaults
 from p2pfl.grid.questions.found_datasets import FoundDatasets, search
 from p2pfl.grid.training.auto_proposal import DEFAULT_ROUNDS, choose_for_proposal, clip_to_recommend, clipping_bias
 from p2pfl.grid.training.common_schema import are_equivalent, compatible_schema
@@ -238,30 +238,33 @@ def propose(
     """Build a training proposal and send it to the owners of the selected datasets. See `Network.propose`."""
     if isinstance(model, nn.Module):
         check_may_leave(module_provenance(model))
-    matches = search(session, data) if isinstance(data, str) else data
-    data = data if isinstance(data, str) else ", ".join(sorted({entry.name for entry in matches}))
+    if isinstance(data, str):
+        matches = search(session, data)
+    else:
+        matches = data
+        data = ", ".join(sorted({entry.name for entry in matches}))
     online, entries, schema = _select_datasets(session, matches, data)
     chosen = _largest_per_owner(entries)
+
     explicit_settings: Mapping[str, Setting] = {key: value for key, value in settings.items() if value is not None}
     if optimizer is not None:
         parse_optimizer_options(optimizer)
-    if is_automatic := model == AUTO:
+    is_automatic = model == AUTO
+    if is_automatic:
         model, optimizer, explicit_settings = choose_for_proposal(schema, chosen, optimizer, explicit_settings)
     elif optimizer is None:
         optimizer, explicit_settings = default_optimizer_and_settings(schema, explicit_settings)
-    rounds = DEFAULT_ROUNDS if rounds == AUTO else rounds
-    run_settings = RequestedSettings.from_arguments(
-        rounds=rounds, **{"min_peers": min(2, len(chosen)), **explicit_settings}
-    ).settings
-    if int(run_settings["min_peers"]) > len(chosen):
-        raise UsageError(_too_few_owners_message(int(run_settings["min_peers"]), data, chosen))
-    if run_settings.get("secure"):
-        most_owners = int(explicit_settings.get("min_peers", len(chosen)))
-        run_settings = {**run_settings, "min_peers": fewest_secure_owners(run_settings, most_owners)}
-    default_name = model if isinstance(model, str) else type(model).__name__
-    model_name = model if isinstance(model, str) else ""
+    if rounds == AUTO:
+        rounds = DEFAULT_ROUNDS
+    run_settings = _check_run_settings(explicit_settings, rounds, data, chosen)
+    if not are_equivalent([entry.schema for entry in entries]):
+        run_settings[SCHEMA_KEY] = msgspec.json.encode(schema).decode()
+
+    model_name = ""
     if isinstance(model, str):
-        model = build_model(model, schema.shape, schema.outputs, int(settings.get("seed") or 0))
+        model_name = model
+        model = build_model(model, schema.shape, schema.outputs, int(run_settings.get("seed") or 0))
+    default_name = model_name or type(model).__name__
     node = session.node
     is_private = bool(run_settings.get("epsilon") or run_settings.get("noise"))
     moments = session.run_coroutine(
@@ -278,16 +281,31 @@ def propose(
         purpose=purpose,
         data=data,
         optimizer=optimizer,
-        settings=run_settings
-        if are_equivalent([entry.schema for entry in entries])
-        else {**run_settings, SCHEMA_KEY: msgspec.json.encode(schema).decode()},
+        settings=run_settings,
     )
-    if clip := clip_to_recommend(schema, run_settings):
+    clip = clip_to_recommend(schema, run_settings)
+    if clip:
         warnings.warn(_clipping_warning(schema, clip, is_private=is_private), ProposalWarning, stacklevel=4)
-    run = ProposedRun(session, session.run_coroutine(lambda: ask_owners(node, proposal, weights, chosen)), model)
+    record = session.run_coroutine(lambda: ask_owners(node, proposal, weights, chosen))
+    run = ProposedRun(session, record, model)
     if is_automatic:
         run.choices = {"model": default_name, "optimizer": optimizer, "rounds": rounds, **explicit_settings}
     return run
+
+
+def _check_run_settings(
+    explicit: Mapping[str, Setting], rounds: int | str, data: str, owners: list[DatasetCard]
+) -> dict[str, Setting]:
+    """Validate a scientist's settings, and return them with the rounds and the number of owners to start with."""
+    with_defaults = {"min_peers": min(2, len(owners)), **explicit}
+    settings = pin_current_defaults(RequestedSettings.from_arguments(rounds=rounds, **with_defaults).settings)
+    min_owners = int(settings["min_peers"])
+    if min_owners > len(owners):
+        raise UsageError(_too_few_owners_message(min_owners, data, owners))
+    if settings.get("secure"):
+        most_owners = int(explicit.get("min_peers", len(owners)))
+        settings["min_peers"] = fewest_secure_owners(settings, most_owners)
+    return settings
 
 
 def build_proposal(
