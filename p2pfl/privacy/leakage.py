@@ -98,6 +98,13 @@ def compute_leakage(
     return LeakageResult(recovered, mean, worst, known)
 
 
+def _neighbor_weights(matrix: Floats, observer: int) -> Floats:
+    """Return the observer's row of a mixing matrix, without the weight of its own value."""
+    weights: Floats = matrix[observer].copy()
+    weights[observer] = 0
+    return weights
+
+
 def _static_observations(matrix: Floats, observer: int, rounds: int, sums: bool) -> list[Floats]:
     """Return the new directions that an observer learns in each round on a static topology.
 
@@ -111,7 +118,7 @@ def _static_observations(matrix: Floats, observer: int, rounds: int, sums: bool)
     observations: list[Floats] = []
     latest_directions = basis
     if not sums:
-        sources = np.flatnonzero(matrix[observer] * (np.arange(nodes) != observer))
+        sources = np.flatnonzero(_neighbor_weights(matrix, observer))
         neighbors = np.eye(nodes)[sources]
         observations.append(neighbors)
         basis = latest_directions = np.vstack([basis, neighbors])
@@ -133,7 +140,7 @@ def _time_varying_observations(matrices: list[Floats], observer: int, sums: bool
     coefficients = np.eye(nodes)
     observations: list[Floats] = []
     for matrix in matrices:
-        weights = matrix[observer] * (np.arange(nodes) != observer)
+        weights = _neighbor_weights(matrix, observer)
         sources = np.flatnonzero(weights)
         rows = (weights @ coefficients)[None] if sums and len(sources) else coefficients[sources]
         observations.append(_extend_basis(basis, rows))

@@ -185,7 +185,8 @@ def _excess_pairs(left: Cells, right: Cells, min_agreement: int) -> float:
     """Return the number of matching row pairs across two tables in excess of chance, or 0 if insignificant."""
     first, second, agreement = _similar_rows(left, right, min_agreement)
     is_pair = _mutually_nearest(first, second, agreement, len(left) + len(right))
-    sides = (first >= len(left)).astype(np.int64) + (second >= len(left))  # 0: first table, 1: across, 2: second table
+    is_in_right = np.stack([first, second]) >= len(left)
+    sides = np.count_nonzero(is_in_right, axis=0)  # 0: first table, 1: across, 2: second table
     excess = {}
     for threshold in np.unique(agreement[is_pair]).tolist():
         left_pairs, cross_pairs, right_pairs = np.bincount(

@@ -1,6 +1,6 @@
 """Finds a published table that resembles a local one, so that both can use a compatible schema and one model."""
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Container, Iterable, Sequence
 from typing import Any
 
 from msgspec.structs import replace
@@ -36,32 +36,51 @@ def find_similar_table(columns: Iterable[ColumnAdvice], cards: Iterable[DatasetC
         - "missing": The strategy for empty cells.
     """
     suggested = {column.name: column for column in columns if column.proposed}
-    best, best_overlap = None, 0.0
-    respelled = (replace(card, schema=_respell_columns(card.schema, [*suggested])) for card in cards)
-    candidates = [card for card in respelled if card.schema.target in suggested]
-    for card in candidates:
-        names = _feature_names(card.schema)
-        overlap = sum(name in suggested for name in names) / max(1, len(names))
-        if overlap >= _MIN_FEATURE_OVERLAP and overlap > best_overlap:
-            best, best_overlap = card, overlap
+    candidates = []
+    for card in cards:
+        respelled = _respell_columns(card.schema, list(suggested))
+        if respelled.target in suggested:
+            candidates.append(replace(card, schema=respelled))
+    best = _most_similar(candidates, suggested)
     if best is None:
         return None
     schema = best.schema
-    matching_schemas = [
-        candidate.schema for candidate in candidates if {*_feature_names(candidate.schema)} == {*_feature_names(schema)}
-    ]
-    category_lists = [column.values for column in schema.columns if column.kind == "category"]
+    features = _feature_names(schema)
+    matching_schemas = [card.schema for card in candidates if set(_feature_names(card.schema)) == set(features)]
+    values = {}
+    for name, column in suggested.items():
+        if column.values:
+            values[name] = _merge_categories(column, matching_schemas)
     return {
         "owner": printable(best.owner_name),
         "name": best.name,
         "target": schema.target,
         "amount": schema.task == "regression",
-        "columns": [name for name in _feature_names(schema) if name in suggested],
-        "values": {
-            name: _merge_categories(column, matching_schemas) for name, column in suggested.items() if column.values
-        },
-        "missing": "drop" if category_lists and not any(MISSING in values for values in category_lists) else "category",
+        "columns": [name for name in features if name in suggested],
+        "values": values,
+        "missing": _missing_strategy(schema),
     }
+
+
+def _most_similar(cards: Iterable[DatasetCard], local_names: Container[str]) -> DatasetCard | None:
+    """Return the table of whose features the local one has the largest fraction, or None if it has too few of all."""
+    best = None
+    best_overlap = 0.0
+    for card in cards:
+        names = _feature_names(card.schema)
+        overlap = sum(name in local_names for name in names) / max(1, len(names))
+        if overlap >= _MIN_FEATURE_OVERLAP and overlap > best_overlap:
+            best = card
+            best_overlap = overlap
+    return best
+
+
+def _missing_strategy(schema: Schema) -> str:
+    """Infer how a remote table treats empty cells: it drops them if no categorical column has a category for them."""
+    category_lists = [column.values for column in schema.columns if column.kind == "category"]
+    if category_lists and not any(MISSING in values for values in category_lists):
+        return "drop"
+    return "category"
 
 
 def _respell_columns(schema: Schema, local_names: Sequence[str]) -> Schema:

@@ -112,33 +112,65 @@ class RunControl(ProtocolExtension):
         return self._own.heard == "ended" and isinstance(effect, TrainRound | Mix)
 
     def _update(self, now: float) -> list[Effect]:
-        own, lobby = self._own, self._lobby
+        """Follow the opener, claim a partition, post this peer's notice, and hold or release the lobby."""
+        own = self._own
         self.deadline = now + _POLL_INTERVAL_S
         members = {member.peer: member for member in self._components.table if member.state in ("lobby", "member")}
-        bodies = self._components.notices.bodies(RUN_TOPIC)
-        notices = {peer: notice for peer, body in bodies.items() if (notice := _decode(body))} | {self._me: own}
+        notices = self._read_notices()
         is_unheard = own.order and any(notice.heard != "ended" for notice in notices.values())
-        if now >= self._ended_at + (_MAX_SPREAD_S if is_unheard else _SPREAD_S):
+        spread_s = _MAX_SPREAD_S if is_unheard else _SPREAD_S
+        if now >= self._ended_at + spread_s:
             return self._lifecycle.end_early(now)
-        texts = self._follow_opener(notices, now) if own.heard != "ended" else []
-        own.has_run = lobby.running is not None and (own.is_settled or not self._role.deals_part)
+
+        texts: list[str] = []
+        if own.heard != "ended":
+            texts += self._follow_opener(notices, now)
+        own.has_run = self._lobby.running is not None and (own.is_settled or not self._role.deals_part)
         if self._role.deals_part and not own.has_run:
-            if error := self._claim_part(notices, members, now):
+            error = self._claim_part(notices, members, now)
+            if error:
                 return self._lifecycle.fail(error)
-            if (part := (own.part, own.parts) if own.is_settled else None) != self.part:
-                self.part = part
-                lobby.discard_model()
-                texts += [f"this peer trains on partition {own.part}/{own.parts} of the data"] if part else []
+            texts += self._apply_claim()
         texts += self._track_holders(notices)
-        own.is_ready = own.has_run or lobby.prepared is not None
+        own.is_ready = own.has_run or self._lobby.prepared is not None
         self._components.notices.post(RUN_TOPIC, msgspec.msgpack.encode(own))
         self.status = self._compute_status(notices, members)
+        texts += self._report_waiting(notices, now)
+        effects: list[Effect] = [Emit(Told(peer=self._me, text=text)) for text in texts]
+        return effects + self._update_hold(notices, now)
+
+    def _read_notices(self) -> dict[PeerId, _RunNotice]:
+        """Return the valid notices by author, including this peer's."""
+        notices = {}
+        for peer, body in self._components.notices.bodies(RUN_TOPIC).items():
+            notice = _decode(body)
+            if notice is not None:
+                notices[peer] = notice
+        notices[self._me] = self._own
+        return notices
+
+    def _apply_claim(self) -> list[str]:
+        """Train on the claimed partition only while the claim is settled, and return a message about a new one."""
+        own = self._own
+        part = (own.part, own.parts) if own.is_settled else None
+        if part == self.part:
+            return []
+        self.part = part
+        self._lobby.discard_model()
+        if part is None:
+            return []
+        return [f"this peer trains on partition {own.part}/{own.parts} of the data"]
+
+    def _report_waiting(self, notices: dict[PeerId, _RunNotice], now: float) -> list[str]:
+        """Update `waiting_reason`, and return it once, when it has become stable."""
         reason = self._waiting_reason(has_opener=any(notice.order for notice in notices.values()))
-        if reason != self.waiting_reason:  # report it only once it is stable
-            self.waiting_reason, self._report_at = reason, now + _SPREAD_S
-        if reason and now >= self._report_at:
-            texts, self._report_at = [*texts, reason], inf
-        return [*(Emit(Told(peer=self._me, text=text)) for text in texts), *self._update_hold(notices, now)]
+        if reason != self.waiting_reason:
+            self.waiting_reason = reason
+            self._report_at = now + _SPREAD_S
+        if not reason or now < self._report_at:
+            return []
+        self._report_at = inf
+        return [reason]
 
     def _follow_opener(self, notices: dict[PeerId, _RunNotice], now: float) -> list[str]:
         """Determine the opener and its last order, and return messages about what has changed."""
@@ -235,22 +267,40 @@ def _choose_partition(
     me: PeerId, notices: dict[PeerId, _RunNotice], members: dict[PeerId, MemberRecord]
 ) -> tuple[int, int]:
     """Return a partition that no stronger claim names, and the number of partitions. Either is 0 if there is none."""
-    opener, part = notices[me].opener, notices[me].part
-    ranks = ((not n.has_run, peer != opener, not n.is_resumed, n.started_ms, peer) for peer, n in notices.items())
-    strongest_first = [rank[-1] for rank in sorted(ranks)]
+    own = notices[me]
+    strongest_first = _rank_claims(notices, own.opener)
     parts = next((notices[peer].parts for peer in strongest_first if notices[peer].parts), 0)
-    claims = {peer: notice.part for peer, notice in notices.items() if notice.part}
-    taken = {notices[peer].part for peer in strongest_first[: strongest_first.index(me)]}
-    seats = (member.seat for peer, member in members.items() if peer not in claims and peer != me)
-    taken |= {int(seat) + 1 for seat in seats if is_index(seat)}  # `--part I/N` gives a member the seat I - 1
-    free, claimed = set(range(1, parts + 1)) - taken, set(claims.values())
-    absent = notices[opener].absent if opener in notices else {}
+    stronger = strongest_first[: strongest_first.index(me)]
+    taken = {notices[peer].part for peer in stronger}
+    for peer, member in members.items():
+        has_claim = peer in notices and notices[peer].part
+        if peer != me and not has_claim and is_index(member.seat):
+            taken.add(int(member.seat) + 1)  # `--part I/N` gives a member the seat I - 1
+    free = set(range(1, parts + 1)) - taken
+    claimed = {notice.part for notice in notices.values() if notice.part}
+
+    absent = notices[own.opener].absent if own.opener in notices else {}
     kept = {part for part, holder in absent.items() if not me.startswith(holder)}  # for members that may return
-    if part in kept and free - kept - claimed and not notices[me].is_resumed:
+    if own.part in kept and free - kept - claimed and not own.is_resumed:
         free -= kept
-    if parts and part not in free:  # the order depends on the ID, so that a restart leads to the same partition
-        part = min(free, key=lambda part: (part in claimed, part in kept, derive_seed(part, "part", me)), default=0)
-    return part, parts
+    if not parts or own.part in free:
+        return own.part, parts
+
+    def preference(part: int) -> tuple[bool, bool, int]:
+        """Order the free partitions. The order depends on the ID, so that a restart leads to the same partition."""
+        return part in claimed, part in kept, derive_seed(part, "part", me)
+
+    return min(free, key=preference, default=0), parts
+
+
+def _rank_claims(notices: dict[PeerId, _RunNotice], opener: PeerId) -> list[PeerId]:
+    """Sort the authors of notices: first those in the run, then the opener, resumed peers, and the first to start."""
+
+    def rank(peer: PeerId) -> tuple[bool, bool, bool, int, PeerId]:
+        notice = notices[peer]
+        return not notice.has_run, peer != opener, not notice.is_resumed, notice.started_ms, peer
+
+    return sorted(notices, key=rank)
 
 
 def _decode(body: bytes) -> _RunNotice | None:

@@ -73,10 +73,16 @@ def load_release_history(
     past_releases = [release for release in releases if release.run not in unfinished_runs]
 
     def spends_toward(peer: PeerId) -> list[Spend]:
-        requests = (item for item in pending if peer in (item.proposer, *item.asked.others))
-        reserved = (spend for item in requests for spend in item.asked.spends)
-        return [*release_spends(releases_visible_to(past_releases, peer)), *reserved]
+        """Return what the past releases and the pending requests reveal to a peer."""
+        spends = release_spends(releases_visible_to(past_releases, peer))
+        for item in pending:
+            if peer in (item.proposer, *item.asked.others):
+                spends += item.asked.spends
+        return spends
 
+    total_spends = release_spends(past_releases)
+    for item in pending:
+        total_spends += item.asked.spends
     proposer = request.proposer if terms.noise else None
     past_updates = count_updates([entry for entry in log if entry.request not in unfinished], request.data, proposer)
     pending_updates = sum(item.asked.rounds for item in pending if proposer in (None, item.proposer))
@@ -84,7 +90,7 @@ def load_release_history(
     limit = own_limit or Limit()
     return ReleaseHistory(
         proposer_spends=spends_toward(request.proposer),
-        total_spends=[*release_spends(past_releases), *(spend for item in pending for spend in item.asked.spends)],
+        total_spends=total_spends,
         releases=past_updates + pending_updates,
         max_total_epsilon=limit.epsilon,
         delta=delta_for(limit, [terms.delta, *(release.delta for release in releases)]),

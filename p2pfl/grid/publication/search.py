@@ -128,22 +128,26 @@ def choose_model(name: str, cards: Sequence[ModelCard]) -> ModelCard:
     """Return the model card that matches NAME or OWNER/NAME, raising `UsageError` if none or several match."""
     owner, _, model_name = name.rpartition("/")
     same_name = [card for card in cards if card.name == model_name]
-    # If no publisher has the name `owner`, treat it as a peer ID prefix.
-    matches = [card for card in same_name if card.owner_name == owner] if owner else []
-    matches = matches or [card for card in same_name if card.owner.startswith(owner)]
-    if len({card.digest for card in matches}) == 1:
-        return matches[0]
-    if matches:
-        names = [card.owner_name or card.owner for card in matches]
-        qualified_names = [
-            f"{owner_name if names.count(owner_name) == 1 else card.owner[:12]}/{card.name}"
-            for card, owner_name in zip(matches, names, strict=True)
-        ]
-        raise UsageError(
-            f"several members publish a model named {model_name!r}. Specify {' or '.join(qualified_names)}."
-        )
-    available = ", ".join(dict.fromkeys(card.name for card in cards))
-    raise _UnknownModel(
-        f"no connected member publishes a model named {name!r}"
-        + (f". Available models: {available}." if available else "")
-    )
+    matches = [card for card in same_name if owner and card.owner_name == owner]
+    if not matches:  # treat `owner` as a prefix of a peer ID
+        matches = [card for card in same_name if card.owner.startswith(owner)]
+    if not matches:
+        message = f"no connected member publishes a model named {name!r}"
+        available = ", ".join(dict.fromkeys(card.name for card in cards))
+        if available:
+            message += f". Available models: {available}."
+        raise _UnknownModel(message)
+    if len({card.digest for card in matches}) > 1:
+        choices = " or ".join(_qualified_names(matches))
+        raise UsageError(f"several members publish a model named {model_name!r}. Specify {choices}.")
+    return matches[0]
+
+
+def _qualified_names(cards: Sequence[ModelCard]) -> list[str]:
+    """Return OWNER/NAME for each card. Owners with the same name are written as a prefix of their IDs."""
+    owner_names = [card.owner_name or card.owner for card in cards]
+    qualified = []
+    for card, owner_name in zip(cards, owner_names, strict=True):
+        owner = owner_name if owner_names.count(owner_name) == 1 else card.owner[:12]
+        qualified.append(f"{owner}/{card.name}")
+    return qualified

@@ -159,9 +159,8 @@ def _dispatch(func: OpOverload, args: Sequence[Any], kwargs: Mapping[str, Any]) 
     if has_local:
         operation_name(func)  # report an unsupported operation before any other error
         remote_args = [_send_scalar_argument(value, func, location) for value in args]
-        return _dispatch(
-            func, remote_args, {name: _send_scalar_argument(value, func, location) for name, value in kwargs.items()}
-        )
+        remote_kwargs = {name: _send_scalar_argument(value, func, location) for name, value in kwargs.items()}
+        return _dispatch(func, remote_args, remote_kwargs)
     cached = OPERATION_CACHE.get(key)
     if cached is None:
         cached = add_to_cache(key, func, args, kwargs, tuple(handle.kind for handle in inputs), numbers)
@@ -171,11 +170,17 @@ def _dispatch(func: OpOverload, args: Sequence[Any], kwargs: Mapping[str, Any]) 
         for worker in location.workers:
             worker.queue_call(cached.template, ids, (), tuple(numbers))
         return args[0]
-    result_handles = [
-        None if kind is None else TensorHandle(kind, location, new_tensor_id(), None, placement)
-        for kind in cached.result_types
-    ]
-    outputs = tuple([0 if handle is None else handle.id for handle in result_handles])
+    result_handles: list[TensorHandle | None] = []
+    output_ids = []
+    for kind in cached.result_types:
+        if kind is None:
+            result_handles.append(None)
+            output_ids.append(0)
+        else:
+            output_id = new_tensor_id()
+            result_handles.append(TensorHandle(kind, location, output_id, None, placement))
+            output_ids.append(output_id)
+    outputs = tuple(output_ids)
     for worker in location.workers:
         worker.queue_call(cached.template, ids, outputs, tuple(numbers))
     if isinstance(location, RemoteWorkerGroup) and placement is None:

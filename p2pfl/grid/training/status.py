@@ -2,13 +2,13 @@
 
 from datetime import datetime
 
-import msgspec
+from msgspec.structs import replace
 
 from p2pfl.budget.log import open_release_log
 from p2pfl.command_lines import command_line
 from p2pfl.grid.messages.training import MAX_TEXT_LENGTH, ProposalStatus
 from p2pfl.grid.policy.disclosure import round_up_epsilon
-from p2pfl.grid.policy.queue import TrainingRequest
+from p2pfl.grid.policy.queue import RequestState, TrainingRequest
 from p2pfl.grid.policy.release_counts import NO_RELEASES, count_releases
 from p2pfl.grid.policy.review import will_lack_epsilon
 from p2pfl.grid.training.training_records import (
@@ -28,54 +28,56 @@ def build_proposal_status(request: TrainingRequest, training: TrainingRecord | N
     Raises:
         UsageError: If the release log is corrupt.
     """
-    rounds, approval = request.asked.rounds, request.approval
+    approval = request.approval
     shared = request.policy.model == "members" and approval is not None and not approval.revoked
-    model_epsilon = _model_epsilon(request) if shared and training is not None else None
-    lacks_epsilon = _lacks_epsilon(request, training)
-    if training is None or training.state == "running":
-        released = count_releases(open_release_log().entries, request.id) if training is None else NO_RELEASES
-        state = request.state(now, released)
-        # An owner always reports the rounds it took part in, because its data was used for the other owners' model.
-        round, members = (released.rounds, ()) if training is None else (training.round, training.members)
-        averaged = None if training is None else training.averaged
-        status = ProposalStatus(
-            state="failed",
-            round=round,
-            rounds=rounds,
-            members=members,
-            shared=shared,
-            averaged=averaged,
-            model_epsilon=model_epsilon,
-            lacks_epsilon=lacks_epsilon,
-        )
-        if state == "closed":
-            return msgspec.structs.replace(status, why=request.closed)
-        if state == "expired" and approval is None:
-            why = ENDED_BEFORE_DECISION if request.over else "the owner's policy has expired"
-            return msgspec.structs.replace(status, why=why)
-        if state == "revoked" or state == "expired" or state == "done":  # "done" here means that the result was deleted
-            return msgspec.structs.replace(status, why=_END_REASONS[state])
-        if training is None or state != "approved":
-            question = request.open_question if state == "waiting" else ""
-            # an approval resolves the earlier objections
-            why = "" if state == "approved" else request.reason[:MAX_TEXT_LENGTH]
-            return msgspec.structs.replace(status, state=state, why=why, question=question)
-    model = trained_model_file(request.id) if training.state == "done" and request.policy.model != "owners" else None
-    return ProposalStatus(
+    status = ProposalStatus(
+        state="failed", rounds=request.asked.rounds, shared=shared, lacks_epsilon=_lacks_epsilon(request, training)
+    )
+    # An owner always reports the rounds it took part in, because its data was used for the other owners' model.
+    if training is None:
+        released = count_releases(open_release_log().entries, request.id)
+        status = replace(status, round=released.rounds)
+        return _with_request_state(status, request, request.state(now, released))
+
+    status = replace(status, round=training.round, members=training.members, averaged=training.averaged)
+    if shared:
+        status = replace(status, model_epsilon=_model_epsilon(request))
+    if training.state == "running":
+        state = request.state(now, NO_RELEASES)
+        if state != "approved":
+            return _with_request_state(status, request, state)
+    return replace(
+        status,
         state=training.state,
         why=_disclosed_reason(request, training),
-        round=training.round,
-        rounds=rounds,
-        members=training.members,
         metrics=training.told,
-        model_bytes=model.stat().st_size if model is not None else 0,
+        model_bytes=_downloadable_bytes(request, training),
         epsilon=round_up_epsilon(request.epsilon),
         delta=request.policy.delta if request.epsilon else 0.0,
-        shared=shared,
-        averaged=training.averaged,
-        model_epsilon=model_epsilon,
-        lacks_epsilon=lacks_epsilon,
     )
+
+
+def _with_request_state(status: ProposalStatus, request: TrainingRequest, state: RequestState) -> ProposalStatus:
+    """Add the state and its reason to the status of a request that is not being trained."""
+    if state == "closed":
+        return replace(status, state="failed", why=request.closed)
+    if state == "expired" and request.approval is None:
+        why = ENDED_BEFORE_DECISION if request.over else "the owner's policy has expired"
+        return replace(status, state="failed", why=why)
+    if state in _END_REASONS:  # "done" here means that the result was deleted
+        return replace(status, state="failed", why=_END_REASONS[state])
+    if state == "approved":  # an approval resolves the earlier objections
+        return replace(status, state=state)
+    question = request.open_question if state == "waiting" else ""
+    return replace(status, state=state, why=request.reason[:MAX_TEXT_LENGTH], question=question)
+
+
+def _downloadable_bytes(request: TrainingRequest, training: TrainingRecord) -> int:
+    """Return the size of the trained model's file if the proposer may download it, or else 0."""
+    if training.state != "done" or request.policy.model == "owners":
+        return 0
+    model = trained_model_file(request.id)
+    return 0 if model is None else model.stat().st_size
 
 
 def _disclosed_reason(request: TrainingRequest, training: TrainingRecord) -> str:
