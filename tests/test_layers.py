@@ -22,7 +22,7 @@ LAYERS = {
     "lazy_torch": 0,
     "limits": 0,
     "lazy_exports": 0,
-    "migrations": 0,  # but see `SWEEP_MIGRATIONS`
+    "migrations": 0,  # but see `MIGRATION_LAYERS`
     "printable": 0,
     "private_names": 0,
     "reasons": 0,
@@ -95,7 +95,13 @@ EXTENSION_LAYERS = {
 }  # by the module's name
 # The other modules of these packages belong to the protocol's layer.
 PURE_EXTENSIONS = ("p2pfl.extensions.agreement.", "p2pfl.extensions.loops.means.")
-SWEEP_MIGRATIONS = "p2pfl.migrations.sweeps"  # in the layer of `sweeps`, which calls them
+MIGRATION_LAYERS = {  # each of these is in the layer of the files that it reads, and counts as a folder of its own
+    "p2pfl.migrations.answers": 4,
+    "p2pfl.migrations.model_privacy": 4,
+    "p2pfl.migrations.run_logs": 4,
+    "p2pfl.migrations.sweeps": 6,
+    "p2pfl.migrations.voters": 4,
+}
 SIBLINGS = {"live", "simulation"}
 MAX_PURE_LAYER = 2  # layers up to this one do no I/O, and receive time and randomness as arguments
 IMPURE_MODULES = {
@@ -138,13 +144,19 @@ def top_level_name(module: str) -> str:
     return module.split(".")[1] if "." in module else ""
 
 
+def migration_of(module: str) -> str:
+    """Return the entry of `MIGRATION_LAYERS` that a module belongs to, or ""."""
+    name = ".".join(module.split(".")[:3])
+    return name if name in MIGRATION_LAYERS else ""
+
+
 def layer_of(module: str) -> int | None:
     """Return the layer of a p2pfl module, or None if it is not in `LAYERS`."""
     if top_level_name(module) == "extensions":
         default = LAYERS["protocol" if module.startswith(PURE_EXTENSIONS) else "extensions"]
         return EXTENSION_LAYERS.get(module.rpartition(".")[2], default)
-    if module.startswith(SWEEP_MIGRATIONS):
-        return LAYERS["sweeps"]
+    if migration_of(module):
+        return MIGRATION_LAYERS[migration_of(module)]
     return LAYERS.get(top_level_name(module))
 
 
@@ -257,8 +269,8 @@ def test_modules_have_no_import_cycle() -> None:
 
 def folder_of(module: str, depth: int) -> str:
     """Return the folder that contains a module, truncated to `depth` levels below the package."""
-    if module.startswith(SWEEP_MIGRATIONS):
-        return SWEEP_MIGRATIONS
+    if migration_of(module):
+        return migration_of(module)
     is_folder = any(other.startswith(f"{module}.") for other in modules())
     return ".".join((module if is_folder else module.rpartition(".")[0]).split(".")[: 1 + depth])
 

@@ -7,11 +7,12 @@ from typing import Any
 
 import msgspec
 
-from p2pfl.budget.model_files import model_privacy, withholds_totals
+from p2pfl.budget.model_files import withholds_totals
 from p2pfl.budget.source import ReleaseSource
 from p2pfl.errors import DataError
 from p2pfl.learning.decision import describe_decision
 from p2pfl.learning.verdict.record import Verdict
+from p2pfl.migrations.model_privacy import model_privacy
 from p2pfl.printable import format_names, printable
 from p2pfl.recipe.settings import SETTINGS, NetworkSettings
 from p2pfl.storage.models.model_metadata import ModelMetadata

@@ -77,7 +77,7 @@ def outdated_ledger_error(ledger: Ledger, log: SignedLog[ReleaseLogEntry] | None
         log = open_release_log()
     log.refresh()
     has_lost_entries = bool(count_lost_entries(ledger))
-    # Earlier releases stored no counts. A rebuilt ledger has written off the rounds that cannot be restored.
+    # The file of counts may be missing. A rebuilt ledger has written off the rounds that cannot be restored.
     has_lost_rounds = any(entry.request or not ledger.is_rebuilt for entry in lost_rounds(log.entries, ledger.releases))
     if has_lost_entries or has_lost_rounds:
         return describe_outdated_ledger(ledger.path, "some releases that this machine has recorded")

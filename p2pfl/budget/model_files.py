@@ -47,9 +47,8 @@ def load_model_source(model: Path) -> ReleaseSource | None:
 def resolve_model_source(model: Path, metadata: ModelMetadata) -> ReleaseSource:
     """Return the dataset and run that produced a model file, inferring them if they were not recorded.
 
-    Checkpoints, simulated models and files from earlier p2pfl versions have no record, and they identify their dataset
-    only by its file stem. In that case, the privacy ledger is searched for a dataset with that stem and a run that
-    reached the model's round.
+    A file without a record, such as a checkpoint or a simulated model, identifies its dataset only by its file stem.
+    In that case, the privacy ledger is searched for a dataset with that stem and a run that reached the model's round.
 
     Raises:
         UsageError: If the model or the record cannot be read.
@@ -144,15 +143,6 @@ def with_current_budget(source: ReleaseSource) -> ReleaseSource:
 
 def _datasets_named(data: str) -> list[str]:
     return sorted(name for name in counted() if data in (name, Path(name).name, Path(name).stem))
-
-
-def model_privacy(metadata: ModelMetadata, *, has_noise: bool) -> ModelPrivacy | None:
-    """Return the protection that a model file states, or None if the model is not known to be trained with noise.
-
-    Args:
-        has_noise: Whether the recipe of the model's run asks for noise. Files of earlier releases do not record that.
-    """
-    return metadata.protection or ((UNACCOUNTED if metadata.network else SIMULATED) if has_noise else None)
 
 
 def withholds_totals(source: ReleaseSource, privacy: ModelPrivacy | None) -> bool:

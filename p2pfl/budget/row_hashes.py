@@ -25,6 +25,7 @@ from p2pfl.data.sources.row_values import MAX_COLUMNS, hash_column, hash_row_sam
 from p2pfl.data.tables.parsing.decoding import is_table, read_text, sheet_names
 from p2pfl.data.tables.parsing.files import TableFile, is_string_column, read_table
 from p2pfl.errors import DataError, UsageError
+from p2pfl.migrations.row_hashes import may_be_encoded_texts
 from p2pfl.privacy.row_sketch import CellHasher, TableSketch, Words, build_sketch, merge_chunks
 
 if TYPE_CHECKING:  # importing PyTorch takes seconds, and tables do not need it
@@ -61,7 +62,7 @@ def store_row_hashes(
     is_frame = any(map(is_frame_dataset, (data, *(entry.origin for entry in examples))))
     if not (spends or budgets or is_frame):
         return
-    # Files with a budget may have changed, or an earlier release may have stored less information about them.
+    # Files with a budget may have changed since their rows were hashed.
     for name in sorted((budgets | _unaccounted_datasets()) - {data}):
         _store_dataset_hashes(name, ())
     _store_dataset_hashes(data, examples, spends)
@@ -86,8 +87,7 @@ def _store_dataset_hashes(data: str, examples: "Sequence[Examples]", spends: boo
     origin = next((entry.origin for entry in examples if entry.origin), strip_reader_options(data))
     path = Path(origin)
     if path.is_absolute() and path.exists():
-        # Earlier releases identified texts only by their encoded samples, which have no modification stamp.
-        if examples and any(not (entry.has_current_format or entry.stamp) for entry in load_overlaps().values()):
+        if examples and any(may_be_encoded_texts(entry.form, entry.stamp) for entry in load_overlaps().values()):
             register_rows(
                 data,
                 partial(_hash_path_and_samples, path, examples),

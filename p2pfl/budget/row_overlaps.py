@@ -29,8 +29,7 @@ from p2pfl.storage.files.home import (
 from p2pfl.storage.files.json_file import JsonFile
 from p2pfl.storage.keys.row_key import derive_key, load_or_create_key, read_encrypted, write_encrypted
 
-# Format version of the stored hashes. Version 0 had no row counts, and version 1 had no row samples or texts.
-_FORMAT_VERSION = 2
+_FORMAT_VERSION = 2  # of the stored hashes
 _MAX_SAMPLES = 4  # row samples stored per dataset: the first one and the most recent ones
 _MIN_RETAINED_FRACTION = 0.75  # a file that retains a smaller fraction of its rows is considered replaced
 _SUBSTANTIAL_OVERLAP = 0.25  # below this overlap, the owner may declare two datasets separate
@@ -217,7 +216,7 @@ def _compare_datasets(
     if rows.sample is not None and not all(
         any(item == RowOverlap(1.0, True) for item in direction) for direction in (forward_overlaps, backward_overlaps)
     ):
-        # Earlier releases stored no row samples, but their exact cell hashes still match rows with a changed column.
+        # If the other dataset has no row samples, the exact cell hashes still match rows with a changed column.
         pairs = [(rows.sample, item) for item in samples] or [
             (sample_from_sketch(rows.exact), sample_from_sketch(other_sketches[-1]))
         ]

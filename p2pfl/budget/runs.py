@@ -16,8 +16,7 @@ from dataclasses import dataclass
 import msgspec
 
 from p2pfl.budget.log import ReleaseKind, ReleaseLogEntry
-from p2pfl.storage.files.home import home
-from p2pfl.storage.files.json_file import read_json_files
+from p2pfl.migrations.run_logs import read_run_summaries
 from p2pfl.types import PeerId
 
 _MAX_RESERVED = 1024  # models per recipient; larger values shrink the log but make counts after a crash less accurate
@@ -89,7 +88,7 @@ class RecipientSummary(msgspec.Struct, kw_only=True, omit_defaults=True):
     """A summary of the models that one run sent to one recipient.
 
     Attributes:
-        to: The recipient's ID. Files in format version 2 use an empty ID if there were too many recipients to list.
+        to: The recipient's ID, or empty for unidentified peers.
         masked: Whether the recipient received these models only as part of secure sums.
         count: An upper bound on the number of models.
         unsure: The number of counted models that were only reserved and may never have been sent.
@@ -140,11 +139,9 @@ def summarize_sent_models(
         get_epsilon: A function that returns a run's epsilon from the privacy ledger, which is updated in every round.
 
     Raises:
-        UsageError: If a file in format version 2 is corrupted.
+        UsageError: If a stored summary is damaged.
     """
-    runs = {
-        run.run: run for run in read_json_files(sorted((home() / "log" / "runs").glob("*.json")), RunReleaseSummary)
-    }
+    runs = {run.run: run for run in read_run_summaries(RunReleaseSummary)}
     by_recipient = {(run.run, summary.to, summary.masked): summary for run in runs.values() for summary in run.sent}
     without_noise = set()
     for entry in entries:

@@ -6,9 +6,9 @@ from typing import Any
 import pandas as pd
 
 from p2pfl.errors import UsageError
+from p2pfl.fits.guards.history import open_history
 from p2pfl.fits.pooling.agreement import LocalTable
 from p2pfl.fits.program import FitSums
-from p2pfl.fits.queries.migration import open_history
 from p2pfl.fits.requests.formula import make_request, parse_request
 from p2pfl.fits.requests.plan import StudyPlan
 from p2pfl.fits.requests.request import StudyReport

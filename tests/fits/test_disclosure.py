@@ -196,7 +196,7 @@ def test_history_of_an_earlier_release_counts_with_its_rows():
     parts = by_hospital(trial().assign(**{TRAINED: np.arange(400) > 1}))
     result = run_fit([LocalTable(part, version="v", first_version="v") for part in parts], "linear", "age ~ smoker")
     assert result.rows == 398
-    assert mentions(result.flow[0].reason, "earlier release")
+    assert mentions(result.flow[0].reason, "training", "earlier fits")
 
 
 @pytest.mark.slow

@@ -10,10 +10,9 @@ import pytest
 from p2pfl.budget.gate import ReleaseGate
 from p2pfl.budget.queried_groups import record_query
 from p2pfl.budget.source import ReleaseSource
-from p2pfl.fits.guards.history import SubsetHistory, query_subset
+from p2pfl.fits.guards.history import SubsetHistory, open_history, query_subset
 from p2pfl.fits.peers import secure_fit_async
 from p2pfl.fits.pooling.agreement import LocalTable
-from p2pfl.fits.queries.migration import open_history
 from p2pfl.fits.queries.secure_statistics import query_columns, secure_statistics_async
 from p2pfl.fits.requests.request import FitError
 from p2pfl.network.discovery.candidates import MemoryDiscovery, MemoryLan

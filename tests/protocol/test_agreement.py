@@ -321,7 +321,7 @@ def test_last_member_of_a_run_without_the_setting_reports_that_the_others_left()
 def test_minority_with_checkpoints_of_an_earlier_release_waits_for_a_majority():
     net = VirtualNetwork(min_peers=2, common_model=True)
     for index in range(3):
-        net.add(index, at=30 * (index == 2), start_round=2, resumed=ResumedFolder(legacy_voters=5))
+        net.add(index, at=30 * (index == 2), start_round=2, resumed=ResumedFolder(unnamed_voters=5))
     net.run(until=29)
     assert not any(node.trains for node in net.nodes)
     net.run()
@@ -333,9 +333,9 @@ def test_majority_with_checkpoints_of_an_earlier_release_agrees_on_no_second_res
     net = network(5, min_peers=3, common_model=True)
     net.run()
     assert outcome(net[0])["members"] == 5
-    resume = {"start_round": 2, "resumed": ResumedFolder(legacy_voters=5, legacy_run=outcome(net[0])["run"])}
+    resume = {"start_round": 2, "resumed": ResumedFolder(unnamed_voters=5, vote_key=outcome(net[0])["run"])}
     newcomer = net.add(
-        0, at=net.now, start_round=2, resumed=ResumedFolder(legacy_voters=5)
+        0, at=net.now, start_round=2, resumed=ResumedFolder(unnamed_voters=5)
     )  # it leads, and has no vote of that run
     nodes = [newcomer, *(net.add(index, at=net.now, **resume) for index in (1, 2))]
     wait(net, 30)

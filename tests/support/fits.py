@@ -63,7 +63,7 @@ class MemoryHistory:
     def record_contents(self, contents):
         pass
 
-    def columns_of_earlier_releases(self):
+    def columns_with_own_categories(self):
         return set()
 
     def draw(self, patients):

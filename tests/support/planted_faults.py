@@ -100,7 +100,7 @@ def _count_voters(read, folder, rounds):
     return replace(
         resumed,
         run=CheckpointedRun(resumed.run.lineage, names=resumed.run.names),
-        legacy_voters=folder.checkpoint.voters,
+        unnamed_voters=len(split_tags(resumed.run.state.voters)),
     )
 
 

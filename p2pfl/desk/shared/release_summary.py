@@ -13,6 +13,7 @@ from p2pfl.budget.runs import RunReleaseSummary
 from p2pfl.grid.catalog.published_datasets import read_published_datasets
 from p2pfl.grid.policy.queue import TrainingRequest
 from p2pfl.grid.policy.release_counts import count_releases
+from p2pfl.migrations.run_logs import is_statistics_query
 from p2pfl.printable import pluralize, printable
 from p2pfl.storage.keys.known_peers import known_peer_names
 from p2pfl.types import PeerId
@@ -199,37 +200,28 @@ def _summarize_training(
     entries: Sequence[ReleaseLogEntry], names: DisplayNames, run_epsilon: EpsilonLookup
 ) -> ReleaseSummary:
     """Summarize the release log entries of one training request from another member."""
-    first, proposer = entries[0], entries[0].proposer
+    first = entries[0]
     models = [entry for entry in entries if entry.what in ("update", "snapshot", "model") and entry.recipients]
     partners = _recipients(entry for entry in models if entry.what != "model")
     downloaders = _recipients(entry for entry in models if entry.what == "model")
-    recipient_phrases = [f"{names.peers(partners)}, who trained with you"] if partners else []
-    if proposer in downloaders:
-        recipient_phrases.append(f"{names.peer(proposer)}, who proposed the training")
-    if others := [peer for peer in downloaders if peer != proposer]:
-        recipient_phrases.append(f"{names.peers(others)}, who downloaded it")
-    notes = []
-    if indirect := [peer for entry in models for peer in entry.also if peer not in (*partners, proposer)]:
-        notes.append(f"Through averaging, the model also reaches {names.peers(indirect)}")
-    if partners and proposer not in downloaders:
-        notes.append(f"The proposer, {names.peer(proposer)}, can download the model from another owner")
-    if any(entry.public for entry in models):
-        notes.append("Your policy allows the model to be published to any member of the network")
+    notes = _describe_indirect_recipients(models, first.proposer, partners, downloaders, names)
     if any(entry.what == "accuracy" for entry in entries):
         notes.append(
-            f"The model's test scores on your data were sent to {names.peer(proposer)}, with separately added noise"
+            f"The model's test scores on your data were sent to {names.peer(first.proposer)}, with separately added "
+            "noise"
         )
     runs = {entry.run for entry in entries if entry.noise}
     epsilon = sum(map(run_epsilon, runs)) or None  # a request has several runs only if its checkpoint was lost
     unmasked_recipients = _recipients(entry for entry in models if not entry.summed)
+    has_secure_sum = any(entry.summed for entry in models)
     rounds = count_releases(entries, first.request).rounds
     return ReleaseSummary(
         kind="training",
         id=first.request,
         data=first.data,
         what=_describe_model(names.data(first.data), rounds),
-        to="; ".join(recipient_phrases) or "no recipient",
-        hidden=_describe_protection(epsilon, any(entry.summed for entry in models), names.peers(unmasked_recipients)),
+        to=_describe_direct_recipients(first.proposer, partners, downloaders, names),
+        hidden=_describe_protection(epsilon, has_secure_sum, names.peers(unmasked_recipients)),
         notes=(*notes, *_metadata_notes(entries, names)),
         epsilon=epsilon,
         first=_to_timestamp(first.time),
@@ -237,32 +229,82 @@ def _summarize_training(
     )
 
 
+def _describe_direct_recipients(
+    proposer: PeerId, partners: Sequence[PeerId], downloaders: Sequence[PeerId], names: DisplayNames
+) -> str:
+    """Name the peers that have received a model of a proposed training, each with its role."""
+    phrases = []
+    if partners:
+        phrases.append(f"{names.peers(partners)}, who trained with you")
+    if proposer in downloaders:
+        phrases.append(f"{names.peer(proposer)}, who proposed the training")
+    others = [peer for peer in downloaders if peer != proposer]
+    if others:
+        phrases.append(f"{names.peers(others)}, who downloaded it")
+    return "; ".join(phrases) or "no recipient"
+
+
+def _describe_indirect_recipients(
+    models: Sequence[ReleaseLogEntry],
+    proposer: PeerId,
+    partners: Sequence[PeerId],
+    downloaders: Sequence[PeerId],
+    names: DisplayNames,
+) -> list[str]:
+    """Return notes on who else can obtain the model of a proposed training."""
+    notes = []
+    indirect: list[PeerId] = []
+    for entry in models:
+        indirect += [peer for peer in entry.also if peer not in (*partners, proposer)]
+    if indirect:
+        notes.append(f"Through averaging, the model also reaches {names.peers(indirect)}")
+    if partners and proposer not in downloaders:
+        notes.append(f"The proposer, {names.peer(proposer)}, can download the model from another owner")
+    if any(entry.public for entry in models):
+        notes.append("Your policy allows the model to be published to any member of the network")
+    return notes
+
+
 def _summarize_run(
     run: RunReleaseSummary, descriptions: Sequence[ReleaseLogEntry], names: DisplayNames
 ) -> ReleaseSummary:
     """Summarize the models sent in a training run that the owner started on this machine."""
-    if run.network.endswith(".statistics"):  # log format 2 recorded a statistics query as a run with one model
-        return _summarize_legacy_query(run, names)
-    initial = [sent for sent in run.sent if not (sent.masked or sent.last_round or sent.unsure or run.pretrained)]
-    unmasked_recipients = names.peers(sent.to for sent in run.sent if not sent.masked and sent not in initial)
-    protection = _describe_protection(run.epsilon, any(sent.masked for sent in run.sent), unmasked_recipients)
-    notes = [f"Through averaging, the model also reaches {names.peers(run.also)}"] if run.also else []
-    if initial and any(sent.masked for sent in run.sent):
-        notes.append(f"{names.peers(sent.to for sent in initial)} also received the initial model, before any training")
+    if is_statistics_query(run.network):
+        return _summarize_query_run(run, names)
+    initial_recipients = []
+    unmasked_recipients = []
+    for sent in run.sent:
+        if sent.masked:
+            continue
+        may_be_trained = sent.last_round or sent.unsure or run.pretrained
+        if may_be_trained:
+            unmasked_recipients.append(sent.to)
+        else:
+            initial_recipients.append(sent.to)
+    has_secure_sum = any(sent.masked for sent in run.sent)
+    protection = _describe_protection(run.epsilon, has_secure_sum, names.peers(unmasked_recipients))
+    if not run.encrypted:
+        protection += "; NOT ENCRYPTED in transit"
+
+    what = _describe_model(names.data(run.data), max(sent.last_round for sent in run.sent))
+    notes = []
+    if run.also:
+        notes.append(f"Through averaging, the model also reaches {names.peers(run.also)}")
+    if initial_recipients and has_secure_sum:
+        notes.append(f"{names.peers(initial_recipients)} also received the initial model, before any training")
     notes.append("Any member of the network who joins the run receives the averaged model")
     if run.pretrained and run.epsilon is not None:
         notes.append(_PRETRAINED_NOTE)
-    is_open = any(sent.unsure for sent in run.sent)
-    if is_open:
+    if any(sent.unsure for sent in run.sent):
+        what += " or more"
         notes.append("The run is in progress or was interrupted, so its model counts are upper bounds")
-    rounds = max(sent.last_round for sent in run.sent)
     return ReleaseSummary(
         kind="run",
         id=run.run,
         data=run.data,
-        what=_describe_model(names.data(run.data), rounds) + (" or more" if is_open else ""),
+        what=what,
         to=f"{names.peers(sent.to for sent in run.sent)}, in the network {printable(run.network)}",
-        hidden=protection + ("" if run.encrypted else "; NOT ENCRYPTED in transit"),
+        hidden=protection,
         notes=(*notes, *_metadata_notes(descriptions, names)),
         epsilon=run.epsilon,
         first=min(_to_timestamp(sent.first) for sent in run.sent),
@@ -270,7 +312,8 @@ def _summarize_run(
     )
 
 
-def _summarize_legacy_query(run: RunReleaseSummary, names: DisplayNames) -> ReleaseSummary:
+def _summarize_query_run(run: RunReleaseSummary, names: DisplayNames) -> ReleaseSummary:
+    """Summarize a statistics query that is stored as a run."""
     return ReleaseSummary(
         kind="answers",
         data=run.data,
@@ -311,7 +354,7 @@ def _summarize_saved_model(
 def _is_logged_fit(entry: ReleaseLogEntry) -> bool:
     """Recognize a fit by its stored description, whose first words are a fixed part of the log's format.
 
-    An entry has no field for this, because earlier releases reject a log with unknown fields.
+    An entry has no field for this, and the entries of a signed log cannot be rewritten.
     """
     prefixes = (
         "the linear regression ",

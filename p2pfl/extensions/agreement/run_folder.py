@@ -3,19 +3,16 @@
 import msgspec
 from msgspec.structs import replace
 
-from p2pfl.extensions.agreement.consensus.notices import split_tags
 from p2pfl.extensions.agreement.outcome import describe_end
 from p2pfl.extensions.agreement.runs.records import CheckpointedRun, ResumedFolder, RunEnd
+from p2pfl.migrations.voters import unnamed_voters
 from p2pfl.storage.models.model_files import CheckpointMetadata
 from p2pfl.storage.models.model_metadata import ModelMetadata
 
 
 def checkpoint_with_run(checkpoint: CheckpointMetadata, run: CheckpointedRun) -> CheckpointMetadata:
-    """Add a run's identity to a checkpoint, including the two fields that earlier releases read."""
-    checkpoint = replace(checkpoint, run_id=run.lineage.id, run_state=msgspec.to_builtins(run))
-    if run.state is None:
-        return checkpoint
-    return replace(checkpoint, voters=len(split_tags(run.state.voters)), agreement=run.state.run)
+    """Add a run's identity to a checkpoint."""
+    return replace(checkpoint, run_id=run.lineage.id, run_state=msgspec.to_builtins(run))
 
 
 def model_with_end(metadata: ModelMetadata, end: RunEnd) -> ModelMetadata:
@@ -40,16 +37,12 @@ def read_folder(checkpoint: CheckpointMetadata, result: ModelMetadata | None, ro
     run = msgspec.convert(checkpoint.run_state, CheckpointedRun)
     if result is not None and checkpoint.ends_with(result):  # the model is the result of the checkpoint's run
         return ResumedFolder(run, end=_read_end(result), requested_rounds=rounds)
-    if checkpoint.run_id:
-        return ResumedFolder(run, end=None, requested_rounds=rounds)
-    # An earlier release has stored this unfinished run, with only the ID of its agreement and the number of voters.
-    return ResumedFolder(
-        run, end=None, requested_rounds=rounds, legacy_voters=checkpoint.voters, legacy_run=checkpoint.agreement
-    )
+    voter_count, vote_key = unnamed_voters(checkpoint)
+    return ResumedFolder(run, end=None, requested_rounds=rounds, unnamed_voters=voter_count, vote_key=vote_key)
 
 
 def _read_end(result: ModelMetadata) -> RunEnd | None:
-    """Return the end of the run that is stored with its agreed model. An earlier release stores none."""
+    """Return the end of the run that is stored with its agreed model, or None if there is no valid one."""
     try:
         return msgspec.convert(result.run_end, RunEnd)
     except msgspec.ValidationError:

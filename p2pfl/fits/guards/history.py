@@ -23,6 +23,7 @@ from p2pfl.fits.pooling.sums import Floats, Program, share_list
 from p2pfl.fits.requests.formula import Term, Variable, nonempty_test
 from p2pfl.fits.requests.plan import DerivedColumn, source_columns
 from p2pfl.fits.requests.request import FitError
+from p2pfl.migrations.answers import imported_subsets_key, logged_queries, missing_subset_fields
 from p2pfl.printable import format_names
 from p2pfl.specs.matching import match_key
 from p2pfl.storage.files.home import network_folder
@@ -30,13 +31,12 @@ from p2pfl.storage.files.json_file import JsonFile
 
 LOG_RANK_PREFIX = "log-rank test of "  # with a time column, the name under which such a test is recorded
 TRAINED_ROWS = (Variable(TRAINED, "==", "1"),)
-_MIGRATED = "\0migrated"  # after the name of a dataset, the key of the subsets that earlier releases have described
 _UNKNOWN_HASH = ""
 _DELETION_WARNING = "If you delete it, a later answer could be compared with an earlier one to reveal a row."
 
 
 class Subset(msgspec.Struct, frozen=True, order=True, array_like=True, dict=True):
-    """The definition of a set of rows in which a result describes a column. Earlier releases have the first 4 fields.
+    """The definition of a set of rows in which a result describes a column.
 
     Attributes:
         column: The described column, such as the outcome of a regression.
@@ -111,14 +111,10 @@ class Subset(msgspec.Struct, frozen=True, order=True, array_like=True, dict=True
         return [name for name, recorded in self.stamps if name in current_hashes and current_hashes[name] != recorded]
 
     def in_current_format(self, table: LocalTable) -> "Subset":
-        """Return the subset in the current format.
-
-        Earlier releases stored no data version, and their fits in the grid used only the training rows.
-        """
-        is_in_grid = bool(table.version)  # only the tables that grid nodes serve have versions
-        if is_in_grid and not self.version:
-            return msgspec.structs.replace(self, criteria=TRAINED_ROWS, version=table.first_version)
-        return self
+        """Return the subset with the fields that its stored form may lack."""
+        if not table.version:  # only the tables that grid nodes serve have versions
+            return self
+        return msgspec.structs.replace(self, **missing_subset_fields(self.version, table.first_version, TRAINED_ROWS))
 
     def is_covered_by(self, others: Iterable["Subset"]) -> bool:
         """Return whether one of the `others` already gives this query's total: the same column in the same rows."""
@@ -193,27 +189,27 @@ class SubsetHistory:
             self.subsets = list(dict.fromkeys((*self.subsets, *new)))
             self._file.write({**(stored or {}), self._dataset: list(dict.fromkeys((*on_disk, *new)))})
 
-    def migrate(self, find_queries: Callable[[], Iterable[Subset]]) -> None:
-        """Add the statistics queries that earlier releases did not store here. Only the first call has an effect."""
+    def import_once(self, find_queries: Callable[[], Iterable[Subset]]) -> None:
+        """Add statistics queries that are not stored here yet. Only the first call for a dataset has an effect."""
         with self._file.locked() as stored:
             datasets = stored or {}
             self.subsets = datasets.get(self._dataset, [])
-            migration_key = self._dataset + _MIGRATED  # lists the subsets that existed at the migration
-            if migration_key not in datasets:
+            import_key = imported_subsets_key(self._dataset)
+            if import_key not in datasets:
                 queries = [each for each in find_queries() if not each.is_covered_by(self.subsets)]
                 self.subsets = [*queries, *self.subsets]
-                self._file.write({**datasets, self._dataset: self.subsets, migration_key: self.subsets})
+                self._file.write({**datasets, self._dataset: self.subsets, import_key: self.subsets})
 
-    def columns_of_earlier_releases(self) -> set[str]:
-        """Return the `match_key` of each column by which an earlier release has counted or selected rows.
+    def columns_with_own_categories(self) -> set[str]:
+        """Return the `match_key` of each column by which an imported answer has counted or selected rows.
 
-        That release counted only the categories that this owner has declared. Later answers must do the same, or their
+        That answer counted only the categories that this owner has declared. Later answers must do the same, or their
         difference would be this owner's count of another category.
         """
         stored = self._file.read() or {}
-        subsets_before_upgrade = stored.get(self._dataset + _MIGRATED, [])
+        imported_subsets = stored.get(imported_subsets_key(self._dataset), [])
         columns: list[str] = []
-        for subset in subsets_before_upgrade:
+        for subset in imported_subsets:
             variables = (*subset.conditions, *subset.criteria, *subset.factors)
             columns += source_columns([subset.column, *(each.column for each in variables)], subset.derived)
         return set(map(match_key, columns))
@@ -269,6 +265,25 @@ class SubsetHistory:
                 key = secrets.token_bytes(32)
                 self._key_file.write(key)
         return key
+
+
+def open_history(network: str, dataset: str, version: str = "", criteria: Term = ()) -> SubsetHistory:
+    """Return the history of a dataset. The first call imports the queries that only the release log lists.
+
+    Call this before the current request is logged, or it would be imported as answered even if it is refused.
+
+    Args:
+        version: The `LocalTable.version` of the current rows.
+        criteria: The comparisons that select the rows of a statistics query.
+    """
+
+    def find_queries() -> list[Subset]:
+        versions = logged_queries(network, dataset, version)
+        return [query_subset(column, criteria, queried) for column, queried in versions.items()]
+
+    history = SubsetHistory(network, dataset)
+    history.import_once(find_queries)
+    return history
 
 
 @dataclass(frozen=True)

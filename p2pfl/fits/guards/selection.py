@@ -235,4 +235,4 @@ def describe_protective_criterion(criterion: Variable) -> str:
     """Return the reason for an exclusion that the guards have added: a random draw, or the limit to training rows."""
     if criterion.column == RANDOM_DRAW:
         return "withheld at random"
-    return "dropped for training, as in the fits of an earlier release (common set of rows)"
+    return "dropped for training, as in earlier fits (common set of rows)"

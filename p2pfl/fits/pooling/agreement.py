@@ -70,7 +70,7 @@ class LocalTable:
         group: The ID of each row's patient, if the owner has declared a group.
         declared: The owner's declarations of units and ranges, by column.
         version: In the grid, an identifier of the current rows of all participating owners.
-        first_version: The identifier of the rows that the fits of earlier releases described.
+        first_version: The identifier of the rows for the stored answers that have no `version`.
         stamps: The `ColumnDescription.stamp` of each column, by `match_key`.
     """
 

@@ -26,7 +26,7 @@ Mask: TypeAlias = npt.NDArray[np.bool_]  # shape [rows]
 UNDECLARED = "\0undeclared"  # the category of the values that an owner has not declared
 ORIGINAL = "\0original "  # with a column's name, its cells before any became `UNDECLARED`
 RANDOM_DRAW = "\0draw"  # a column of secret random numbers from 0 to 1, one per patient
-TRAINED = "\0trained"  # a column that is 1 in the rows that training uses, to which earlier releases limited all fits
+TRAINED = "\0trained"  # a column that is 1 in the rows that training uses
 
 _EMPTY_CODE = -1  # the category code that pandas gives an empty cell
 _INEQUALITIES = {"<": operator.lt, "<=": operator.le, ">": operator.gt, ">=": operator.ge}

@@ -12,8 +12,8 @@ import pandas as pd
 
 from p2pfl.errors import UsageError
 from p2pfl.events import Sink
+from p2pfl.fits.guards.history import open_history
 from p2pfl.fits.pooling.agreement import LocalTable
-from p2pfl.fits.queries.migration import open_history
 from p2pfl.fits.queries.sums import LocalQuery, QuerySums, Totals
 from p2pfl.lazy_torch import on_cpu
 from p2pfl.limits import MIN_ROWS

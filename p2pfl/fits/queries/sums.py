@@ -154,14 +154,14 @@ class QuerySums:
 
         The lists come from the owners, because a scientist could add guessed values to test whether they occur.
         """
-        counted_before_upgrade = self._history.columns_of_earlier_releases()
+        unshared = self._history.columns_with_own_categories()
         counted = {}
         for name, declared in self._query.categories.items():
             lists = yield from share_list([declared], list[tuple[str, ...]])
             # With a spelling of its own, an owner's count would be released separately.
             *respelled_lists, own = unify_spellings([*lists, declared])
-            if match_key(name) in counted_before_upgrade:
-                # The old answer counted only this owner's categories, so a difference would reveal its other counts.
+            if match_key(name) in unshared:
+                # An imported answer counted only this owner's categories. A difference would reveal its other counts.
                 counted[name] = own
             else:
                 counted[name] = tuple(dict.fromkeys(chain(*respelled_lists)))

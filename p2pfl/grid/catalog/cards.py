@@ -13,7 +13,8 @@ from msgspec import Meta
 
 from p2pfl.errors import ProtocolError, UsageError
 from p2pfl.grid.catalog.schemas import Schema
-from p2pfl.storage.models.model_metadata import UNACCOUNTED, round_up_epsilon
+from p2pfl.migrations.model_privacy import card_corrections
+from p2pfl.storage.models.model_metadata import round_up_epsilon
 from p2pfl.trust.identity import PUBLIC_KEY_BYTES, SIGNATURE_BYTES, Identity, is_valid_signature, peer_id
 from p2pfl.types import PeerId
 
@@ -137,8 +138,7 @@ class ModelCard(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
         recipe: The training settings that differ from the defaults, excluding timing settings.
         epsilon: The epsilon per sample that a privacy ledger issued for the model, rounded up, or 0 if there is none.
         metrics: The rounded metrics on held-out test samples.
-        privacy: What `epsilon` covers, or why a model with noise has none. Earlier releases leave it empty, and take
-            `epsilon` from the recipe.
+        privacy: What `epsilon` covers, or why a model with noise has none.
     """
 
     owner: PeerId
@@ -163,13 +163,14 @@ class ModelCard(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
 
     def without_unissued_epsilon(self) -> "ModelCard":
         """Return the card without privacy settings that promise more than a ledger has issued."""
-        epsilon, requested = self.epsilon if self.privacy else 0.0, self.recipe.get("epsilon")
-        is_met = isinstance(requested, int | float) and epsilon <= round_up_epsilon(requested)
-        omitted = ("epsilon", "delta", "noise") if not epsilon else () if is_met else ("epsilon",)
-        card = msgspec.structs.replace(self, recipe={k: v for k, v in self.recipe.items() if k not in omitted})
-        if epsilon == self.epsilon:
+        card = msgspec.structs.replace(self, **card_corrections(self.epsilon, self.privacy))
+        requested = card.recipe.get("epsilon")
+        is_met = isinstance(requested, int | float) and card.epsilon <= round_up_epsilon(requested)
+        if card.epsilon and is_met:
             return card
-        return msgspec.structs.replace(card, epsilon=0.0, metrics={}, privacy=UNACCOUNTED.scope)
+        omitted = ("epsilon",) if card.epsilon else ("epsilon", "delta", "noise")
+        recipe = {name: value for name, value in card.recipe.items() if name not in omitted}
+        return msgspec.structs.replace(card, recipe=recipe)
 
 
 class Catalog(msgspec.Struct, frozen=True, kw_only=True):

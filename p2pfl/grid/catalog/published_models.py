@@ -38,8 +38,7 @@ class PublishedModel(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=Tr
         request: The ID of the request under which this owner trained the model with other owners. The approval of that
             request applies to every download. Empty for a model that belongs to this owner, or that all participating
             owners allowed the proposer to publish.
-        origin: The data source of a model that belongs to this owner. None for other models, and in records written by
-            earlier releases.
+        origin: The data source of a model that belongs to this owner. None for other models, or if it is unknown.
     """
 
     card: ModelCard

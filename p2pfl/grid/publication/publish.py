@@ -15,7 +15,7 @@ import torch
 
 from p2pfl.analysis.loading.run import Run as OwnRun
 from p2pfl.budget.ledger import Ledger, name_of
-from p2pfl.budget.model_files import model_privacy, provenance_to_check, resolve_model_source, withholds_totals
+from p2pfl.budget.model_files import provenance_to_check, resolve_model_source, withholds_totals
 from p2pfl.budget.refusals import model_refusal_reason, provenance_refusal_reason
 from p2pfl.budget.row_hashes import store_row_hashes
 from p2pfl.budget.source import ReleaseSource
@@ -37,6 +37,7 @@ from p2pfl.grid.training.status import build_proposal_status
 from p2pfl.grid.training.training_records import read_training, read_trainings, trained_model_file
 from p2pfl.learning.models.graph_files import join_weights, load_model, read_graph, write_model
 from p2pfl.learning.models.named import build_model
+from p2pfl.migrations.model_privacy import model_privacy
 from p2pfl.recipe.recipe import MUTABLE_SETTINGS, NetworkRecipe
 from p2pfl.safe_graph.export import export
 from p2pfl.safe_graph.graph import SafeGraph
@@ -235,15 +236,11 @@ def _load_from_file(path: Path, spec: str | None, trained_on: str | None) -> _Tr
             f"{path} is a model that has already been published. To see which members offer it, run: p2pfl model list"
         )
     facts = read_model_metadata(path)
-    source = resolve_model_source(
-        path, msgspec.structs.replace(facts, data=name_of(trained_on)) if trained_on else facts
-    )
-    store_row_hashes(source.data, spends=False)  # the data may be a copy of a dataset with a privacy budget
-    if refusal := model_refusal_reason(source, Ledger()):  # the release gate would refuse every download
-        raise UsageError(refusal)
+    source = _check_source(path, facts, trained_on)
     run = OwnRun(path.absolute().parent.parent)
     has_run = all((run.folder / name).exists() for name in (RECIPE_FILE, SUMMARY_FILE))
-    privacy = model_privacy(facts, has_noise=run.recipe.network.privacy is not None if has_run else bool(source.run))
+    has_noise = run.recipe.network.privacy is not None if has_run else bool(source.run)
+    privacy = model_privacy(facts, has_noise=has_noise)
     is_private = withholds_totals(source, privacy)
     if trained_on is not None:
         facts = msgspec.structs.replace(_describe_inputs(facts, trained_on, is_private), data=trained_on)
@@ -251,27 +248,54 @@ def _load_from_file(path: Path, spec: str | None, trained_on: str | None) -> _Tr
     if not facts.input_shape or not facts.task:
         raise ModelError(f"{path} does not describe the model's inputs. Pass the training dataset with --data.")
     custom_model = build_model(spec, facts.input_shape, facts.outputs) if spec is not None else None
-    module, example = load_model(path, custom_model), torch.zeros(2, *facts.input_shape)
+    module = load_model(path, custom_model)
+    example = torch.zeros(2, *facts.input_shape)
     graph, weights = export(module, example)
     if is_private and trained_on is not None and facts.task == "classification" and not facts.labels:
         scores = SafeModule(graph, weights).eval()(example)  # the data would reveal how many classes occur in it
-        facts = msgspec.structs.replace(facts, outputs=max(2, scores[0].numel()) if scores.ndim < 3 else facts.outputs)
+        if scores.ndim < 3:
+            facts = msgspec.structs.replace(facts, outputs=max(2, scores[0].numel()))
     data = facts.data if facts.data.partition(":")[0] in NAMES else ""  # never publish the path of private data
     trained = _TrainedModel(graph, weights, facts, data=data, rounds=facts.rounds_done, source=source)
     if not has_run:
         return trained
-    recipe, summary = run.recipe.network, run.summary
-    settings, defaults = msgspec.structs.asdict(recipe), msgspec.structs.asdict(NetworkRecipe())
-    # The summary stores a metric as a number for a single peer, and as a dict with a mean for several peers.
-    metrics = {name: summary.get(name) for name in ("accuracy", "loss")}
-    metrics = {name: metric.get("mean") if isinstance(metric, dict) else metric for name, metric in metrics.items()}
     return replace(
         trained,
-        owners=int(summary.get("peers", 1)),
-        rounds=int(summary.get("rounds", facts.rounds_done)),
-        recipe={key: value for key, value in settings.items() if value != defaults[key]},
-        metrics={name: value for name, value in metrics.items() if value is not None and not is_private},
+        owners=int(run.summary.get("peers", 1)),
+        rounds=int(run.summary.get("rounds", facts.rounds_done)),
+        recipe=_settings_beyond_defaults(run.recipe.network),
+        metrics={} if is_private else _final_metrics(run),
     )
+
+
+def _check_source(path: Path, facts: ModelMetadata, trained_on: str | None) -> ReleaseSource:
+    """Return the dataset and run of a model file, or raise `UsageError` if the release gate would never send it."""
+    if trained_on:
+        facts = msgspec.structs.replace(facts, data=name_of(trained_on))
+    source = resolve_model_source(path, facts)
+    store_row_hashes(source.data, spends=False)  # the data may be a copy of a dataset with a privacy budget
+    refusal = model_refusal_reason(source, Ledger())
+    if refusal:
+        raise UsageError(refusal)
+    return source
+
+
+def _settings_beyond_defaults(recipe: NetworkRecipe) -> dict[str, Setting]:
+    """Return the settings of a recipe that differ from the defaults."""
+    defaults = msgspec.structs.asdict(NetworkRecipe())
+    return {name: value for name, value in msgspec.structs.asdict(recipe).items() if value != defaults[name]}
+
+
+def _final_metrics(run: OwnRun) -> dict[str, float]:
+    """Return the accuracy and the loss in a run's summary, as far as it has them."""
+    metrics = {}
+    for name in ("accuracy", "loss"):
+        value = run.summary.get(name)
+        if isinstance(value, dict):  # the statistics over several peers
+            value = value.get("mean")
+        if value is not None:
+            metrics[name] = value
+    return metrics
 
 
 def _describe_inputs(facts: ModelMetadata, trained_on: str, is_private: bool) -> ModelMetadata:

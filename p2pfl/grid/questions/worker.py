@@ -19,11 +19,10 @@ from p2pfl.data.tables.encoding.preprocessing import (
 )
 from p2pfl.errors import BudgetError, DataError, Denied, NetworkError, RecipeError, UsageError
 from p2pfl.events import Listening, RunEvent
-from p2pfl.fits.guards.history import TRAINED_ROWS, SubsetHistory
+from p2pfl.fits.guards.history import TRAINED_ROWS, SubsetHistory, open_history
 from p2pfl.fits.pooling.agreement import LocalTable
 from p2pfl.fits.pooling.columns import ORIGINAL, TRAINED, with_declared_categories
 from p2pfl.fits.program import FitSums
-from p2pfl.fits.queries.migration import open_history
 from p2pfl.fits.queries.sums import Categories, LocalQuery, QuerySums, Totals
 from p2pfl.fits.requests.formula import Term, to_number
 from p2pfl.fits.requests.plan import parse_plan
@@ -53,6 +52,7 @@ from p2pfl.grid.questions.review import (
 from p2pfl.limits import MIN_ROWS
 from p2pfl.live.statistics.secure_sum import ParticipantTracker, SingleSum, SumRun, run_sum_peer
 from p2pfl.live.statistics.sum_sequence import SequenceRun
+from p2pfl.migrations.answers import first_data_version
 from p2pfl.privacy.aggregation.totals import Values
 from p2pfl.specs.matching import match_key, respell
 from p2pfl.trust.identity import Identity
@@ -199,9 +199,9 @@ def _load_table_and_history(
     folder = group_history_folder(order.network)
     version = queried_groups.group_version(part.history_key for part in order.question.parts)
     groups = queried_groups.load_queried_groups(folder, group_history_keys(published, columns))
-    first_version = next((each for each in map(queried_groups.group_version, groups) if each != version), version)
+    first_version = first_data_version(groups, version)
     history = open_history(folder, published.ledger_name, version, _query_criteria(published))
-    table = load_local_table(published, version, first_version, order.secret, history.columns_of_earlier_releases())
+    table = load_local_table(published, version, first_version, order.secret, history.columns_with_own_categories())
     return table, history
 
 

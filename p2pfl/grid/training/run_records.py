@@ -78,7 +78,7 @@ class OwnerReply(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def lacks_epsilon(self) -> bool:
-        """Whether the owner's model has no epsilon despite the noise. Earlier releases report that only at the end."""
+        """Whether the owner's model has no epsilon despite the noise."""
         return self.standing.lacks_epsilon or (self.standing.state == "done" and self.standing.model_epsilon == 0)
 
     @property

@@ -61,7 +61,7 @@ class RunIdentity:
         self.next_update_at = LONG_AGO  # the first update is due at once
         lineage = folder.run.lineage
         is_finished = folder.end is not None
-        had_common_model = folder.run.state is not None or folder.legacy_voters > 0
+        had_common_model = folder.run.state is not None or folder.unnamed_voters > 0
         wants_common_model = bool(config.requested)
         if is_finished or (had_common_model and wants_common_model):
             self.resumption = Resumption(config, folder, components, self.result_sender, self.result_receiver)
@@ -195,7 +195,7 @@ class RunIdentity:
         """Return this peer's lobby announcement with what it knows about the run that it resumes."""
         lineage = self.tracker.lineage
         state = self._own_resumed_state
-        required_member_count = self._legacy_quorum_size()
+        required_member_count = self._required_member_count()
         # The other peers must distinguish the settings chosen by the user from those that come from the checkpoint.
         has_checkpoint = self._config.resumed is not None
         settings_chosen_by_user = self._components.lobby.stated_names if has_checkpoint else None
@@ -234,18 +234,18 @@ class RunIdentity:
         lobby.prepared = self.with_missed_result(lobby.prepared)
         return self._components.messenger.broadcast(lobby.ready_message(lobby.prepared))
 
-    def _legacy_quorum_size(self) -> int:
-        """Return how many members must be present before an earlier release may restart this run, or 0 for any number.
+    def _required_member_count(self) -> int:
+        """Return how many members a peer that does not know the voters needs to restart this run, or 0 for any number.
 
-        Such a release votes again from scratch, and could replace a result that is already agreed. Every majority
+        Such a peer votes again from scratch, and could replace a result that is already agreed. Every majority
         includes a voter that has accepted that result, so it is enough that such a voter waits for all others.
         """
         if self.resumption is None or self.resumption.has_obtained_result:
             return 0
         state = self._own_resumed_state
-        if state is None:  # a checkpoint of an earlier release has no state
-            run = self._folder.legacy_run
-            voter_count = self._folder.legacy_voters
+        if state is None:
+            run = self._folder.vote_key
+            voter_count = self._folder.unnamed_voters
         else:
             run = state.run
             voter_count = len(split_tags(state.voters))
@@ -261,7 +261,7 @@ class RunIdentity:
         state = self.resumed_state()
         if state is None:  # the voters are unknown, so members can only be counted
             quorums_of_others = [message.awaits for message in ready.values()]
-            needed = max([self._legacy_quorum_size(), *quorums_of_others])
+            needed = max([self._required_member_count(), *quorums_of_others])
             return f"{needed} of the run's members" if self._components.table.active_count < needed else ""
         absent = voters_missing_for_majority(state, [self._components.table.me.peer, *ready])
         if not absent:

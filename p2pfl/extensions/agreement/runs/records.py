@@ -41,7 +41,7 @@ class CheckpointedRun(msgspec.Struct, frozen=True):
         sum_round: The number of rounds that were complete with that sum.
         partial_sums: See `ModelHistory`.
         private_sum: See `ModelHistory`.
-        sums: The secure sums that the peer has unmasked. Checkpoints of earlier releases lack them.
+        sums: The secure sums that the peer has unmasked.
     """
 
     lineage: Lineage = Lineage()
@@ -137,16 +137,16 @@ class ResumedFolder:
     Attributes:
         end: The end of the run, if the folder has its agreed model.
         requested_rounds: The number of rounds if the user has stated one.
-        legacy_voters: The number of voters of an unfinished run that an earlier release has stored, or 0.
-        legacy_run: The ID of that run in the stored votes.
+        unnamed_voters: The number of voters of an unfinished run whose checkpoint does not name them, or 0.
+        vote_key: The ID of that run in the stored votes.
         opens_run: Whether the user holds the next run, and so starts it explicitly.
     """
 
     run: CheckpointedRun = CheckpointedRun()  # noqa: RUF009  # it is frozen
     end: RunEnd | None = None
     requested_rounds: int | None = None
-    legacy_voters: int = 0
-    legacy_run: str = ""
+    unnamed_voters: int = 0
+    vote_key: str = ""
     opens_run: bool = False
 
     def is_round_limit_reached(self, end: RunEnd) -> bool:
