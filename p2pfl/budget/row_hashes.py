@@ -183,7 +183,7 @@ def _hash_table_file(path: Path, hashes: CellHasher, min_columns: int = 1) -> Ha
     for sheet in sheet_names(path) or [""]:
         for header_row in (None, 0):
             with suppress(DataError):
-                tables.append(read_table(path, sheet=sheet, header_row=header_row, legacy=True))
+                tables.append(read_table(path, sheet=sheet, header_row=header_row, cleans=False))
                 break
     tables.sort(key=lambda table: -table.frame.size)
     parts = [rows for table in tables if table.frame.shape[1] >= min_columns and (rows := _hash_table(table, hashes))]

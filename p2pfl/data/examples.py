@@ -331,13 +331,23 @@ def hold_back(
         return np.arange(1), np.arange(count)
     digests = bytearray()
     for sample in samples:
-        digests += hashlib.blake2b(sample, digest_size=16).digest()
+        digests += sample_digest(sample)
+    return hold_back_digests(bytes(digests), fold)
+
+
+def sample_digest(content: bytes) -> bytes:
+    """Return the 16 bytes that stand for a sample in `hold_back_digests`."""
+    return hashlib.blake2b(content, digest_size=16).digest()
+
+
+def hold_back_digests(digests: bytes, fold: int = 0) -> tuple[npt.NDArray[np.int64], npt.NDArray[np.int64]]:
+    """Return the result of `hold_back`, given the concatenated `sample_digest` of each sample."""
     if len(digests) < 5 * 16:
         raise DataError(
             f"cannot hold out 20% of only {pluralize(len(digests) // 16, 'sample')} for testing. Provide at least 5 "
             "samples."
         )
-    keys = _sort_keys(bytes(digests), fold)
+    keys = _sort_keys(digests, fold)
     order = np.argsort(keys)
     test_size = min(max(1, int((keys < _TEST_KEY_THRESHOLD).sum())), len(keys) - 1)
     return order[test_size:], order[:test_size]
@@ -381,8 +391,8 @@ def assemble(name: str, train: Pair, test: Pair, labels: Sequence[str] = ()) -> 
     Raises:
         DataError: If the shapes, dtypes, values or lengths are invalid or inconsistent.
     """
-    x_train, x_test = (_convert_inputs(name, values) for values, _ in (train, test))
-    y_train, y_test = (_to_numpy(values) for _, values in (train, test))
+    x_train, x_test = _convert_inputs(name, train[0]), _convert_inputs(name, test[0])
+    y_train, y_test = _to_numpy(train[1]), _to_numpy(test[1])
     if x_train.shape[1:] != x_test.shape[1:]:
         shapes = f"{list(x_train.shape[1:])} and {list(x_test.shape[1:])}"
         raise DataError(
@@ -399,13 +409,13 @@ def assemble(name: str, train: Pair, test: Pair, labels: Sequence[str] = ()) -> 
         names, inverse = np.unique(np.concatenate([y_train, y_test]), return_inverse=True)
         labels = [str(label) for label in names]
         y_train, y_test = inverse[: len(y_train)], inverse[len(y_train) :]
-    kinds = {"classification" if y.dtype.kind in "biu" else "regression" for y in (y_train, y_test)}
-    if len(kinds) > 1:
+    has_classes = y_train.dtype.kind in "biu"
+    if has_classes != (y_test.dtype.kind in "biu"):
         raise DataError(
             f"{name}: the training and test targets have different types. Use integers for both or floats for both."
         )
-    task: Task = "classification" if "classification" in kinds else "regression"
-    convert_targets = _convert_class_targets if task == "classification" else _convert_regression_targets
+    task: Task = "classification" if has_classes else "regression"
+    convert_targets = _convert_class_targets if has_classes else _convert_regression_targets
     parts = [
         Examples(torch.from_numpy(x), torch.from_numpy(convert_targets(name, y)))
         for x, y in ((x_train, y_train), (x_test, y_test))

@@ -1,5 +1,6 @@
 """Reads a Dataset once, to find its classes and to decide whether a copy in memory can replace it."""
 
+from collections.abc import Iterable
 from dataclasses import dataclass, replace
 from itertools import islice
 from typing import Any
@@ -135,17 +136,38 @@ def _irregularity(inputs: Any, targets: Any) -> str:
 
 def read_arrays(samples: list[Any], collate: Collate | None) -> tuple[Any, Any]:
     """Return the inputs and the targets of samples as arrays [n, …], with None for a part that is not one array."""
+    inputs: Any
+    targets: Any
     if collate is not None:
-        batch = split_inputs_and_targets(collate_samples(samples, collate))
-        arrays = (_try_array(part) if isinstance(part, torch.Tensor | np.ndarray) else None for part in batch)
-        inputs, targets = (
-            array if array is not None and array.shape[:1] == (len(samples),) else None for array in arrays
-        )
+        inputs, targets = split_inputs_and_targets(collate_samples(samples, collate))
+        inputs, targets = _batch_as_array(inputs, len(samples)), _batch_as_array(targets, len(samples))
     else:
-        parts = zip(*map(split_inputs_and_targets, samples), strict=True)
-        columns = ([_try_array(value) for value in values] for values in parts)
-        inputs, targets = (_try_concatenate([a if a is None else a[None] for a in values]) for values in columns)
-    return None if inputs is None or inputs.dtype.kind in "US" else inputs, targets
+        inputs, targets = zip(*map(split_inputs_and_targets, samples), strict=True)
+        inputs, targets = _try_stack(inputs), _try_stack(targets)
+    if inputs is not None and inputs.dtype.kind in "US":
+        inputs = None
+    return inputs, targets
+
+
+def _batch_as_array(part: Any, sample_count: int) -> npt.NDArray[Any] | None:
+    """Return the collated inputs or targets as an array, or None unless they have one row for each sample."""
+    if not isinstance(part, torch.Tensor | np.ndarray):
+        return None
+    array = _try_array(part)
+    if array is None or array.shape[:1] != (sample_count,):
+        return None
+    return array
+
+
+def _try_stack(values: Iterable[Any]) -> npt.NDArray[Any] | None:
+    """Stack values along a new first axis, or return None unless all are arrays of one shape."""
+    rows = []
+    for value in values:
+        array = _try_array(value)
+        if array is None:
+            return None
+        rows.append(array[None])
+    return _try_concatenate(rows)
 
 
 def _try_concatenate(arrays: list[Any]) -> npt.NDArray[Any] | None:
@@ -156,8 +178,7 @@ def _try_concatenate(arrays: list[Any]) -> npt.NDArray[Any] | None:
 def _try_array(value: Any) -> npt.NDArray[Any] | None:
     """Convert a tensor, a number, a string, an image or a list of such values of one shape to an array."""
     if isinstance(value, tuple | list) and any(isinstance(item, torch.Tensor | np.ndarray) for item in value):
-        items = map(_try_array, value)
-        return _try_concatenate([item if item is None else item[None] for item in items])
+        return _try_stack(value)
     try:
         array = _to_array(value)
     except ValueError, TypeError, RuntimeError:

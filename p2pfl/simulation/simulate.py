@@ -14,9 +14,10 @@ from torch import nn
 
 from p2pfl.averaging.method import CustomComponent
 from p2pfl.data.lazy_examples import stop_loader_workers
+from p2pfl.data.sources.builtin import is_builtin_data
 from p2pfl.data.sources.fields import check_read_options
 from p2pfl.data.sources.frames import with_frames_as_files
-from p2pfl.data.sources.load import check_default_model, is_builtin_data, mixed_writers
+from p2pfl.data.sources.load import check_default_model, mixed_writers
 from p2pfl.data.tables.summary import summarize_table
 from p2pfl.errors import RecipeError, UsageError
 from p2pfl.graphs.schedule import Schedule
@@ -26,6 +27,9 @@ from p2pfl.learning.learner import DatasetLike, Loss, ScheduleFactory
 from p2pfl.learning.models.named import Builder
 from p2pfl.learning.modules import check_single_optimizer
 from p2pfl.learning.training.custom_metrics import MetricFunctions, load_custom_metrics
+from p2pfl.migrations.table_reading import (
+    CURRENT_READING,
+)
 from p2pfl.printable import format_names
 from p2pfl.recipe.auto import AUTOMATIC_SETTINGS, describe_choices, explicit_settings, is_auto
 from p2pfl.recipe.from_settings import build_run_recipe, check_attackers, recipe_to_settings
@@ -62,7 +66,7 @@ from p2pfl.simulation.setup.problem import OWN, Problem
 from p2pfl.simulation.setup.resolve import resolve
 from p2pfl.simulation.setup.unused_settings import simulation_facts
 from p2pfl.simulation.single_run import SimulationOptions, load_run_missing_baselines, run_problem
-from p2pfl.simulation.state.checkpoints import is_legacy_run
+from p2pfl.simulation.state.checkpoints import stored_reading_version
 from p2pfl.specs import plugins
 from p2pfl.specs.arguments import COLLECTION, FLAG, FUNCTION, PATH, STRING, instance_of, with_method
 from p2pfl.storage.run_layout import BASELINES_DIR, RECIPE_FILE
@@ -433,17 +437,8 @@ def resolve_with_objects(recipe: Recipe, objects: Mapping[str, Any], resumed: Pa
             "the object again as model= or train=."
         )
     names = ("model", "train", "test", "clients", "loss", "topology")
-
-    def lacks(digest: str) -> bool:
-        return resumed is not None and is_legacy_run(resumed, digest)
-
-    return resolve(
-        recipe,
-        **{name: objects.get(name) for name in names},
-        legacy=lacks("split"),
-        legacy_column=lacks("clients"),
-        legacy_codes=lacks("codes"),
-    )
+    version = CURRENT_READING if resumed is None else stored_reading_version(resumed)
+    return resolve(recipe, **{name: objects.get(name) for name in names}, reading_version=version)
 
 
 def _check_unused(recipe: Recipe, settings: Mapping[str, Any], train: object, address: str | None) -> None:

@@ -15,7 +15,7 @@ from torch import nn
 
 from p2pfl.budget.module_origin import module_provenance, record_training_data
 from p2pfl.data.partition import union_of_partitions
-from p2pfl.data.sources.load import is_builtin_data
+from p2pfl.data.sources.builtin import is_builtin_data
 from p2pfl.data.sources.seen_rows import record_split
 from p2pfl.errors import FastPathMismatch, TrainingError, UsageError
 from p2pfl.learning.devices import DeviceChoice, explain_device_errors

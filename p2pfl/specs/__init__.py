@@ -204,20 +204,18 @@ def _call_custom_factory(
         parameters = inspect.signature(factory, eval_str=True).parameters
     except NameError, TypeError, ValueError:
         parameters = read_signature(factory).parameters
-    typed_parameters = {
-        key: parameter.replace(annotation=_infer_option_type(parameter.default))
-        if parameter.annotation is parameter.empty
-        else parameter
-        for key, parameter in parameters.items()
-        if key not in fixed_arguments
-    }
+    typed_parameters = {}
+    required = []
+    for key, parameter in parameters.items():
+        if key in fixed_arguments:
+            continue
+        typed_parameters[key] = parameter
+        if parameter.annotation is parameter.empty:
+            typed_parameters[key] = parameter.replace(annotation=_infer_option_type(parameter.default))
+        if parameter.default is parameter.empty and parameter.kind in _KEYWORD_KINDS:
+            required.append(key)
     parsed = ParsedSpec(name, parse(f"{component_kind.rpartition(' ')[2]}:{options}").options if options else {})
     values: dict[str, Any] = {key: value for key, value in fixed_arguments.items() if key in parameters}
-    required = [
-        key
-        for key, parameter in typed_parameters.items()
-        if parameter.default is parameter.empty and parameter.kind in _KEYWORD_KINDS
-    ]
     unmatched_values = [value for key, value in fixed_arguments.items() if key not in parameters]
     unnamed = [key for key in required if key not in parsed.options and key not in COMMON_INPUTS]
     values |= dict(zip(unnamed, unmatched_values, strict=False))  # bind by position if the user chose other names

@@ -6,7 +6,7 @@ from dataclasses import dataclass, replace
 from msgspec.structs import asdict
 
 from p2pfl.data.examples import JSON, Data, Examples
-from p2pfl.data.sources.load import load_builtin_data
+from p2pfl.data.sources.builtin import load_builtin_data
 from p2pfl.learning.training.learner_builder import LearnerBuilder
 from p2pfl.learning.training.torch_learner import TorchLearner
 from p2pfl.printable import format_names, shell_quote

@@ -8,7 +8,7 @@ from p2pfl.budget.ledger import Ledger, counted, name_of
 from p2pfl.budget.row_hashes import store_row_hashes
 from p2pfl.budget.shared_budgets import strip_reader_options
 from p2pfl.data.examples import Examples
-from p2pfl.data.sources.load import load_builtin_data
+from p2pfl.data.sources.builtin import load_builtin_data
 from p2pfl.data.tables.parsing.decoding import is_table
 from p2pfl.errors import UsageError
 from p2pfl.grid.catalog.published_datasets import read_published_datasets

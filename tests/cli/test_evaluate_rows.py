@@ -9,7 +9,10 @@ from PIL import Image
 
 import p2pfl
 from p2pfl.data.sources.seen_rows import match_rows
-from p2pfl.simulation.state.checkpoints import is_legacy_run
+from p2pfl.migrations.table_reading import (
+    CURRENT_READING,
+)
+from p2pfl.simulation.state.checkpoints import stored_reading_version
 from p2pfl.storage.models.model_files import read_model_metadata
 from p2pfl.storage.models.training_records import TrainingRecord
 from tests.support.commands import run_command
@@ -70,13 +73,13 @@ def test_resumed_simulation_keeps_its_models_and_its_split(tmp_path):
     file, folder = write(tmp_path / "old.csv", patients(50)), tmp_path / "run"
     simulate(folder, file, target="ill")
     first, contents = (folder / "models/0.safetensors").read_bytes(), folder / "checkpoints/contents.json"
-    assert not is_legacy_run(folder)
+    assert stored_reading_version(folder) == CURRENT_READING
     contents.write_text(
         json.dumps({"training examples": json.loads(contents.read_text(encoding="utf-8"))["training examples"]}),
         encoding="utf-8",
     )
     for rounds in range(2, 7):
-        assert simulate(folder, file, rounds, target="ill", resume=True).legacy
+        assert simulate(folder, file, rounds, target="ill", resume=True).reading_version == 1
     assert read_model_metadata(folder / "models/0.safetensors").split == "legacy"
     assert (folder / "models/round-1/0.safetensors").read_bytes() == first
     assert sorted(path.name for path in folder.glob("models/round-*")) == [f"round-{n}" for n in (1, 3, 4, 5)]

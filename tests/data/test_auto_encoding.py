@@ -11,7 +11,7 @@ from p2pfl.data.schema.merge import merge_schemas
 from p2pfl.data.schema.own_schema import build_peer_schema, local_scales
 from p2pfl.data.schema.schema import decode_agreed_schema, encode_schema
 from p2pfl.data.sources.load import load_data
-from p2pfl.data.tables.declarations.specification import TablePreprocessing, decode_table_preprocessing
+from p2pfl.data.tables.declarations.specification import decode_table_preprocessing
 from p2pfl.data.tables.encoding.features import text_key
 from p2pfl.data.tables.encoding.manual_row import parse_manual_row
 from p2pfl.data.tables.interpreting.times import parse_times
@@ -100,12 +100,10 @@ def test_gap_of_one_site_is_marked_at_all_and_filled_with_the_agreed_mean(load):
 
 
 @pytest.mark.slow
-def test_earlier_release_at_the_start_gets_the_basic_encoding(load):
+def test_agreed_schema_keeps_dates_codes_and_gaps(load):
     days = np.datetime64("2024-01-01") + np.arange(600) * DAY
     data = load({"day": days, "zip": np.arange(600) % 50, "lab": np.where(X > 1, np.nan, NOISE)})
     assert decode_agreed_schema(agree(data, data)).width == data.input_shape[0] == 1 + 5 + 3 + 2
-    common = msgspec.json.decode(agree(data, data, revision=0), type=TablePreprocessing)
-    assert (common.names, convert_to_schema(data, common).data.input_shape) == (("x", "zip", "lab", "y"), (3,))
 
 
 @pytest.mark.slow

@@ -6,10 +6,8 @@ import pandas as pd
 import pytest
 
 from p2pfl.data.schema.compare import compare_datasets
-from p2pfl.data.schema.convert import convert_to_schema
-from p2pfl.data.schema.merge import merge_schemas
-from p2pfl.data.schema.own_schema import build_peer_schema, local_scales
-from p2pfl.data.schema.schema import decode_agreed_schema, encode_schema
+from p2pfl.data.schema.own_schema import build_peer_schema
+from p2pfl.data.schema.schema import encode_schema
 from p2pfl.data.sources.load import load_data
 
 ROWS = np.arange(600)
@@ -65,15 +63,6 @@ def test_sites_are_warned_of_another_spelling_even_if_all_codes_are_rare(load, c
 @pytest.mark.slow
 def test_site_with_only_digits_agrees_with_one_that_has_letters(load):
     assert compare_datasets({"a": load({"icd9": ICD_9}), "b": load({"icd9": [*ICD_9, "V45.1"]})}) == ((), ())
-
-
-@pytest.mark.slow
-def test_codes_are_numbers_beside_an_earlier_release(load):
-    data, earlier = load({"icd9": ICD_9}), load({"icd9": ICD_9}, auto_encoding=False)
-    own, other = (build_peer_schema(each, local_scales(each)) for each in (data, earlier))
-    other = msgspec.structs.replace(other, numeral_codes=None, is_auto=True)
-    common = decode_agreed_schema(merge_schemas((("a", encode_schema(own)), ("b", encode_schema(other)))).common)
-    assert convert_to_schema(data, common).data.train.inputs.equal(convert_to_schema(earlier, common).data.train.inputs)
 
 
 @pytest.mark.slow

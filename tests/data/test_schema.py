@@ -32,12 +32,12 @@ def table_schema(*columns, classes=("no", "yes"), scales=None, **fields):
         columns=columns,
         target="ill",
         scales=SCALES if scales is None else scales,
-        **{"matches_spelling": True, **fields},
+        **fields,
     )
 
 
 def image_schema(*classes, shape=(1, 28, 28)):
-    return PeerSchema("image", "classification", classes, shape, matches_spelling=True)
+    return PeerSchema("image", "classification", classes, shape)
 
 
 def merge(*schemas):
@@ -297,13 +297,6 @@ def test_image_classes_take_spelling_of_configured_classes():
 def test_spellings_that_one_member_distinguishes_stay_distinct():
     schemas = (table_schema(InputColumnSchema("gene", values)) for values in (("AA",), ("aa",), ("Aa", "aa")))
     assert decode_agreed_schema(merge(*schemas).common).columns[0].categories == ("AA", "Aa", "aa")
-
-
-def test_spellings_must_match_exactly_beside_earlier_release():
-    agreement = merge(table_schema(AGE), table_schema(AGE, classes=("Yes", "no"), matches_spelling=False))
-    assert decode_agreed_schema(agreement.common).labels == ("Yes", "no", "yes")
-    assert mentions(agreement.remarks[0], "lab-1 with --recode ill:yes=Yes")
-    assert mentions(agreement.remarks[1], "earlier release", "lab-2")
 
 
 def test_all_differences_are_reported_with_fixes_for_one_member():

@@ -19,7 +19,7 @@ def read_column(folder: Path, cells: Sequence[str], **options: Any) -> TableFile
     path = folder / "a.csv"
     path.write_text("site;x\n" + "".join(f"s{row % 2};{cell}\n" for row, cell in enumerate(cells)), "utf-8")
     table = read_table(path, **options)
-    assert table.rows.text == read_table(path, legacy=True).rows.text
+    assert table.rows.text == read_table(path, cleans=False).rows.text
     return table
 
 

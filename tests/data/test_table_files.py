@@ -235,7 +235,7 @@ def test_visible_sheet_with_target_is_chosen(tmp_path: Path) -> None:
     table = read_table(path, target="ILL")
     assert table.rows[0] == b"2\x1fyes"
     assert mentions(table.notes[0], "'New'", "'Codes'", "--sheet")
-    assert read_table(path, target="ill", legacy=True).rows[0] == b"1\x1fno"
+    assert read_table(path, target="ill", cleans=False).rows[0] == b"1\x1fno"
     assert read_table(path, sheet="codes").rows[0] == read_table(path, sheet="3").rows[0] == b"ill\x1fsick"
     assert decoding.sheet_names(path) == ["Sheet", *sheets]
     with pytest.raises(DataError, match=naming("'Neww'", "'New'")):
@@ -252,4 +252,4 @@ def test_codes_stored_as_text_stay_text(tmp_path: Path, name: str, package: str)
     assert table.frame["code"].tolist() == codes
     assert table.frame.iloc[1].tolist() == ["250.0", "17", 61.5]
     assert [*table.column_notes] == ["code", "ward", "weight"]
-    assert read_table(tmp_path / name, legacy=True).frame.iloc[1].tolist() == [250, 17, 61.5]
+    assert read_table(tmp_path / name, cleans=False).frame.iloc[1].tolist() == [250, 17, 61.5]

@@ -42,7 +42,7 @@ def test_rows_that_are_not_samples_are_skipped(tmp_path: Path, position: int, ex
     assert [table.rows[row] for row in table.frame.index] == [clean.rows[row] for row in range(12)]
     assert mentions(" ".join(table.notes), kind, f"row {position + 2}")
     assert not clean.notes
-    assert len(read_table(tmp_path / "a.csv", legacy=True).frame) == 12 + len(extra)
+    assert len(read_table(tmp_path / "a.csv", cleans=False).frame) == 12 + len(extra)
 
 
 @pytest.mark.parametrize("last", ["a,78,200", "a,6,265.5", "Total hip,3,200", "a,,"])

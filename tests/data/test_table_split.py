@@ -49,7 +49,7 @@ def test_ignored_and_undeclared_columns_do_not_move_rows(table):
     february = table(day=["2026-02-28"] * 100)
     assert cells(load_data(february, target="y", ignore=["day"]).test) == cells(january.test)
     assert cells(load_data(february, preparation=january.preparation).test) == cells(january.test)
-    assert cells(load_data(february, target="y", ignore=["day"], legacy=True).test) != cells(january.test)
+    assert cells(load_data(february, target="y", ignore=["day"], reading_version=1).test) != cells(january.test)
 
 
 @pytest.mark.parametrize(
@@ -158,7 +158,7 @@ def test_one_row_never_changes_the_side_of_other_rows_in_a_private_split(table):
 
 
 def test_split_of_an_earlier_release_reports_its_weaknesses(table):
-    data = load_data(table(patient=visits()), target="y", ignore=["patient"], legacy=True)
+    data = load_data(table(patient=visits()), target="y", ignore=["patient"], reading_version=1)
     assert mentions(" ".join(data.notes), "--group patient", "earlier release")
 
 

@@ -15,7 +15,8 @@ import pytest
 from PIL import Image
 
 from p2pfl.data.sources.load import load_data
-from p2pfl.data.sources.vision import SOURCES, was_trained_on_transposed_images
+from p2pfl.data.sources.vision import SOURCES
+from p2pfl.migrations.transposed_images import was_trained_on_transposed_images
 from p2pfl.specs.dataset_names import TORCHVISION_NAMES
 
 Pixels = npt.NDArray[np.uint8]

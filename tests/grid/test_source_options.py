@@ -122,7 +122,7 @@ def test_dataset_of_earlier_release_keeps_its_split(visits: Path) -> None:
     publish_dataset("visits", source)
     dataset = update_dataset("visits", missing="drop")
     assert (dataset.source.reading, dataset.schema.shape) == (None, (2,))
-    expected = load_data(visits, target="ill", ignore=["date"], legacy=True)
+    expected = load_data(visits, target="ill", ignore=["date"], reading_version=1)
     assert dataset.load_data().test.inputs.equal(expected.test.inputs)
     assert update_dataset("visits", group="patient_id").schema.shape == (1,)
 

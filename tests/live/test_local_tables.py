@@ -274,8 +274,8 @@ def test_auto_weights_sites_alike_only_if_each_lacks_a_class(classes, weighting,
         assert (result.round, result.settings["weighting"]) == (rounds, weighting)
 
 
-@pytest.mark.parametrize("is_known", [True, False])
-def test_split_classes_are_only_stated_if_every_release_knows_them(is_known) -> None:
-    schema = PeerSchema("table", "classification", ("low", "mid"), is_auto=True, knows_split_classes=True)
-    members = {0: schema, 1: replace(schema, classes=("mid", "high"), knows_split_classes=is_known)}
-    assert (b"split_classes" in build_agreement(members, False, (), True).common) == is_known
+@pytest.mark.parametrize(("classes", "is_split"), [(("mid", "high"), True), (("mid",), False)])
+def test_split_classes_are_stated_if_every_member_lacks_a_class(classes, is_split) -> None:
+    schema = PeerSchema("table", "classification", ("low", "mid"), is_auto=True)
+    members = {0: schema, 1: replace(schema, classes=classes)}
+    assert (b"split_classes" in build_agreement(members, False, ()).common) == is_split

@@ -3,7 +3,7 @@
 import pytest
 
 import p2pfl
-from p2pfl.recipe.user_code.code_digests import hash_function_code
+from p2pfl.migrations.code_digests import hash_function_code
 
 # Computed with format 2. Only classes in `_RELEASED_METHODS` hash alike on every Python version.
 DIGESTS = {

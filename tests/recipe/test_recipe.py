@@ -166,7 +166,7 @@ def test_toml_lists_all_settings_with_defaults() -> None:
         "recover = false\n"
         "epsilon = 0.0\n"
         "noise = 0.0\n"
-        "delta = 0.00001\n"
+        "delta = 1e-05\n"
         "clip = 1.0\n"
         'dp_unit = "sample"\n'
     )

@@ -59,7 +59,7 @@ def test_builtin_dataset_name_takes_precedence_over_folder(prefer_folder: bool) 
 
 
 def test_dataset_names_with_precedence_match_builtin_datasets() -> None:
-    from p2pfl.data.sources.load import NAMES
+    from p2pfl.data.sources.builtin import NAMES
 
     assert {*NAMES} - BUILTIN_DATASET_NAMES == {"heart", "spoken-digits", "chats"}
     assert {*NAMES} >= BUILTIN_DATASET_NAMES

@@ -7,7 +7,7 @@ import torch
 
 import p2pfl
 from p2pfl.errors import UsageError
-from p2pfl.recipe.user_code.code_digests import hash_function_code
+from p2pfl.migrations.code_digests import hash_function_code
 from p2pfl.recipe.user_code.objects import register_object
 from tests.support.messages import naming
 

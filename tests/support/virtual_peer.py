@@ -196,7 +196,7 @@ def _local_schema(node: VirtualPeer, common: bytes) -> LocalSchema | None:
 
     def tell(columns: Collection[str], summed: Scales = ()) -> bytes:
         if node.classes:
-            return encode_schema(PeerSchema("image", "classification", node.classes, matches_spelling=True))
+            return encode_schema(PeerSchema("image", "classification", node.classes))
         scales = {"age": (fmean(node.ages), pstdev(node.ages))} if "age" in columns else {}
         ages = (InputColumnSchema("age"),)
         return encode_schema(
@@ -208,7 +208,6 @@ def _local_schema(node: VirtualPeer, common: bytes) -> LocalSchema | None:
                 target="ill",
                 scales=scales,
                 kept=dict(summed),
-                matches_spelling=True,
             )
         )
 

@@ -332,7 +332,7 @@ def _owner_advice(dataset: "PublishedDataset") -> Iterable[str]:
     elif dataset.schema.columns:
         with suppress(DataError):  # `show` already reports a missing file
             table = analyze_table(
-                Path(dataset.source.data), dataset.source.options, legacy=dataset.source.reading is None
+                Path(dataset.source.data), dataset.source.options, version=dataset.source.reading_version
             )
             yield from publication_hints(dataset, table.columns)
     yield f"The access policy of this dataset is stored in {dataset.policy_path}"

@@ -292,7 +292,7 @@ def _load_evaluation_data(
         **reading,
         encoding=table_preprocessing or image_preprocessing,
         all_columns=all_columns,
-        legacy=metadata.is_legacy,
+        reading_version=metadata.reading_version,
         other_classes=True,
         whole=whole,
     )
@@ -329,7 +329,7 @@ def _load_evaluation_data(
 def _load_leaf_files(name: str, reading: ReadOptions) -> "Data | None":
     """Return the samples in the files of the LEAF benchmark, or None if `name` is another kind of data."""
     from p2pfl.data.clients.leaf import load_leaf_test_set
-    from p2pfl.data.sources.load import NAMES
+    from p2pfl.data.sources.builtin import NAMES
     from p2pfl.runtime.input_paths import input_path
 
     data = None if name in NAMES else load_leaf_test_set(input_path(name))

@@ -8,7 +8,8 @@ import numpy as np
 import typer
 
 from p2pfl.data.examples import Data
-from p2pfl.data.sources.load import BUNDLED, load_data
+from p2pfl.data.sources.builtin import BUNDLED
+from p2pfl.data.sources.load import load_data
 from p2pfl.data.sources.row_pairing import Mask
 from p2pfl.data.sources.seen_rows import match_rows, record_split, select
 from p2pfl.errors import DataError

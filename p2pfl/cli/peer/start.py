@@ -241,7 +241,8 @@ class _PeerStart:
 
     def _read_data_and_choose_folder(self) -> Path:
         """Check and describe the data, and only then create the run folder."""
-        from p2pfl.data.sources.load import check_default_model, is_builtin_data
+        from p2pfl.data.sources.builtin import is_builtin_data
+        from p2pfl.data.sources.load import check_default_model
         from p2pfl.learning.training.earlier_model import EarlierModel
         from p2pfl.live.state.peer_files import file_stem
         from p2pfl.recipe.from_settings import build_network_recipe

@@ -14,7 +14,7 @@ from p2pfl.data.clients.forms import ClientData, check_names, is_flat
 from p2pfl.data.examples import Data, Examples
 from p2pfl.data.partition import Indices
 from p2pfl.data.sources.fields import sample_fields
-from p2pfl.data.sources.load import npz_split
+from p2pfl.data.sources.npz_files import npz_split
 from p2pfl.errors import DataError
 from p2pfl.printable import format_names, pluralize
 from p2pfl.runtime.input_paths import input_path

@@ -3,7 +3,7 @@
 import os
 import re
 from collections import defaultdict
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from itertools import compress, islice
@@ -133,16 +133,15 @@ def _label_images(
     for source in tables:
         notes.append(f"the images in column {source.column!r} of {source.path.name} are labeled by column {target!r}")
         notes += source.table.notes
-    if unlabeled := sum(file not in labels for file in _find_images(folder, _MAX_DEPTH)):
+    unlabeled = sum(file not in labels for file in _find_images(folder, _MAX_DEPTH))
+    if unlabeled:
         notes.append(f"skipped {pluralize(unlabeled, 'image')} without a label")
-    group, groups = next(iter(schema.names("group")), ""), _read_groups(tables)
+    group = next(iter(schema.names("group")), "")
+    groups = _read_groups(tables)
     if group and not test:
         test = set(compress(labels, is_test_group(group, np.array([groups[file] for file in labels]))))
     elif group and not private:
-        if shared := {groups.get(file) for file in test} & {groups.get(file) for file in labels.keys() - test}:
-            test |= {file for file in labels if groups.get(file) in shared}
-            count = pluralize(len(shared), "test group")
-            notes.append(f"moved the training images of {count} in {group!r} to the test set")
+        test = _with_whole_groups(test, labels.keys() - test, group, groups, notes)
     elif private and not group and (name := find_group_column(first.table.frame, schema.names("input"))):
         notes.append(
             f"column {name!r} is an ID with repeated values. For a fair test, add --group {shell_quote(name)}."
@@ -156,6 +155,17 @@ def _label_images(
         columns = Column(name=first.column), Column(name=target, role="target"), Column(name=group, role="group")
         rows = SourceRows(frame, replace(schema, columns=columns), np.arange(len(files)), keys)
     return LabeledImages(files, targets, (), len(test), tuple(notes), rows)
+
+
+def _with_whole_groups(
+    test: set[Path], train: set[Path], column: str, groups: Mapping[Path, int], notes: list[str]
+) -> set[Path]:
+    """Return the test images together with the training images that share a group with one of them."""
+    shared = {groups.get(file) for file in test} & {groups.get(file) for file in train}
+    if shared:
+        count = pluralize(len(shared), "test group")
+        notes.append(f"moved the training images of {count} in {column!r} to the test set")
+    return test | {file for file in train if groups.get(file) in shared}
 
 
 def _read_labels(

@@ -2,7 +2,7 @@
 
 import math
 import zlib
-from collections import Counter, defaultdict, deque
+from collections import Counter, defaultdict
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
@@ -13,7 +13,7 @@ import numpy as np
 import torch
 from torch.utils.data import Dataset
 
-from p2pfl.data.examples import JSON, Data, Examples, Measured, assemble, hold_back
+from p2pfl.data.examples import JSON, Data, Examples, Measured, assemble, hold_back, hold_back_digests, sample_digest
 from p2pfl.data.images.decoding import (
     NEARLY_BLACK,
     WHITE_FIX,
@@ -38,6 +38,7 @@ from p2pfl.data.images.specification import (
     image_preprocessing,
 )
 from p2pfl.data.lazy_examples import LazyExamples
+from p2pfl.data.partition import Indices
 from p2pfl.errors import DataError
 from p2pfl.printable import format_names, printable
 from p2pfl.recipe.size_limits import MAX_IMAGE_BYTES
@@ -105,59 +106,96 @@ def load_images(
         DataError: If some files are not readable images. The message lists the first few.
     """
     files, notes = images.files, list(images.notes)
-    shape = declared_shape(settings) if has_shape(settings) else None
+    declared = declared_shape(settings) if has_shape(settings) else None
     decoding = convert_settings({**settings, DRAFT: True} if size else settings, Decoding, "Correct that entry.")
-    shapes = _read_shapes(files)
-    measured: frozenset[Measured] = frozenset(["image shape"] if shape is None else [])
-    if shape is None:
-        # The EXIF orientation of a PNG file may follow its pixels.
-        height, width = size or _read_each(files[:1], "", lambda _: _decoded_size(files[0]))[0]
-        shape = max(channels for channels, _, _ in shapes), height, width
-        gray = [file for file, (channels, _, _) in zip(files, shapes, strict=True) if channels == 1]
-        decoding = msgspec.structs.replace(decoding, white=decoding.white or _infer_white(gray, notes))
-        if size is None and (sizes := len({image_shape[1:] for image_shape in shapes})) > 1:
-            notes.insert(
-                0,
-                f"the images have {sizes} different sizes and were resized to {width}×{height}, the size of the first "
-                "image",
-            )
-    checksums = torch.empty(len(files), dtype=torch.int64)
-
-    def read_file(index: int) -> bytes:
-        content = files[index].read_bytes()
-        checksums[index] = zlib.crc32(content) << 31 | zlib.adler32(content) >> 1
-        return content
-
-    contents = map(read_file, track(range(len(files)), "choosing test images"))
-    if images.test_count:
-        deque(contents, maxlen=0)
-        train, test = np.split(np.arange(len(files)), [len(files) - images.test_count])
+    file_shapes = _read_shapes(files)  # also rejects the files that are not images
+    measured: frozenset[Measured] = frozenset()
+    if declared is not None:
+        shape = declared
     else:
-        train, test = hold_back(contents, whole=whole)
-    data = assemble(name, (train, images.targets[train]), (test, images.targets[test]), images.classes)
-    samples = _ImageFiles([files[index] for index in (*train, *test)], shape, decoding)
-    needed_bytes = len(files) * math.prod(shape)
-    if needed_bytes > min(MAX_IMAGE_BYTES, machine_memory_bytes() // 2):
-        reason = f"the images need {needed_bytes / 1e9:.1f} GB at {shape[2]}×{shape[1]} pixels (see --image-size)"
-        notes.append(f"images are decoded again for every batch, which is slow, because {reason}")
-        lazy = replace(LazyExamples.wrap(samples), reason=reason, is_standard=True, shuffles_like_loader=False)
-        parts: list[Examples] = [lazy.subset(rows) for rows in torch.arange(len(files)).tensor_split([len(train)])]
-    else:
-        pixels = torch.from_numpy(samples.read_all(notes))
-        parts = [Examples(part, torch.empty(len(part), 0)) for part in pixels.tensor_split([len(train)])]
-    parts = [parts[0].with_targets(data.train.targets), parts[1].with_targets(data.test.targets)]
-    parts[0].checksums, parts[1].checksums = (checksums[torch.from_numpy(rows)] for rows in (train, test))
-    if images.rows is not None:
-        parts[0].rows, parts[1].rows = images.rows.subset(train), images.rows.subset(test)
+        measured = frozenset(["image shape"])
+        shape = _infer_shape(files, file_shapes, size, notes)
+        if not decoding.white:
+            gray = [file for file, (channels, _, _) in zip(files, file_shapes, strict=True) if channels == 1]
+            decoding = msgspec.structs.replace(decoding, white=_infer_white(gray, notes))
+
+    train_rows, test_rows, checksums = _split_files(files, images.test_count, whole)
+    # The positions stand in for the pixels, which may not fit into memory.
+    data = assemble(
+        name, (train_rows, images.targets[train_rows]), (test_rows, images.targets[test_rows]), images.classes
+    )
+    ordered_files = [files[index] for index in (*train_rows, *test_rows)]
+    train, test = _read_examples(_ImageFiles(ordered_files, shape, decoding), len(train_rows), notes)
+    train = train.with_targets(data.train.targets)
+    test = test.with_targets(data.test.targets)
+    for part, rows in ((train, train_rows), (test, test_rows)):
+        part.checksums = checksums[torch.from_numpy(rows)]
+        if images.rows is not None:
+            part.rows = images.rows.subset(rows)
     return replace(
         data,
-        train=parts[0],
-        test=parts[1],
+        train=train,
+        test=test,
         input_shape=shape,
         preparation={**image_preprocessing(shape), **msgspec.to_builtins(decoding)},
         notes=tuple(notes),
         measured=data.measured | measured,
     )
+
+
+def _infer_shape(
+    files: Sequence[Path], file_shapes: Sequence[Shape], size: tuple[int, int] | None, notes: list[str]
+) -> Shape:
+    """Return the most channels of any image, with the given size or else with that of the first image."""
+    channels = max(shape[0] for shape in file_shapes)
+    if size is not None:
+        return channels, *size
+    # The header is not enough, because the EXIF orientation of a PNG file may follow its pixels.
+    [(height, width)] = _read_each(files[:1], "", lambda _: _decoded_size(files[0]))
+    size_count = len({shape[1:] for shape in file_shapes})
+    if size_count > 1:
+        notes.insert(
+            0,
+            f"the images have {size_count} different sizes and were resized to {width}×{height}, the size of the "
+            "first image",
+        )
+    return channels, height, width
+
+
+def _split_files(files: Sequence[Path], test_count: int, whole: bool) -> tuple[Indices, Indices, torch.Tensor]:
+    """Return the positions of the training files and of the test files, and a checksum of each file.
+
+    Args:
+        test_count: The number of files at the end that form the test set. With 0, the content of a file decides.
+    """
+    checksums = torch.empty(len(files), dtype=torch.int64)
+    digests = []
+    for index, file in enumerate(track(files, "choosing test images")):
+        content = file.read_bytes()
+        checksums[index] = zlib.crc32(content) << 31 | zlib.adler32(content) >> 1
+        if not test_count:
+            digests.append(sample_digest(content))
+    if test_count:
+        train, test = np.split(np.arange(len(files)), [len(files) - test_count])
+    elif whole:
+        train, test = hold_back(digests, whole=True)
+    else:
+        train, test = hold_back_digests(b"".join(digests))
+    return train, test, checksums
+
+
+def _read_examples(samples: "_ImageFiles", train_count: int, notes: list[str]) -> tuple[Examples, Examples]:
+    """Return the first `train_count` images and the others, without targets. They are decoded now if they fit."""
+    _, height, width = samples.shape
+    needed_bytes = len(samples) * math.prod(samples.shape)
+    if needed_bytes <= min(MAX_IMAGE_BYTES, machine_memory_bytes() // 2):
+        train, test = torch.from_numpy(samples.read_all(notes)).tensor_split([train_count])
+        return Examples(train, torch.empty(len(train), 0)), Examples(test, torch.empty(len(test), 0))
+    reason = f"the images need {needed_bytes / 1e9:.1f} GB at {width}×{height} pixels (see --image-size)"
+    notes.append(f"images are decoded again for every batch, which is slow, because {reason}")
+    lazy = replace(LazyExamples.wrap(samples), reason=reason, is_standard=True, shuffles_like_loader=False)
+    train_rows, test_rows = torch.arange(len(samples)).tensor_split([train_count])
+    return lazy.subset(train_rows), lazy.subset(test_rows)
 
 
 def _infer_white(files: Sequence[Path], notes: list[str]) -> int:

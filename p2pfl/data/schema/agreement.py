@@ -2,7 +2,7 @@
 
 Peers, proposals, statistics queries and fits all use these rules, and convert their wire formats to and from `Column`.
 Lists of categories and classes are united. Two names are never taken to mean the same, unless they differ only in
-spelling. Each wire format sorts a united list itself, because its earlier releases must arrive at the same order.
+spelling. The caller sorts a united list.
 """
 
 from collections import defaultdict

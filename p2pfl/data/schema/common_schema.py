@@ -1,7 +1,7 @@
 """Builds the common schema of compatible members, or requests the scales and class counts that it still lacks."""
 
 from collections import Counter
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import TypeAlias
 
@@ -42,48 +42,80 @@ _MIN_MEMBERS_FOR_SUM = 1 + MIN_SENDERS_FOR_TOTALS  # each of two members could d
 MemberSchemas: TypeAlias = Mapping[int, PeerSchema]  # schemas by member index
 
 
-def build_agreement(members: MemberSchemas, sums: bool, classes: tuple[str, ...], has_units: bool) -> SchemaAgreement:
+def build_agreement(members: MemberSchemas, sums: bool, classes: tuple[str, ...]) -> SchemaAgreement:
     """Return the common schema, or the request for what it lacks. `merge_schemas` describes the arguments."""
-    first = next(iter(members.values()))
-    decided = next((schema for schema in members.values() if schema.decided), None)
-    labels = classes or merge_classes([schema.classes for schema in ([decided] if decided else members.values())])
+    schemas = [*members.values()]
+    first = schemas[0]
+    decided = next((schema for schema in schemas if schema.decided), None)
+    labels = classes or merge_classes([schema.classes for schema in ([decided] if decided else schemas)])
+    form = (decided or first).form
+    common: AgreedSchema
     if first.kind == "table":
         plan = _plan_scales(members, decided, sums)
         if plan.to_sum or plan.to_request:
-            requested = {index: tuple(columns) for index, columns in plan.to_request.items()}
-            return SchemaAgreement(b"", True, plan.to_sum, tuple(members) if plan.to_sum else (), requested)
-        # A unit exempts a column from the check of its values, so a single member's word is not enough.
-        declared = {name: [each.units[name] for each in members.values() if name in each.units] for name in plan.scales}
-        units = tuple((name, each[0]) for name, each in declared.items() if has_units and len(each) > 1)
+            return _request_scales(members, plan)
         table = _build_table_preprocessing(members, decided, plan.scales)
-        common: AgreedSchema = replace(table, labels=labels, units=units or msgspec.UNSET)
+        common = replace(table, labels=labels, units=_shared_units(schemas, plan.scales) or msgspec.UNSET)
         is_merged = True
-    elif (form := (decided or first).form) is not None:
+    elif form is not None:
         is_hashed = first.is_auto and form.predicts == CLASS and not decided
         common = TextSchema(labels, replace(form, buckets=WORD_BUCKETS) if is_hashed else form)
-        is_merged = any((schema.classes, schema.form) != (labels, form) for schema in members.values())
+        is_merged = any((schema.classes, schema.form) != (labels, form) for schema in schemas)
     else:
-        indices = common_indices([decode_features(each) for each in members.values()])
-        indices = decode_features(decided) if indices and decided else indices
-        common = TensorSchema(first.task, labels, (decided or first).shape, encode_features(indices))
-        is_merged = any(
-            TensorSchema(each.task, each.classes, each.shape, each.features if indices else msgspec.UNSET) != common
-            for each in members.values()
-        )
-    names = [CLASS_COUNT + label for label in labels]
+        common, is_merged = _merge_tensor_schemas(schemas, decided, labels)
+
+    count_names = [CLASS_COUNT + label for label in labels]
     senders = tuple(index for index, schema in members.items() if schema.sums_classes and labels)
-    totals = next((each.kept for each in members.values() if each.kept.keys() >= {*names}), None)
-    if totals is None and sums and len(senders) >= _MIN_MEMBERS_FOR_SUM and len(labels) <= MAX_COUNTED_CLASSES:
-        return SchemaAgreement(b"", is_merged, dict.fromkeys(names, senders), senders)
-    counts = tuple(max(0, int(totals[name][0])) for name in names) if totals and senders else ()
-    has_split_classes = first.is_auto and first.kind == "table" and _agree_on_split_classes([*members.values()])
+    counts = _kept_counts(schemas, count_names)
+    if counts is None and sums and len(senders) >= _MIN_MEMBERS_FOR_SUM and len(labels) <= MAX_COUNTED_CLASSES:
+        return SchemaAgreement(b"", is_merged, dict.fromkeys(count_names, senders), senders)
+    if counts is None or not senders:
+        counts = ()
+    is_auto_table = first.is_auto and first.kind == "table"
+    has_split_classes = is_auto_table and are_classes_split([set(schema.classes) for schema in schemas])
     return SchemaAgreement(encode_schema(common, NetworkFacts(first.is_auto, counts, has_split_classes)), is_merged)
 
 
-def _agree_on_split_classes(members: Sequence[PeerSchema]) -> bool:
-    if not all(schema.knows_split_classes for schema in members):  # every member must compute the same schema
-        return False
-    return are_classes_split([set(schema.classes) for schema in members])
+def _request_scales(members: MemberSchemas, plan: "_ScalePlan") -> SchemaAgreement:
+    """Return the request for the scales that are still unknown."""
+    requested = {index: tuple(columns) for index, columns in plan.to_request.items()}
+    return SchemaAgreement(b"", True, plan.to_sum, tuple(members) if plan.to_sum else (), requested)
+
+
+def _shared_units(schemas: Sequence[PeerSchema], columns: Iterable[str]) -> tuple[tuple[str, str], ...]:
+    """Return the name and unit of each column for which at least two members declare a unit.
+
+    A unit exempts a column from the check of its values, so a single member's word is not enough.
+    """
+    units = []
+    for name in columns:
+        declared = [schema.units[name] for schema in schemas if name in schema.units]
+        if len(declared) > 1:
+            units.append((name, declared[0]))
+    return tuple(units)
+
+
+def _merge_tensor_schemas(
+    schemas: Sequence[PeerSchema], decided: PeerSchema | None, labels: tuple[str, ...]
+) -> tuple[TensorSchema, bool]:
+    """Return the common schema of images or arrays, and whether it differs from that of any member."""
+    indices = common_indices([decode_features(schema) for schema in schemas])
+    if indices and decided:
+        indices = decode_features(decided)
+    common = TensorSchema(schemas[0].task, labels, (decided or schemas[0]).shape, encode_features(indices))
+    for schema in schemas:
+        features = schema.features if indices else msgspec.UNSET
+        if TensorSchema(schema.task, schema.classes, schema.shape, features) != common:
+            return common, True
+    return common, False
+
+
+def _kept_counts(schemas: Sequence[PeerSchema], names: Sequence[str]) -> tuple[int, ...] | None:
+    """Return the class counts of an earlier secure sum, or None if no member has all of them."""
+    for schema in schemas:
+        if schema.kept.keys() >= {*names}:
+            return tuple(max(0, int(schema.kept[name][0])) for name in names)
+    return None
 
 
 def are_classes_split(classes_by_member: Sequence[set[str]]) -> bool:

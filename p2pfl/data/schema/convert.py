@@ -1,5 +1,6 @@
 """Converts a peer's dataset to the schema that the members of its run have agreed on."""
 
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, replace
 
 import msgspec
@@ -17,7 +18,7 @@ from p2pfl.data.schema.differences import (
 )
 from p2pfl.data.schema.numeral_codes import numeral_codes, with_codes_as_numbers
 from p2pfl.data.schema.own_schema import declared_units
-from p2pfl.data.schema.scale_check import check_scales
+from p2pfl.data.schema.scale_check import ScaleFinding, check_scales
 from p2pfl.data.schema.schema import (
     AgreedSchema,
     InputColumnSchema,
@@ -203,6 +204,7 @@ def _resize_images(images: torch.Tensor, channels: int, height: int, width: int)
 
 
 def _convert_table(data: Data, common: TablePreprocessing) -> ConvertedData:
+    """Encode a table with the agreed preprocessing, or raise `DataError` if it does not fit."""
     if data.preparation.get("kind") != "table":
         raise DataError(
             f"the network trains on a table with the target column {common.target!r}, but this peer's data is not a "
@@ -217,7 +219,8 @@ def _convert_table(data: Data, common: TablePreprocessing) -> ConvertedData:
     is_own_task = data.task == common.task
     data = with_task(data, common.task)
     local = decode_table_preprocessing(data.preparation)
-    if is_too_wide := common.columns == with_column_digest(local).columns:
+    is_too_wide = common.columns == with_column_digest(local).columns
+    if is_too_wide:
         common = msgspec.structs.replace(common, columns=without_guesses(local).columns)
     if local == common and is_own_task:
         return ConvertedData(data)
@@ -228,6 +231,32 @@ def _convert_table(data: Data, common: TablePreprocessing) -> ConvertedData:
         )
     local = _respell_table(_with_texts_as_agreed(data, local, common), common)
     findings = [*check_scales(data, common)]
+    _check_table_fits(data, local, common, findings)
+    with_own_classes = msgspec.structs.replace(common, labels=data.labels)
+    data, notes = _align_classes(
+        replace(encode_dataset(data, with_own_classes), preparation=msgspec.to_builtins(common)), common.labels
+    )
+    notes += tuple(_unknown_category_notes(local, common))
+    notes += tuple(finding.text for finding in findings)
+    if not is_own_task:
+        notes += (f"the network uses the target {common.target!r} for {common.task}. To change that, add --task.",)
+    missing_columns = _columns_only_in(common, local)
+    if missing_columns:
+        notes += (
+            "this peer's table lacks these columns, so it trains with their values treated as missing: "
+            f"{format_names(missing_columns)}",
+        )
+    unused = _columns_only_in(local, common)
+    if unused:
+        reason = "the table is too wide for words" if is_too_wide else "fewer than half of the members can use them"
+        notes += (f"these columns are ignored because {reason}: {format_names(unused)}",)
+    return ConvertedData(data, notes, tuple(finding.column for finding in findings))
+
+
+def _check_table_fits(
+    data: Data, local: TablePreprocessing, common: TablePreprocessing, findings: Sequence[ScaleFinding]
+) -> None:
+    """Raise `DataError` if the columns, classes or scales of a table conflict with the agreed ones."""
     own = _describe_table(local, with_names(declared_units(data), local.numeric_columns))
     differences = find_differences(own, _describe_table(common, dict(common.units or ())), "this peer")
     reasons = [found.describe("the network") for found in differences if found.is_error]
@@ -247,42 +276,33 @@ def _convert_table(data: Data, common: TablePreprocessing) -> ConvertedData:
             "no input column is usable, because every category is too rare to be disclosed to other peers. Declare "
             "the categories explicitly, for example with --column city=oslo,rome."
         )
-    with_own_classes = msgspec.structs.replace(common, labels=data.labels)
-    data, notes = _align_classes(
-        replace(encode_dataset(data, with_own_classes), preparation=msgspec.to_builtins(common)), common.labels
-    )
-    missing_columns = [
-        column.name for column in common.columns if column.name not in {other.name for other in local.columns}
-    ]
-    unused = [column.name for column in local.columns if column.name not in {other.name for other in common.columns}]
+
+
+def _unknown_category_notes(local: TablePreprocessing, common: TablePreprocessing) -> Iterator[str]:
+    """Yield a note for each column that has categories which the agreed preprocessing lacks."""
     agreed_categories = {
         column.name: column.categories
         for column in common.columns
         if isinstance(column, CategoricalColumn) and not column.is_hashed
     }
     for column in local.columns:
-        if isinstance(column, CategoricalColumn) and column.name in agreed_categories:
-            known = {*agreed_categories[column.name], MISSING}  # an unknown category is encoded like an empty cell
-            unknown = [value for value in column.categories if value not in known]
-            if unknown:
-                pairs = pair_values(column.categories, agreed_categories[column.name])
-                advice = recode_advice(column.name, pairs, "this peer")
-                notes += (
-                    f"column {column.name} contains categories that the network does not use and treats as unknown: "
-                    f"{format_names(unknown)}{advice and '. '}{advice}",
-                )
-    notes += tuple(finding.text for finding in findings)
-    if not is_own_task:
-        notes += (f"the network uses the target {common.target!r} for {common.task}. To change that, add --task.",)
-    if missing_columns:
-        notes += (
-            "this peer's table lacks these columns, so it trains with their values treated as missing: "
-            f"{format_names(missing_columns)}",
-        )
-    if unused:
-        reason = "the table is too wide for words" if is_too_wide else "fewer than half of the members can use them"
-        notes += (f"these columns are ignored because {reason}: {format_names(unused)}",)
-    return ConvertedData(data, notes, tuple(finding.column for finding in findings))
+        if not isinstance(column, CategoricalColumn) or column.name not in agreed_categories:
+            continue
+        known = {*agreed_categories[column.name], MISSING}  # an unknown category is encoded like an empty cell
+        unknown = [value for value in column.categories if value not in known]
+        if unknown:
+            pairs = pair_values(column.categories, agreed_categories[column.name])
+            advice = recode_advice(column.name, pairs, "this peer")
+            note = (
+                f"column {column.name} contains categories that the network does not use and treats as unknown: "
+                f"{format_names(unknown)}"
+            )
+            yield f"{note}. {advice}" if advice else note
+
+
+def _columns_only_in(table: TablePreprocessing, other: TablePreprocessing) -> list[str]:
+    other_names = {column.name for column in other.columns}
+    return [column.name for column in table.columns if column.name not in other_names]
 
 
 def _has_negative_targets(data: Data, local: TablePreprocessing) -> bool:
@@ -320,8 +340,8 @@ def _describe_table(table: TablePreprocessing, units: dict[str, str]) -> PeerSch
 def validation_keys(samples: Examples, local: Data, converted: Data) -> Examples:
     """Return converted samples with the inputs whose hashes select the validation rows.
 
-    Release 0.2.0 hashes a table's rows after rounding them at the local scale and then at the agreed one. The same
-    rounding keeps its validation rows.
+    A table's rows are hashed after rounding them at the local scale and then at the agreed one. Other rounding would
+    change the validation rows of a stored run.
     """
     if local.preparation == converted.preparation or local.preparation.get("kind") != "table" or samples.rows is None:
         return samples

@@ -117,6 +117,7 @@ def recode_advice(column: str, pairs: Mapping[str, str], name: str) -> str:
 
 
 def _column_differences(own: PeerSchema, other: PeerSchema, name: str) -> Iterator[Difference]:
+    """Yield the differences in the names and values of the columns, with fixes for the member `name`."""
     columns = {column.name: column for column in own.columns}
     other_columns = {column.name: column for column in other.columns}
     extra = _without(columns, {*other_columns, other.target})
@@ -128,22 +129,8 @@ def _column_differences(own: PeerSchema, other: PeerSchema, name: str) -> Iterat
         extra, lacking = _without(extra, grouped), _without(lacking, grouped)
     pairs: dict[str, str] = {}
     if extra and lacking:
-        pairs = pair_names(extra, lacking, 0.5, lambda old, new: _column_similarity(columns[old], other_columns[new]))
-        for is_numeric in (True, False):  # a column that is the only remaining one of its type on both sides
-            old = [column for column in _without(extra, pairs) if (columns[column].categories is None) == is_numeric]
-            free = _without(lacking, pairs.values())
-            new = [column for column in free if (other_columns[column].categories is None) == is_numeric]
-            if len(old) == len(new) == 1:
-                pairs[old[0]] = new[0]
-        ignored = [shell_join(("--ignore", column)) for column in extra]
-        unpaired = [option for column, option in zip(extra, ignored, strict=True) if column not in pairs]
-        options = " ".join([format_options("--rename", pairs), *unpaired]) if pairs else "--rename OLD=NEW"
-        noun = "columns" if len(extra) > 1 else "column"
-        yield Difference(
-            f"has the {noun} {', '.join(map(repr, extra))}",
-            f"has {', '.join(map(repr, lacking))} instead",
-            f"If only the names differ, start {name} with {options}. Otherwise, start it with {' '.join(ignored)}.",
-        )
+        pairs = _guess_renamings([columns[old] for old in extra], [other_columns[new] for new in lacking])
+        yield _renaming_difference(extra, lacking, pairs, name)
     for column in own.columns:
         if counterpart := other_columns.get(pairs.get(column.name, column.name)):
             found = [*_value_differences(column, counterpart, name)]
@@ -152,6 +139,32 @@ def _column_differences(own: PeerSchema, other: PeerSchema, name: str) -> Iterat
                 yield from _code_differences(
                     column.name, reported_codes(own, column), reported_codes(other, counterpart)
                 )
+
+
+def _guess_renamings(extra: Sequence[InputColumnSchema], lacking: Sequence[InputColumnSchema]) -> dict[str, str]:
+    """Map the name of each extra column to the lacking column that it probably is, if there is one."""
+    own = {column.name: column for column in extra}
+    other = {column.name: column for column in lacking}
+    pairs = pair_names([*own], [*other], 0.5, lambda old, new: _column_similarity(own[old], other[new]))
+    for is_numeric in (True, False):  # a column that is the only remaining one of its type on both sides
+        old = [name for name in _without(own, pairs) if (own[name].categories is None) == is_numeric]
+        new = [name for name in _without(other, pairs.values()) if (other[name].categories is None) == is_numeric]
+        if len(old) == len(new) == 1:
+            pairs[old[0]] = new[0]
+    return pairs
+
+
+def _renaming_difference(extra: Sequence[str], lacking: Sequence[str], pairs: dict[str, str], name: str) -> Difference:
+    """Describe that the member `name` has some columns instead of others, with the options that resolve it."""
+    ignored = [shell_join(("--ignore", column)) for column in extra]
+    unpaired = [option for column, option in zip(extra, ignored, strict=True) if column not in pairs]
+    options = " ".join([format_options("--rename", pairs), *unpaired]) if pairs else "--rename OLD=NEW"
+    noun = "columns" if len(extra) > 1 else "column"
+    return Difference(
+        f"has the {noun} {', '.join(map(repr, extra))}",
+        f"has {', '.join(map(repr, lacking))} instead",
+        f"If only the names differ, start {name} with {options}. Otherwise, start it with {' '.join(ignored)}.",
+    )
 
 
 def _describe_group(schema: PeerSchema) -> str:

@@ -8,7 +8,7 @@ majority, the correct schema is unknown, so all members are rejected until one o
 import dataclasses
 from collections import Counter
 from collections.abc import Callable, Hashable, Mapping, Sequence
-from functools import lru_cache, partial
+from functools import lru_cache
 
 from msgspec.structs import replace
 
@@ -24,8 +24,6 @@ from p2pfl.data.schema.differences import (
 )
 from p2pfl.data.schema.schema import (
     AUTO_TRAITS,
-    REVISION,
-    SCARCE,
     InputColumnSchema,
     PeerSchema,
     decode_features,
@@ -33,7 +31,6 @@ from p2pfl.data.schema.schema import (
     with_names,
 )
 from p2pfl.data.schema.second_version import (
-    as_first_version,
     blocking_members,
     has_additions,
     outdated_members,
@@ -54,75 +51,65 @@ def merge_schemas(
     """Merge the members' schemas into a common schema, and reject members whose data is incompatible.
 
     Args:
-        reports: The name and encoded schema of each member, in seat order. Release 0.1.0 has an empty schema.
+        reports: The name and encoded schema of each member, in seat order.
         sums: Whether column scales may be computed from a sum over the members' rows.
         classes: The classes that the network is configured to predict. If empty, they are derived from the members'
             classes.
     """
     names = [name for name, _ in reports]
-    reported: dict[int, PeerSchema] = {}
-    refused: dict[int, str] = {}
-    for index, (_, schema) in enumerate(reports):
-        try:
-            if schema not in (b"", UNSPECIFIED_SCHEMA):
-                reported[index] = decode_peer_schema(schema)
-        except ProtocolError:
-            refused[index] = (
-                " sent a data schema that this release of p2pfl cannot read. Update the peer that runs the older "
-                "release."
-            )
-    for index in outdated_members(reported):
-        del reported[index]
-        refused[index] = (
-            " lacks version 2 of the encoding, which the network's model uses. Update p2pfl there, and do not pass "
-            "--encoding-version 1."
-        )
-    earlier = [names[index] for index, schema in reported.items() if not schema.matches_spelling]
-    is_current = not earlier and all(schema for _, schema in reports)
-    blocking = [names[index] for index in blocking_members(reported)]
-    is_limited = any(schema.is_auto and has_additions(schema) for schema in reported.values())
-    reported = _with_network_decisions(reported, is_current, has_classes=bool(classes))
-    unify = partial(unify_schemas, classes=classes) if is_current else dict
+    own_schemas, refused = _decode_reports(reports)
+    reported = _with_network_decisions(own_schemas, has_classes=bool(classes))
     # Repeat all checks after each rejection, so that the result stays the same once the rejected member has left.
-    members, rejections = unify(reported), []
-    while rejected := _incompatible_members(members, classes, checks_units=is_current):
+    members = unify_schemas(reported, classes)
+    rejections = []
+    while rejected := _incompatible_members(members, classes):
         rejections.append(rejected)
-        members = unify({index: reported[index] for index in members if index not in rejected})
-    agreement = build_agreement(members, sums, classes, has_units=is_current) if members else SchemaAgreement()
-    explained = _explain(unify(reported), names, [set(members), *reversed(rejections)], classes)
-    remarks = (*explained.remarks, *alignment_notes([decode_features(schema) for schema in members.values()]))
-    if earlier:
-        remarks += (
-            f"an earlier release of p2pfl runs on {format_names(earlier)}, so names of columns, classes and categories "
-            "must match exactly, and declared units are not compared. Update p2pfl there.",
-        )
-    elif blocking and is_limited:
-        remarks += (
-            f"the network uses version 1 of the encoding for the sake of {format_names(blocking)}, so it ignores free "
-            "text and the time of day, and may predict negative values. Update p2pfl there, and start a new run.",
-        )
+        members = unify_schemas({index: reported[index] for index in members if index not in rejected}, classes)
+    agreement = build_agreement(members, sums, classes) if members else SchemaAgreement()
+    explained = _explain(unify_schemas(reported, classes), names, [set(members), *reversed(rejections)], classes)
+    feature_remarks = alignment_notes([decode_features(schema) for schema in members.values()])
     return dataclasses.replace(
         agreement,
         is_merged=agreement.is_merged or any(members[index].classes != reported[index].classes for index in members),
         refused=refused | dict(explained.refused),
-        remarks=remarks,
+        remarks=(*explained.remarks, *feature_remarks, *_version_remarks(own_schemas, names)),
         differences=explained.differences,
         differing_members=explained.differing_members,
     )
 
 
-def _with_network_decisions(members: MemberSchemas, is_current: bool, *, has_classes: bool) -> dict[int, PeerSchema]:
+def _decode_reports(reports: Sequence[tuple[str, bytes]]) -> tuple[dict[int, PeerSchema], dict[int, str]]:
+    """Return the usable schemas, and the reasons for rejecting the others, each by member index."""
+    schemas: dict[int, PeerSchema] = {}
+    refused: dict[int, str] = {}
+    for index, (_, encoded) in enumerate(reports):
+        try:
+            if encoded not in (b"", UNSPECIFIED_SCHEMA):
+                schemas[index] = decode_peer_schema(encoded)
+        except ProtocolError:
+            refused[index] = " sent a data schema that this peer cannot read. Update both to the same release of p2pfl."
+    for index in outdated_members(schemas):
+        del schemas[index]
+        refused[index] = (
+            " lacks version 2 of the encoding, which the network's model uses. Start it with --encoding-version 2."
+        )
+    return schemas, refused
+
+
+def _version_remarks(members: MemberSchemas, names: Sequence[str]) -> list[str]:
+    """Return a remark if members with version 1 of the encoding keep others from using what version 2 adds."""
+    blocking = [names[index] for index in blocking_members(members)]
+    if not blocking or not any(schema.is_auto and has_additions(schema) for schema in members.values()):
+        return []
+    remark = (
+        f"the network uses version 1 of the encoding for the sake of {format_names(blocking)}, so it ignores free "
+        "text and the time of day, and may predict negative values. Start a new run with --encoding-version 2."
+    )
+    return [remark]
+
+
+def _with_network_decisions(members: MemberSchemas, *, has_classes: bool) -> dict[int, PeerSchema]:
     """Decide for all members whether the encoding of `auto` applies, and whether an open task is a regression."""
-    if not is_current or any(schema.revision < REVISION for schema in members.values()):
-        return {
-            index: replace(
-                as_first_version(schema).without_traits((SCARCE, *AUTO_TRAITS)),
-                is_auto=False,
-                is_small=False,
-                sums_classes=False,
-            )
-            for index, schema in members.items()
-        }
     is_auto = any(schema.is_auto for schema in members.values())
     decided = {}
     for index, schema in members.items():
@@ -138,13 +125,11 @@ def _with_network_decisions(members: MemberSchemas, is_current: bool, *, has_cla
 
 def _with_numerals_as_text(members: dict[int, PeerSchema]) -> dict[int, PeerSchema]:
     """Turn codes that are listed as numbers into hashed text, unless a member can only read them as numbers."""
-    if any(schema.numeral_codes is None for schema in members.values()):
-        return members
     numbers = {
         match_key(column.name)
         for schema in members.values()
         for column in schema.columns
-        if column.categories is None and column.name not in (schema.numeral_codes or ())
+        if column.categories is None and column.name not in schema.numeral_codes
     }
 
     def convert(column: InputColumnSchema) -> InputColumnSchema:
@@ -188,15 +173,17 @@ def unify_schemas(members: MemberSchemas, classes: Sequence[str] = ()) -> dict[i
 # Compatibility checks
 
 
-def _incompatible_members(members: MemberSchemas, classes: Sequence[str], *, checks_units: bool) -> set[int]:
-    """Return the members that fail the first check that any member fails. All releases must use the same order."""
+def _incompatible_members(members: MemberSchemas, classes: Sequence[str]) -> set[int]:
+    """Return the members that fail the first check that any member fails."""
 
     def minority(describe: Callable[[PeerSchema], Hashable]) -> set[int]:
         return _minority({index: describe(schema) for index, schema in members.items()})
 
-    columns = columns_by_name(members)
-    contents = {index: {name: own[name].contents for name in own} for index, own in columns.items()}
-    units = {index: {name: match_key(unit) for name, unit in each.units.items()} for index, each in members.items()}
+    contents = {}
+    units = {}
+    for index, schema in members.items():
+        contents[index] = {column.name: column.contents for column in schema.columns}
+        units[index] = {name: match_key(unit) for name, unit in schema.units.items()}
     return (
         minority(lambda schema: schema.kind if schema.kind in ("table", "text") else "")
         or minority(lambda schema: schema.form and schema.form.predicts)
@@ -206,7 +193,7 @@ def _incompatible_members(members: MemberSchemas, classes: Sequence[str], *, che
         or _minority_in_any_column(contents)
         or _members_with_renamed_columns(members)
         or _members_with_other_classes(members, classes)
-        or _minority_in_any_column(units if checks_units else {})
+        or _minority_in_any_column(units)
     )
 
 
@@ -259,45 +246,57 @@ def _explain(
     Args:
         tiers: The accepted members, followed by the groups of rejected members, from the last rejected to the first.
     """
-    votes = Counter((schema.classes, frozenset(schema.columns)) for schema in members.values())
-
-    def rank(index: int) -> tuple[int, ...]:
-        own = members[index]  # an earlier release lacks the options that resolve a difference
-        return (
-            not own.decided,
-            own.matches_spelling,
-            -votes[own.classes, frozenset(own.columns)],
-            -len(own.columns),
-            index,
-        )
+    accepted = tiers[0]
+    order = _rank_members(members, tiers)
 
     def compare(index: int, other: int) -> list[Difference]:
         reference = replace(members[other], classes=()) if classes else members[other]
         return [*find_differences(members[index], reference, names[index])]
 
-    order = [index for tier in tiers for index in sorted(tier, key=rank)]
-    reasons: dict[int, list[str]] = {index: [] for index in order}
-    references: set[int] = set()
+    def choose_reference(index: int, higher: Sequence[int]) -> int:
+        """Return the first member that a rejected member conflicts with, or else the first member of all."""
+        if index not in accepted:
+            for other in higher:
+                if any(found.is_error for found in compare(index, other)):
+                    return other
+        return order[0]
+
+    reasons: dict[int, list[str]] = {}
+    references: set[int] = set()  # the members that an error refers to
     for position, index in enumerate(order):
+        reasons[index] = []
         if classes:
-            reasons[index] += (
-                found.describe("the network") for found in class_differences(members[index], classes, names[index])
-            )
-        # A rejected member is compared with the first one that it conflicts with, and any other with the first of all.
-        conflicts = (other for other in order[:position] if any(found.is_error for found in compare(index, other)))
-        other = order[0] if index in tiers[0] else next(conflicts, order[0])
+            for found in class_differences(members[index], classes, names[index]):
+                reasons[index].append(found.describe("the network"))
+        other = choose_reference(index, order[:position])
         for found in compare(index, other):
-            if index not in tiers[0] or not found.is_error:  # a third member can link two lists of classes
-                reasons[index].append(found.describe(names[other]))
-                references |= {other} if found.is_error else set()
-    for index in set(order) - tiers[0] - references:
-        reasons[index] = reasons[index] or [
-            " has only one class, and all other members have the same class, so there is nothing to classify"
-        ]
-    refused = {index: join_reasons(reasons[index]) for index in sorted(set(order) - tiers[0])}
+            if index in accepted and found.is_error:
+                continue  # a third member can link two lists of classes
+            reasons[index].append(found.describe(names[other]))
+            if found.is_error:
+                references.add(other)
+
+    refused = {}
+    for index in sorted(set(order) - accepted):
+        if not reasons[index] and index not in references:
+            reasons[index].append(
+                " has only one class, and all other members have the same class, so there is nothing to classify"
+            )
+        refused[index] = join_reasons(reasons[index])
     differing = tuple(index for index, reason in refused.items() if reason)
     differences = tuple(names[index] + refused[index] for index in differing)
-    remarks = (names[index] + reason for index in order if index in tiers[0] for reason in reasons[index])
+    remarks = (names[index] + reason for index in order if index in accepted for reason in reasons[index])
     return SchemaAgreement(
         refused=refused, remarks=tuple(remarks), differences=differences, differing_members=differing
     )
+
+
+def _rank_members(members: MemberSchemas, tiers: Sequence[set[int]]) -> list[int]:
+    """Order the members by tier. In a tier, a binding schema comes first, then the most common, then the widest."""
+    votes = Counter((schema.classes, frozenset(schema.columns)) for schema in members.values())
+
+    def rank(index: int) -> tuple[int, ...]:
+        own = members[index]
+        return not own.decided, -votes[own.classes, frozenset(own.columns)], -len(own.columns), index
+
+    return [index for tier in tiers for index in sorted(tier, key=rank)]

@@ -16,7 +16,6 @@ from p2pfl.data.schema.code_check import summarize_codes
 from p2pfl.data.schema.numeral_codes import numeral_codes, with_codes_as_numbers
 from p2pfl.data.schema.schema import (
     MAX_SCHEMA_BYTES,
-    REVISION,
     SCARCE,
     CodeSummary,
     InputColumnSchema,
@@ -62,7 +61,7 @@ def build_peer_schema(
             counting samples.
     """
     disclose_all, kind = decided or dealt or public, data.preparation.get("kind")
-    base = PeerSchema("array", data.task, decided=decided, matches_spelling=True, revision=REVISION, numeral_codes=())
+    base = PeerSchema("array", data.task, decided=decided)
     if kind == "table":
         base = replace(base, dealt=dealt, units={} if public else declared_units(data))
         numerals = () if decided else numeral_codes(data)
@@ -86,20 +85,32 @@ def build_peer_schema(
 def _table_schema(
     base: PeerSchema, data: Data, columns: Collection[str], kept: Mapping[str, Scale], disclose_all: bool
 ) -> PeerSchema:
+    """Return `base` with the columns, classes and scales of a table. See `build_peer_schema`."""
     from p2pfl.data.tables.encoding.samples import is_task_open, with_task
 
-    open_task = data.task if is_task_open(data) and not base.decided else None
-    own_scales = local_scales(data) if open_task else column_scales(decode_table_preprocessing(data.preparation))
-    data = with_task(data, "classification") if open_task else data
+    open_task = None
+    if is_task_open(data) and not base.decided:
+        open_task = data.task
+        own_scales = local_scales(data)
+        data = with_task(data, "classification")
+    else:
+        own_scales = column_scales(decode_table_preprocessing(data.preparation))
     table = decode_table_preprocessing(data.preparation)
-    if is_too_wide := len(encode_schema(without_scales(table))) > _MAX_COLUMNS_BYTES:
+    is_too_wide = len(encode_schema(without_scales(table))) > _MAX_COLUMNS_BYTES
+    if is_too_wide:
         table = with_column_digest(table)
         own_scales = {name: scale for name, scale in own_scales.items() if name == table.target}
     requested, kept = respell([*columns], [*own_scales]), with_names(kept, [*own_scales])
     schemas = _disclosable_columns(data, table, disclose_all)
     if len(data.train) >= MIN_ROWS:  # the mean of a few cells would reveal them
-        own_scales |= {each.name: _magnitude(own_scales[each.name]) for each in schemas if SCARCE in each.traits}
-    return replace(
+        for column in schemas:
+            if SCARCE in column.traits:
+                own_scales[column.name] = _magnitude(own_scales[column.name])
+    disclosed_scales = {}
+    for name, scale in own_scales.items():
+        if base.decided or name in requested:
+            disclosed_scales[name] = scale if disclose_all else round_scale(scale)
+    schema = replace(
         base,
         kind="table",
         task=table.task,
@@ -107,39 +118,41 @@ def _table_schema(
         columns=tuple(column for column in schemas if column.contents != "dates"),
         dates=tuple(column for column in schemas if column.contents == "dates"),
         target=table.target,
-        scales={
-            name: scale if disclose_all else round_scale(scale)
-            for name, scale in own_scales.items()
-            if base.decided or name in requested
-        },
+        scales=disclosed_scales,
         kept={name: kept[name] for name in own_scales if name in kept},
-        many=is_too_wide,
-        units={} if is_too_wide else base.units,
         open_task=open_task,
         is_small=not disclose_all and len(data.train) < _SMALL_SITE_ROWS,
     )
+    if is_too_wide:
+        return replace(schema, many=True, units={})
+    return schema
 
 
 def _with_second_version(schema: PeerSchema, data: Data) -> PeerSchema:
-    """Return a table's schema with what version 2 of the encoding adds, in a form that earlier releases ignore."""
+    """Return a table's schema with what version 2 of the encoding adds, in fields that version 1 ignores."""
     schema = replace(schema, encoding_version=data.encoding_version or ENCODING_VERSION)
     if schema.decided:
         return replace(schema, target_shape="skewed" if data.preparation.get("is_skewed") else "")
-    if (rows := data.train.rows) is None or data.encoding_version < 2:
+    rows = data.train.rows
+    if rows is None or data.encoding_version < 2:
         return schema
     from p2pfl.data.tables.encoding.second_version import target_shape
 
+    columns = [column for column in schema.columns if not column.has_only_words]
+    texts = [column for column in schema.columns if column.has_only_words]
+    dates = []
+    for column in schema.dates:
+        if "from_text" in column.traits:  # version 1 hashes such dates as codes
+            traits = tuple("is_code" if trait == "is_date" else trait for trait in column.traits)
+            columns.append(InputColumnSchema(column.name, (), traits=traits))
+        else:
+            dates.append(column)
     is_numeric = schema.task == "regression" or schema.open_task
-    as_codes = tuple(
-        InputColumnSchema(each.name, (), traits=tuple("is_code" if t == "is_date" else t for t in each.traits))
-        for each in schema.dates
-        if "from_text" in each.traits
-    )
     return replace(
         schema,
-        columns=tuple(column for column in schema.columns if not column.has_only_words) + as_codes,
-        dates=tuple(column for column in schema.dates if "from_text" not in column.traits),
-        texts=tuple(column for column in schema.columns if column.has_only_words),
+        columns=tuple(columns),
+        dates=tuple(dates),
+        texts=tuple(texts),
         spare_texts=() if schema.many else rows.spare_texts,
         target_shape=target_shape(rows.frame[rows.schema.names("target")[0]]) if is_numeric else "",
     )

@@ -1,5 +1,7 @@
 """Derives the schema of a saved model, and names the differences between that schema and a dataset."""
 
+from collections.abc import Mapping
+
 import msgspec
 
 from p2pfl.data.examples import Data
@@ -51,33 +53,54 @@ def is_other_task(model: ModelMetadata, data: Data) -> bool:
 
 def schema_differences(model: ModelMetadata, data: Data, *, exact: bool) -> list[str]:
     """Return a phrase for each difference except in scales. Unless `exact`, omit those that conversion removes."""
-    kinds = [str(source.preparation.get("kind")).replace("image", "array") for source in (model, data)]
-    differences = _differ("the type of data", *kinds) + _differ("the task", model.task, data.task)
-    if any(not find_name(label, model.labels) for label in disclosable_classes(data)) or exact:
-        differences += _differ("the classes", *(format_names(side.labels, _MAX_NAMES) for side in (model, data)))
-    if kinds != ["table", "table"]:
-        if exact:
-            differences += _differ("the input shape", model.input_shape, data.input_shape)
-            if all(ranges := [feature_indices(side.preparation, side.input_shape) for side in (model, data)]):
-                differences += _differ("the lowest index of a feature", *(each.start for each in ranges))
-        return differences
-    data = with_codes_as_numbers(data, decode_table_preprocessing(model.preparation).numeric_columns)
-    saved, local = (decode_table_preprocessing(source.preparation) for source in (model, data))
-    differences += _differ("the target", match_key(saved.target), match_key(local.target))
-    old, new = ({match_key(column.name): column for column in table.columns} for table in (saved, local))
-    lacking = [column.name for key, column in old.items() if key not in new]
-    extra = [column.name for key, column in new.items() if key not in old]
-    if (lacking and extra) or exact:
-        if lacking:
-            differences.append(f"the data lacks the columns {format_names(lacking, _MAX_NAMES)}")
-        if extra:
-            differences.append(f"the model lacks the columns {format_names(extra, _MAX_NAMES)}")
-    for key in (key for key in old if key in new):
-        descriptions = [_describe_contents(table[key], exact=exact) for table in (old, new)]
-        if exact and descriptions[0] == descriptions[1]:
-            descriptions = [" and ".join(InputColumnSchema.of(table[key]).traits) or "plain" for table in (old, new)]
-        differences += _differ(f"column {old[key].name!r}", *descriptions)
+    model_kind, data_kind = _kind_of(model.preparation), _kind_of(data.preparation)
+    differences = _differ("the type of data", model_kind, data_kind) + _differ("the task", model.task, data.task)
+    has_new_class = any(not find_name(label, model.labels) for label in disclosable_classes(data))
+    if has_new_class or exact:
+        model_classes = format_names(model.labels, _MAX_NAMES)
+        differences += _differ("the classes", model_classes, format_names(data.labels, _MAX_NAMES))
+    if model_kind == data_kind == "table":
+        differences += _table_differences(model, data, exact=exact)
+    elif exact:
+        differences += _differ("the input shape", model.input_shape, data.input_shape)
+        model_features = feature_indices(model.preparation, model.input_shape)
+        data_features = feature_indices(data.preparation, data.input_shape)
+        if model_features and data_features:
+            differences += _differ("the lowest index of a feature", model_features.start, data_features.start)
     return differences
+
+
+def _kind_of(preparation: Mapping[str, object]) -> str:
+    """Return the type of data that a preprocessing is for. Images count as arrays."""
+    return str(preparation.get("kind")).replace("image", "array")
+
+
+def _table_differences(model: ModelMetadata, data: Data, *, exact: bool) -> list[str]:
+    """Return a phrase for each difference in the target and the columns. See `schema_differences`."""
+    saved = decode_table_preprocessing(model.preparation)
+    local = decode_table_preprocessing(with_codes_as_numbers(data, saved.numeric_columns).preparation)
+    differences = _differ("the target", match_key(saved.target), match_key(local.target))
+    saved_columns = {match_key(column.name): column for column in saved.columns}
+    local_columns = {match_key(column.name): column for column in local.columns}
+    lacking = [column.name for key, column in saved_columns.items() if key not in local_columns]
+    extra = [column.name for key, column in local_columns.items() if key not in saved_columns]
+    if lacking and (extra or exact):
+        differences.append(f"the data lacks the columns {format_names(lacking, _MAX_NAMES)}")
+    if extra and (lacking or exact):
+        differences.append(f"the model lacks the columns {format_names(extra, _MAX_NAMES)}")
+    for key, column in saved_columns.items():
+        if key not in local_columns:
+            continue
+        in_model = _describe_contents(column, exact=exact)
+        in_data = _describe_contents(local_columns[key], exact=exact)
+        if exact and in_model == in_data:
+            in_model, in_data = _describe_traits(column), _describe_traits(local_columns[key])
+        differences += _differ(f"column {column.name!r}", in_model, in_data)
+    return differences
+
+
+def _describe_traits(column: NumericColumn | CategoricalColumn) -> str:
+    return " and ".join(InputColumnSchema.of(column).traits) or "plain"
 
 
 def encoding_differences(model: ModelMetadata, data: Data) -> tuple[list[str], list[str]]:

@@ -34,7 +34,6 @@ MAX_SCHEMA_BYTES = 1 << 16  # maximum size of an encoded schema
 SECOND_TRAITS = ("has_time", "from_text", "has_words", "is_long")
 AUTO_TRAITS = ("is_date", "marks_gaps", "is_code", *SECOND_TRAITS)
 SCARCE = "scarce"  # the trait of a numeric column with too few values to take part in a sum
-REVISION = 1  # of the rules by which schemas are merged
 
 # The lowest index of a LIBSVM file's features, and their number.
 FeatureRange: TypeAlias = tuple[Literal[0, 1], Annotated[int, msgspec.Meta(gt=0, le=10**10)]]
@@ -99,18 +98,13 @@ class PeerSchema(msgspec.Struct, frozen=True, omit_defaults=True):
         many: Whether the columns were replaced by one digest column, see `with_column_digest`.
         form: The text encoding. The words of a custom vocabulary are omitted and represented by its fingerprint.
         units: The units that the user declared, by column.
-        matches_spelling: Whether the peer matches names regardless of their spelling, and compares units. Earlier
-            releases do not, and all members must then merge the schemas as those releases do.
-        revision: The `REVISION` of the peer's release. The following fields count only if all members have this one.
         is_auto: Whether the peer asks for the encoding of `auto`.
-        dates: The input columns that hold dates. Earlier releases would take them for numbers.
+        dates: The input columns that hold dates. They follow `columns` in the agreed schema.
         open_task: The task that the peer guesses for a target of a few whole numbers, which `task` reports as classes.
         is_small: Whether another member's scales are preferable, because the peer has few rows.
         sums_classes: Whether the peer contributes the size of each class to a secure sum.
         codes: A summary of each hashed column. It is only used for warnings.
-        numeral_codes: The columns that are listed as numbers, as earlier releases read them, but that the peer would
-            rather hash as text. None in those releases.
-        knows_split_classes: Whether the peer's release computes `NetworkFacts.has_split_classes`.
+        numeral_codes: The columns that are listed as numbers, but that the peer would rather hash as text.
         group: The name of the column that groups the rows, and is therefore not an input. It is only used for messages.
         encoding_version: The newest encoding of `auto` that the peer can use for its table. The following fields, and
             the `SECOND_TRAITS`, count only if all members can use version 2, or if a binding schema has it.
@@ -133,16 +127,13 @@ class PeerSchema(msgspec.Struct, frozen=True, omit_defaults=True):
     many: bool = False
     form: TextPreprocessing | None = None
     units: dict[str, str] = {}
-    matches_spelling: bool = False
-    revision: int = 0
     is_auto: bool = False
     dates: tuple[InputColumnSchema, ...] = ()
     open_task: Task | None = None
     is_small: bool = False
     sums_classes: bool = False
     codes: dict[str, CodeSummary] = {}
-    numeral_codes: tuple[str, ...] | None = None
-    knows_split_classes: bool = False
+    numeral_codes: tuple[str, ...] = ()
     group: str = ""
     encoding_version: int = 1
     texts: tuple[InputColumnSchema, ...] = ()
@@ -160,7 +151,7 @@ class PeerSchema(msgspec.Struct, frozen=True, omit_defaults=True):
 
 
 class NetworkFacts(msgspec.Struct, frozen=True, omit_defaults=True):
-    """Further keys of an encoded agreed schema, which earlier releases ignore.
+    """Further keys of an encoded agreed schema, which do not affect the encoding.
 
     Attributes:
         is_auto: Whether the network uses the encoding and the current choices of `auto`.
@@ -201,7 +192,7 @@ def encode_schema(schema: PeerSchema | AgreedSchema, facts: NetworkFacts | None 
 
 
 def _gap_placeholder(column: InputColumn) -> list[InputColumn]:
-    """Return a column that stands for the input that marks gaps, so that an earlier release builds the same model."""
+    """Return a column that stands for the input that marks gaps. Stored schemas and their digests have it."""
     marks_gaps = isinstance(column, NumericColumn) and column.marks_gaps
     return [CategoricalColumn(f"{column.name} (is empty)", ("yes",))] if marks_gaps else []
 

@@ -1,4 +1,7 @@
-"""Decides for all members whether version 2 of the encoding of `auto` applies to their tables."""
+"""Decides for all members whether version 2 of the encoding of `auto` applies to their tables.
+
+A member has version 1 if its recipe selects it, or if it continues from a model that was trained with it.
+"""
 
 from collections.abc import Mapping
 from typing import Any
@@ -55,7 +58,7 @@ def needs_second_version(preparation: Mapping[str, Any]) -> bool:
 
 
 def as_first_version(schema: PeerSchema) -> PeerSchema:
-    """Return a schema as an earlier release reads it."""
+    """Return a schema without what version 2 adds."""
     return replace(schema.without_traits(SECOND_TRAITS), target_shape="")
 
 

@@ -4,7 +4,6 @@ import functools
 import importlib.util
 import json
 import re
-from collections import Counter
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
@@ -110,24 +109,31 @@ def _messages_by_writer(file: Path) -> tuple[tuple[str, ...], ...]:
         raise DataError(
             f"cannot read {file}. Reinstall the package with: pip install --force-reinstall {_PACKAGE}"
         ) from error
-    approximate_words = Counter(
-        {sender: sum(text.count(" ") + 1 for text in texts) for sender, texts in texts_by_sender.items()}
-    )
-    filtered = {
-        sender: [
-            (text, words)
-            for text in texts
-            if not _PERSONAL_DATA_PATTERN.search(text) and (words := len(split_words(text)))
-        ]
-        for sender, texts in texts_by_sender.items()
-        if _MIN_WORDS_PER_WRITER
-        <= approximate_words[sender]
-        <= 10 * _MIN_WORDS_PER_WRITER  # other writers would not be selected anyway
-    }
-    word_counts = {sender: sum(words for _, words in texts) for sender, texts in filtered.items()}
-    eligible = sorted((count, sender) for sender, count in word_counts.items() if count >= _MIN_WORDS_PER_WRITER)
-    chosen = {sender for _, sender in eligible[:_MAX_WRITERS]}
-    return tuple(tuple(text for text, _ in texts) for sender, texts in filtered.items() if sender in chosen)
+    usable: dict[str, list[str]] = {}
+    eligible = []  # pairs of a word count and a sender
+    for sender, texts in texts_by_sender.items():
+        approximate_words = sum(text.count(" ") + 1 for text in texts)
+        if not _MIN_WORDS_PER_WRITER <= approximate_words <= 10 * _MIN_WORDS_PER_WRITER:
+            continue  # the writer would not be selected anyway
+        usable[sender], word_count = _usable_messages(texts)
+        if word_count >= _MIN_WORDS_PER_WRITER:
+            eligible.append((word_count, sender))
+    chosen = {sender for _, sender in sorted(eligible)[:_MAX_WRITERS]}
+    return tuple(tuple(texts) for sender, texts in usable.items() if sender in chosen)
+
+
+def _usable_messages(texts: list[str]) -> tuple[list[str], int]:
+    """Return the messages that have words and no personal data, and their total number of words."""
+    usable = []
+    total = 0
+    for text in texts:
+        if _PERSONAL_DATA_PATTERN.search(text):
+            continue
+        word_count = len(split_words(text))
+        if word_count:
+            usable.append(text)
+            total += word_count
+    return usable, total
 
 
 def _iter_messages(chats: dict[str, Any]) -> Iterator[tuple[str, str]]:

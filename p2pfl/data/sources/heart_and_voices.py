@@ -71,7 +71,7 @@ def _load_heart(name: str, fold: int) -> Data:
     preprocessing = preprocessing_from_declarations(HEART_COLUMNS, "ill", ("no", "yes"))
     table = decode_table_preprocessing(preprocessing)
     with importlib.resources.as_file(importlib.resources.files("p2pfl.data.sources") / "heart.csv") as path:
-        file = read_table(path, legacy=True)
+        file = read_table(path, cleans=False)
     split_indices = hold_back((file.rows[row] for row in range(len(file.frame))), fold)
     hospitals, held_by = np.unique(file.frame["hospital"].astype(str), return_inverse=True)
     parts = []

@@ -1,13 +1,10 @@
-"""Loads datasets by name or path: bundled, scikit-learn, torchvision, synthetic, or from files and functions.
+"""Loads a dataset by its name or path, with the reader for its kind of data, and divides it into partitions.
 
 A reader is imported when its kind of data is chosen, so that a peer does not keep the other readers in memory.
 """
 
 import difflib
-import importlib.resources
-import importlib.util
-import zipfile
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, TypeAlias, cast, get_args
@@ -15,29 +12,33 @@ from typing import TYPE_CHECKING, Any, TypeAlias, cast, get_args
 import numpy as np
 import torch
 
-from p2pfl.data.examples import JSON, Data, Examples, Task, assemble, fixed_fifth, hold_back
+from p2pfl.data.examples import JSON, Data, Examples, Task
 from p2pfl.data.folds import Fold, with_fold
 from p2pfl.data.from_python import to_data
 from p2pfl.data.images.specification import DEFAULT_SHAPE, declared_shape, has_shape, image_preprocessing
+from p2pfl.data.load_request import LoadRequest
 from p2pfl.data.partition import Indices, split_samples
+from p2pfl.data.sources.builtin import NAMES, find_builtin_data, is_builtin_name, is_shadowed
+from p2pfl.data.sources.data_functions import load_from_function
 from p2pfl.data.sources.frames import frame_as_file
+from p2pfl.data.sources.npz_files import load_npz
 from p2pfl.data.tables.declarations.declared_preprocessing import declared_classes, resolve_preparation
-from p2pfl.data.tables.declarations.specification import decode_table_preprocessing
 from p2pfl.data.text.encoding import decode_text_preprocessing, is_text_preprocessing
-from p2pfl.errors import DataError, UsageError
-from p2pfl.printable import format_names, without_period
+from p2pfl.errors import DataError
+from p2pfl.migrations.table_reading import (
+    CURRENT_READING,
+    ReadingVersion,
+)
+from p2pfl.printable import format_names
 from p2pfl.recipe.auto import is_auto
 from p2pfl.recipe.from_settings import dependent_defaults
 from p2pfl.recipe.read_options import AUTO_OPTIONS, Entries, ReadOptions, read_options
 from p2pfl.recipe.size_limits import parse_image_size, peek_settings
-from p2pfl.recipe.user_code.loading import continue_import_draws, import_user_function, unload_modified_files
+from p2pfl.recipe.user_code.loading import unload_modified_files
 from p2pfl.runtime.input_paths import input_path
 from p2pfl.seeds import derive_seed
 from p2pfl.setting_references import PYTHON
-from p2pfl.specs import ParsedSpec, is_function_reference, parse, spec_has_name, split_path
-from p2pfl.specs.calling import SEEDING, describe_unknown_inputs, required_parameters, seeded
-from p2pfl.specs.dataset_names import CHATS, HEART, QUADRATIC, SPOKEN_DIGITS, TORCHVISION_NAMES
-from p2pfl.storage.run_layout import RECIPE_FILE
+from p2pfl.specs import is_function_reference, split_path
 from p2pfl.types import Missing
 
 if TYPE_CHECKING:
@@ -50,17 +51,6 @@ __all__ = ["Data", "Examples", "load_data", "parts_of", "to_data"]
 
 _Declared: TypeAlias = Mapping[str, JSON] | None  # a preprocessing specification
 _TENSOR_KINDS = ("image", "array")
-_MNIST10K = "mnist10k"
-_DIGITS = "digits"
-_NATURALLY_PARTITIONED = (HEART, SPOKEN_DIGITS, CHATS)
-BUNDLED = (_MNIST10K, _DIGITS, *_NATURALLY_PARTITIONED)  # these need no download
-NAMES = (
-    _MNIST10K,
-    *TORCHVISION_NAMES,
-    _DIGITS,
-    QUADRATIC,
-    *_NATURALLY_PARTITIONED,
-)  # except for `_NATURALLY_PARTITIONED`, these take precedence over files; keep in sync with `recipe.relative_paths`
 
 
 @PYTHON.entry_point
@@ -91,12 +81,11 @@ def load_data(
     root: Path | None = None,
     fold: Fold | None = None,
     private: bool = False,
-    legacy: bool = False,
     whole: bool = False,
     auto_encoding: bool = False,
     other_classes: bool = False,
-    legacy_codes: bool = False,
     encoding_version: int = 0,
+    reading_version: int = CURRENT_READING.value,
 ) -> Data:
     """Load a dataset, optionally keeping only one peer's partition of the training samples.
 
@@ -149,46 +138,70 @@ def load_data(
         fold: The cross-validation fold to hold out instead of the default test set. None uses the default.
         private: Whether the data is loaded for training with differential privacy. If so, a folder of images without
             `preparation` gets a fixed shape, and table rows are dropped if `preparation` does not list their class.
-        legacy: Whether to read and split a table as release 0.1.0 does, for the runs and models that it stored.
         whole: Whether to return all samples as the test set, unless the source has its own test set.
         auto_encoding: For tables and texts, whether to use the encoding of `model="auto"`. See the manual page "Data
             formats".
         other_classes: For tables, whether to append the classes that `encoding` lacks, instead of rejecting them.
-        legacy_codes: Whether `auto_encoding` ignores clinical code systems, to resume a run of an earlier release.
         encoding_version: The version of the encoding of `auto`, which is 2 today. `auto_encoding` alone selects 1.
+        reading_version: The version of the rules for reading and splitting a table, from 1 to 4. A stored run or model
+            keeps its version.
 
     Raises:
         DataError: If the dataset does not exist, or the data, partition or options are invalid.
     """
-    options = read_options(locals())
+    request = LoadRequest(
+        options=read_options(locals()),
+        encoding=encoding,
+        one_class=one_class,
+        all_columns=all_columns,
+        other_classes=other_classes,
+        root=Path("data") if root is None else root.expanduser(),
+        fold=fold,
+        private=private,
+        whole=whole,
+        reading_version=ReadingVersion(reading_version),
+    )
     name = cast("str | Path", frame_as_file(name))
     unload_modified_files()  # loading the data marks the start of a run
     _check_arguments(missing, task, part, alpha)
+    data = _load(name, request)
+    return data if part is None else part_of(data, part, alpha, seed)
+
+
+def _load(name: str | Path, request: LoadRequest) -> Data:
+    """Find out what kind of data a name refers to, and load all of it with the reader for that kind."""
+    options, encoding = request.options, request.encoding
     is_tabular = is_table_source(name, {**options, "preparation": encoding} if encoding else options)
-    texts = None if is_tabular or str(name).partition(":")[0] in NAMES else _text_source(name, target)
-    is_fixed_table = is_tabular and (encoding.get("kind") == "table" if encoding else legacy)
-    by_group: ReadOptions = {"group": fold.column} if fold is not None and fold.whole and fold.column else {}
-    images = None if is_fixed_table or texts else image_source(name, by_group | options, private)
-    if image_size and images is None:
+    texts = None
+    if not is_tabular and str(name).partition(":")[0] not in NAMES:
+        texts = _text_source(name, options.get("target"))
+    images = None
+    if not texts and not (is_tabular and _excludes_label_tables(request)):
+        by_group: ReadOptions = {"group": request.fold_group} if request.fold_group else {}
+        images = image_source(name, by_group | options, request.private)
+    if options.get("image_size") and images is None:
         raise DataError(f"{name} is not a folder of images, so its inputs cannot be resized. Remove --image-size.")
+
     if is_tabular and images is None:
         from p2pfl.data.tables.loading import load_table
 
         path = _resolve_existing_path(name)
-        table = None if encoding is None else decode_table_preprocessing(encoding)
-        flags = {"one_class": one_class, "all_columns": all_columns, "private": private, "legacy": legacy}
-        flags |= {"other_classes": other_classes, "legacy_codes": legacy_codes}
-        data = _with_origin(path, load_table(path, options, encoding=table, fold=fold, whole=whole, **flags))
+        return _with_origin(path, load_table(path, request))
+    declared = encoding or resolve_preparation(options.get("preparation"))
+    if texts is not None:
+        data = _load_texts(name, texts, request, declared)
+    elif images is not None:
+        data = _load_images(name, images, request, declared)
     else:
-        declared = encoding or resolve_preparation(preparation)
-        if texts is not None:
-            data = _load_texts(name, texts, options, declared, whole)
-        elif images is not None:
-            data = _load_images(name, images, options, encoding, whole, private)
-        else:
-            data = _load_arrays(name, options, declared, Path("data") if root is None else root.expanduser(), whole)
-        data = data if fold is None else with_fold(data, fold)
-    return data if part is None else part_of(data, part, alpha, seed)
+        data = _load_arrays(name, request, declared)
+    return data if request.fold is None else with_fold(data, request.fold)
+
+
+def _excludes_label_tables(request: LoadRequest) -> bool:
+    """Return whether the rows of a table are the samples, even if one of its columns names image files."""
+    if request.encoding:
+        return request.encoding.get("kind") == "table"
+    return not request.reading_version.cleans_cells
 
 
 def _check_arguments(missing: Missing, task: Task | None, part: tuple[int, int] | None, alpha: float | None) -> None:
@@ -214,46 +227,46 @@ def _reject_table_options(name: str | Path, options: ReadOptions, *allowed: str)
         )
 
 
-def _load_texts(name: str | Path, texts: "TextSource", options: ReadOptions, declared: _Declared, whole: bool) -> Data:
+def _load_texts(name: str | Path, texts: "TextSource", request: LoadRequest, declared: _Declared) -> Data:
     from p2pfl.data.text.examples import load_texts
 
+    options = request.options
     form = None if declared is None else decode_text_preprocessing(declared)
     _reject_table_options(name, options, "preparation", "target" if options.get("target") == texts.target else "")
-    return _with_origin(texts.path, load_texts(texts, form, whole, hashes_words=options.get("auto_encoding", False)))
+    data = load_texts(texts, form, request.whole, hashes_words=options.get("auto_encoding", False))
+    return _with_origin(texts.path, data)
 
 
-def _load_images(
-    name: str | Path, images: "LabeledImages", options: ReadOptions, encoding: _Declared, whole: bool, private: bool
-) -> Data:
+def _load_images(name: str | Path, images: "LabeledImages", request: LoadRequest, declared: _Declared) -> Data:
     from p2pfl.data.images.loading import load_images
 
-    declared = encoding or resolve_preparation(options.get("preparation"))
+    options = request.options
     kind, path = (declared or {}).get("kind"), input_path(name)
     if images.classes:
         _reject_table_options(name, {**options, "preparation": None if kind in _TENSOR_KINDS else declared})
     settings = declared if declared and kind == "image" else {}
     size = parse_image_size(str(options["image_size"])) if options.get("image_size") else None
-    if size and encoding is None and has_shape(settings) and size != declared_shape(settings)[1:]:
+    if size and request.encoding is None and has_shape(settings) and size != declared_shape(settings)[1:]:
         raise DataError("--image-size and --image-shape (or --preparation) name different sizes. Remove one.")
-    if private and not has_shape(settings):
+    if request.private and not has_shape(settings):
         settings = {**settings, **image_preprocessing((DEFAULT_SHAPE[0], *(size or DEFAULT_SHAPE[1:])))}
-    return _with_classes(_with_origin(path, load_images(path.name, images, settings, size, whole)), declared)
+    return _with_classes(_with_origin(path, load_images(path.name, images, settings, size, request.whole)), declared)
 
 
-def _load_arrays(name: str | Path, options: ReadOptions, declared: _Declared, root: Path, whole: bool) -> Data:
+def _load_arrays(name: str | Path, request: LoadRequest, declared: _Declared) -> Data:
     kind = (declared or {}).get("kind")
-    options = {**options, "preparation": None if kind in _TENSOR_KINDS else declared}
+    options: ReadOptions = {**request.options, "preparation": None if kind in _TENSOR_KINDS else declared}
     if found := _libsvm_file(name):
         from p2pfl.data.libsvm.loading import load_libsvm
 
         _reject_table_options(name, options, "task")
         path, file_options = found
-        data = _with_origin(path, load_libsvm(path, file_options, options.get("task"), whole))
+        data = _with_origin(path, load_libsvm(path, file_options, options.get("task"), request.whole))
     else:
         if str(name).partition(":")[0] not in NAMES and not is_function_reference(str(name)):
             _resolve_existing_path(name)  # a mistyped name is the more likely cause than an option that does not apply
         _reject_table_options(name, options)
-        data = _load_by_name_or_path(name, root, whole)
+        data = _load_by_name_or_path(name, request)
     if declared and kind == "image" and data.input_shape != declared_shape(declared):
         raise DataError(f"{name} is not a folder of images, so its inputs cannot be resized. Remove --image-shape.")
     return _with_classes(data, declared)
@@ -280,7 +293,7 @@ def _text_source(name: str | Path, target: str | None = None) -> "TextSource | N
 
 
 def _libsvm_file(name: str | Path) -> tuple[Path, str] | None:
-    if isinstance(name, str) and _is_builtin(name.partition(":")[0]):
+    if isinstance(name, str) and is_builtin_name(name.partition(":")[0]):
         return None
     from p2pfl.data.libsvm.files import find_libsvm_file
 
@@ -289,7 +302,7 @@ def _libsvm_file(name: str | Path) -> tuple[Path, str] | None:
 
 def image_source(name: str | Path, options: ReadOptions, private: bool = False) -> "LabeledImages | None":
     """List the images of a dataset without opening them, or return None if it does not consist of image files."""
-    if isinstance(name, str) and (_is_builtin(name) or is_function_reference(name)):
+    if isinstance(name, str) and (is_builtin_name(name) or is_function_reference(name)):
         return None
     if not (path := input_path(name)).exists():
         return None
@@ -318,11 +331,6 @@ def check_default_model(settings: Mapping[str, Any], recipe: Path | None = None)
             from p2pfl.data.images.loading import check_default_model_size, check_photo_size
 
             (check_photo_size if is_automatic else check_default_model_size)(str(name), images.files)
-
-
-def is_builtin_data(data: Data) -> bool:
-    """Return whether a dataset is built in. Its test set then never changes."""
-    return not data.train.origin and data.name.partition(":")[0] in NAMES
 
 
 def part_of(data: Data, part: tuple[int, int], alpha: float | None, seed: int) -> Data:
@@ -399,23 +407,15 @@ def mixed_writers(data: Data, parts: int, alpha: float | None) -> str:
     )
 
 
-def load_builtin_data(spec: str) -> Data:
-    """Load a built-in dataset, even if a file has the same name. Raise `DataError` if there is no such dataset."""
-    data = _load_builtin(spec, Path("data"))
-    if data is None:
-        raise DataError(f"{spec} is not a built-in dataset. Use one of {', '.join(NAMES)}.")
-    return data
-
-
-def _load_by_name_or_path(name: str | Path, root: Path, whole: bool) -> Data:
+def _load_by_name_or_path(name: str | Path, request: LoadRequest) -> Data:
     if isinstance(name, str):
-        if not _is_shadowed(name) and (data := _load_builtin(name, root)) is not None:
+        if not is_shadowed(name) and (data := find_builtin_data(name, request.root)) is not None:
             return data
         if is_function_reference(name):
-            return _load_from_function(name)
+            return load_from_function(name)
     path = _resolve_existing_path(name)
     if path.suffix.lower() == ".npz":
-        return _with_origin(path, _load_npz(path, whole))
+        return _with_origin(path, load_npz(path, request.whole))
     from p2pfl.data.tables.parsing.decoding import check_format
 
     check_format(path)
@@ -423,49 +423,6 @@ def _load_by_name_or_path(name: str | Path, root: Path, whole: bool) -> Data:
         f"{path} has an unsupported file type. Use a folder of images or text files, a .csv file, an .npz file, or a "
         "LIBSVM file in UTF-8 with lines such as '+1 3:1 11:0.5'."
     )
-
-
-def _is_builtin(spec: str) -> bool:
-    # These names were not built in as of release 0.1.0, so a file, folder or module with the same name takes
-    # precedence. Project and run folders do not, because they are often named after their dataset.
-    if any(spec_has_name(spec, name) for name in _NATURALLY_PARTITIONED):
-        return not spec.endswith(":") and (not input_path(spec).exists() or Path(spec, RECIPE_FILE).exists())
-    return spec in NAMES
-
-
-def _is_shadowed(spec: str) -> bool:
-    return any(spec_has_name(spec, name) for name in _NATURALLY_PARTITIONED) and not _is_builtin(spec)
-
-
-def _load_builtin(spec: str, root: Path) -> Data | None:
-    """Load a built-in dataset, whose schema is public, or return None if the name is not in `NAMES`."""
-    data = _read_builtin(spec, root)
-    return None if data is None else replace(data, measured=frozenset())
-
-
-def _read_builtin(spec: str, root: Path) -> Data | None:
-    if spec == _MNIST10K:
-        return _load_mnist10k()
-    if spec == _DIGITS:
-        return _load_digits()
-    if spec.partition(":")[0] == QUADRATIC and not spec.endswith(":"):
-        from p2pfl.data.sources import quadratic
-
-        return quadratic.make_quadratic_dataset(quadratic.parse_options(_parse_dataset_spec(spec)), spec)
-    if any(spec_has_name(spec, name) for name in _NATURALLY_PARTITIONED):
-        from p2pfl.data.sources.chats import load_chats
-        from p2pfl.data.sources.heart_and_voices import load_heart_or_spoken_digits
-
-        return (load_chats if spec_has_name(spec, CHATS) else load_heart_or_spoken_digits)(_parse_dataset_spec(spec))
-    if spec.partition(":")[0] in TORCHVISION_NAMES and not spec.endswith(":"):
-        if ":" in spec and "=" not in spec:
-            raise DataError(
-                f"invalid dataset specification {spec!r}. Use the format NAME:key=value, such as emnist:split=letters."
-            )
-        from p2pfl.data.sources.vision import load_vision
-
-        return load_vision(parse(spec), root)
-    return None
 
 
 def _with_origin(path: Path, data: Data) -> Data:
@@ -490,111 +447,3 @@ def _resolve_existing_path(name: str | Path) -> Path:
         f"unknown dataset {str(name)!r}. {hint}Use a built-in dataset ({', '.join(NAMES)}), a folder of images or "
         "text files, a .csv, .npz or LIBSVM file, or package.module:function."
     )
-
-
-def _load_mnist10k() -> Data:
-    with (
-        (importlib.resources.files("p2pfl.data.sources") / "mnist10k.npz").open("rb") as file,
-        np.load(file, allow_pickle=False) as arrays,
-    ):
-        x, y = arrays["x"], arrays["y"]
-    train, test = fixed_fifth(len(x))
-    return assemble(_MNIST10K, (x[train], y[train]), (x[test], y[test]))
-
-
-def _load_digits() -> Data:
-    """Load scikit-learn's digits dataset: 1,797 images of 8 × 8 pixels, scaled to [0, 1].
-
-    The data file is read directly, because importing scikit-learn takes seconds.
-    """
-    module_spec = importlib.util.find_spec("sklearn")
-    if module_spec is None or not module_spec.submodule_search_locations:
-        raise DataError(
-            "the dataset digits requires scikit-learn, which is not installed. Install it with: pip install "
-            "scikit-learn"
-        )
-    file = Path(module_spec.submodule_search_locations[0], "datasets", "data", "digits.csv.gz")
-    try:
-        rows = np.loadtxt(file, delimiter=",", dtype=np.float32)
-    except (OSError, ValueError) as error:
-        raise DataError(
-            f"cannot read scikit-learn's digits dataset: {without_period(error)}. Reinstall scikit-learn."
-        ) from error
-    x, y = (rows[:, :-1] / 16).reshape(-1, 1, 8, 8), rows[:, -1].astype(np.int64)
-    train, test = fixed_fifth(len(x))
-    return assemble(_DIGITS, (x[train], y[train]), (x[test], y[test]))
-
-
-def _parse_dataset_spec(text: str) -> ParsedSpec:
-    try:
-        return parse(text)
-    except UsageError as error:
-        raise DataError(str(error)) from error
-
-
-def _load_npz(path: Path, whole: bool) -> Data:
-    try:
-        with np.load(path, allow_pickle=False) as file:
-            arrays = {key: file[key] for key in file.files}
-    except (OSError, ValueError, EOFError, zipfile.BadZipFile) as error:
-        raise DataError(
-            f"cannot read {path}: {without_period(error)}. Save the file with numpy.savez, without object arrays."
-        ) from error
-    names = ("x_train", "y_train", "x_test", "y_test")
-    if all(name in arrays for name in names):
-        x_train, y_train, x_test, y_test = (arrays[name] for name in names)
-        return assemble(path.stem, (x_train, y_train), (x_test, y_test))
-    if "x" in arrays and "y" in arrays:
-        x, y = arrays["x"], arrays["y"]
-        if not x.ndim or not y.ndim or len(x) != len(y):
-            raise DataError(
-                f"{path.name}: x has shape {x.shape} but y has shape {y.shape}. Provide one target in y for each "
-                "sample in x."
-            )
-        train, test = npz_split(x, y, whole)
-        return assemble(path.stem, (x[train], y[train]), (x[test], y[test]))
-    raise DataError(
-        f"{path.name} contains the arrays {', '.join(arrays)}. Name them either x and y, or {', '.join(names)}."
-    )
-
-
-def npz_split(x: Any, y: Any, whole: bool = False) -> tuple[Indices, Indices]:
-    """Return the training indices and the test indices for the arrays x and y of an .npz file."""
-    # NumPy pads strings to the longest string in the array, so remove the padding.
-    return hold_back((x[i].tobytes() + y[i].tobytes().rstrip(b"\0") for i in range(len(x))), whole=whole)
-
-
-def data_function_arguments(spec: str, function: Callable[..., object], seed: int) -> dict[str, Any]:
-    """Return the arguments that a data function asks for, or raise `DataError` if one is unknown."""
-    inputs: dict[str, Any] = {"seed": seed, "memory": {}}
-    required = required_parameters(function)
-    if problem := describe_unknown_inputs(required, inputs):
-        raise DataError(f"the data function {spec}: {problem}")
-    return {name: inputs[name] for name in required}
-
-
-def _load_from_function(spec: str) -> Data:
-    seeding = SEEDING.get()
-    seed = 0 if seeding is None else seeding.data_seed
-    try:
-        function = import_user_function(spec)
-        with seeded("data", seed=seed):
-            continue_import_draws(spec)
-            result = function(**data_function_arguments(spec, function, seed))
-    except DataError:
-        raise
-    except UsageError as error:
-        raise DataError(str(error)) from error
-    if isinstance(result, Data):
-        return result
-    if not (isinstance(result, tuple | list) and len(result) == 2):
-        raise DataError(
-            f"the data function {spec} returned an object of type {type(result).__name__}. It must return Data or a "
-            "(train, test) pair."
-        )
-    if all(isinstance(part, torch.Tensor) for part in result) and result[0].shape[1:] != result[1].shape[1:]:
-        raise DataError(
-            f"the data function {spec} returned two Tensors of different shapes. It must return (train, test), each a "
-            "Dataset or an (inputs, targets) pair."
-        )
-    return to_data(result[0], result[1], spec)

@@ -18,11 +18,11 @@ import torch
 from p2pfl.data.examples import Examples, is_sequences
 from p2pfl.data.lazy_examples import LazyExamples
 from p2pfl.data.source_rows import SourceRows
-from p2pfl.data.sources.earlier_matches import find_seen_rows
 from p2pfl.data.sources.row_pairing import Mask, RowKeys, count_among, keys_without_a_column, pair_rows, tell_rows_apart
 from p2pfl.data.sources.row_values import hash_column, round_at_precisions, round_half_up
 from p2pfl.data.tables.interpreting.personal import find_group_column
 from p2pfl.data.tables.splitting.split import group_keys
+from p2pfl.migrations.seen_rows import find_seen_rows
 from p2pfl.printable import pluralize, shell_quote
 from p2pfl.privacy.row_sketch import CellHasher, Words
 from p2pfl.specs.matching import match_key

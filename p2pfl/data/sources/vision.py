@@ -14,7 +14,7 @@ from typing import Any, Literal
 
 import numpy as np
 
-from p2pfl.data.examples import JSON, Array, Data, assemble
+from p2pfl.data.examples import Array, Data, assemble
 from p2pfl.data.images.loading import stack_images
 from p2pfl.errors import DataError
 from p2pfl.printable import without_period
@@ -128,16 +128,6 @@ def load_vision(spec: ParsedSpec, root: Path) -> Data:
     test_arrays = _dataset_to_arrays(name, test, pixels, train_arrays[0].shape[1:])
     data = assemble(str(spec), train_arrays, test_arrays, _class_names(train))
     return replace(data, preparation={**data.preparation, "upright": True}) if name == _TRANSPOSED_DATASET else data
-
-
-def was_trained_on_transposed_images(data: str, preprocessing: Mapping[str, JSON]) -> bool:
-    """Return whether a model was trained on transposed images, as EMNIST models of release 0.1.0 were.
-
-    Args:
-        data: The dataset name stored in the model file.
-        preprocessing: The preprocessing specification stored in the model file.
-    """
-    return data.partition(":")[0] == _TRANSPOSED_DATASET and not preprocessing.get("upright")
 
 
 def _open_splits(

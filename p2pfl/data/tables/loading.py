@@ -8,9 +8,9 @@ import msgspec
 import torch
 
 from p2pfl.data.examples import Data, Examples
-from p2pfl.data.folds import Fold
+from p2pfl.data.load_request import LoadRequest
 from p2pfl.data.source_rows import SourceRows
-from p2pfl.data.tables.declarations.specification import TablePreprocessing
+from p2pfl.data.tables.declarations.specification import TablePreprocessing, decode_table_preprocessing
 from p2pfl.data.tables.encoding.auto import extend_encoding, find_text_codes, guess_notes, without_rare_codes
 from p2pfl.data.tables.encoding.obvious_choices import text_uses, with_obvious_choices, without_numeric_ids
 from p2pfl.data.tables.encoding.preprocessing import (
@@ -37,7 +37,7 @@ from p2pfl.data.tables.splitting.leakage import giveaway_warnings, repeated_id_w
 from p2pfl.data.tables.splitting.rows import split_rows
 from p2pfl.errors import DataError
 from p2pfl.printable import format_names, pluralize
-from p2pfl.recipe.read_options import ReadOptions, encoding_version
+from p2pfl.recipe.read_options import encoding_version
 from p2pfl.specs import did_you_mean_suffix
 from p2pfl.specs.matching import match_key
 
@@ -45,50 +45,33 @@ if TYPE_CHECKING:
     import pandas as pd
 
 
-def load_table(
-    path: Path,
-    options: ReadOptions,
-    *,
-    encoding: TablePreprocessing | None = None,
-    one_class: bool = False,
-    all_columns: bool = False,
-    fold: Fold | None = None,
-    private: bool = False,
-    legacy: bool = False,
-    legacy_codes: bool = False,
-    whole: bool = False,
-    other_classes: bool = False,
-) -> Data:
-    """Load a table file as a dataset, holding out about 20% of the rows for testing. See `load_data` for the arguments.
+def load_table(path: Path, request: LoadRequest) -> Data:
+    """Load a table file as a dataset, holding out about 20% of the rows for testing.
 
     Raises:
         DataError: If the file, a column, a cell or the schema is invalid.
     """
-    if fold is not None and fold.whole and fold.column and not legacy:
-        if match_key(options.get("group", fold.column)) != match_key(fold.column):
-            raise DataError(f"--group and --fold use different columns. Remove by={fold.column} from --fold.")
-        options = {**options, "group": fold.column}
-    table = read_with_schema(
-        path, options, encoding, detect_group=not (private or legacy), legacy=legacy, legacy_codes=legacy_codes
+    table, uses = _read(path, request)
+    frame, notes = select_rows(table, one_class=request.one_class, skip_other_classes=request.private)
+    train, test = split_rows(
+        table,
+        frame,
+        notes,
+        fold=request.fold,
+        private=request.private,
+        version=request.reading_version,
+        whole=request.whole,
     )
-    version, uses = encoding_version(options), {}
-    if version and table.encoding is None and not (private or legacy):
-        if version > 1:
-            table = without_numeric_ids(table)
-            uses = text_uses(table)
-        table = with_obvious_choices(table, uses, keeps_empty=one_class)
-    frame, notes = select_rows(table, one_class=one_class, skip_other_classes=private)
-    train, test = split_rows(table, frame, notes, fold=fold, private=private, legacy=legacy, whole=whole)
-    encoding = table.encoding or _fit_encoding(table, frame, train, notes, one_class, version, uses, legacy_codes)
-    if other_classes:
+    encoding = table.encoding or _fit_encoding(table, frame, train, uses, request, notes)
+    if request.other_classes:
         encoding = with_other_classes(encoding, frame)
-    if not whole and encoding.target in frame:
+    if not request.whole and encoding.target in frame:
         notes += repeated_id_warnings(train, test, table.noted_id, has_classes=bool(encoding.labels))
         notes += giveaway_warnings(frame.iloc[train.positions], encoding.target, has_classes=bool(encoding.labels))
     parts = []
     for rows in (train, test):
         cells = frame.iloc[rows.positions]
-        inputs = encode_inputs(cells, encoding, "refuse" if all_columns else table.schema.missing)
+        inputs = encode_inputs(cells, encoding, "refuse" if request.all_columns else table.schema.missing)
         parts.append(Examples(torch.from_numpy(inputs), torch.from_numpy(encode_targets(cells, encoding))))
         parts[-1].rows = rows
     return Data(
@@ -102,27 +85,46 @@ def load_table(
         msgspec.to_builtins(encoding),
         notes=plain_notes(notes),
         option_hints=plain_notes(note for note in notes if isinstance(note, OptionHint)),
-        fold="" if fold is None else fold.name,
+        fold="" if request.fold is None else request.fold.name,
         measured=frozenset(["columns"] if table.encoding is None else []),
-        encoding_version=version,
+        encoding_version=encoding_version(request.options),
     )
+
+
+def _read(path: Path, request: LoadRequest) -> tuple[Table, Mapping[str, TextUse]]:
+    """Read a table and make the choices of `auto`. Also return how `auto` uses each text column."""
+    options, group = request.options, request.fold_group
+    if group and request.reading_version.detects_groups:
+        if match_key(options.get("group", group)) != match_key(group):
+            raise DataError(f"--group and --fold use different columns. Remove by={group} from --fold.")
+        options = {**options, "group": group}
+    encoding = None if request.encoding is None else decode_table_preprocessing(request.encoding)
+    table = read_with_schema(path, options, encoding, detect_group=not request.private, version=request.reading_version)
+    uses: Mapping[str, TextUse] = {}
+    may_guess = table.encoding is None and not request.private and request.reading_version.cleans_cells
+    if may_guess and encoding_version(options):
+        if encoding_version(options) > 1:
+            table = without_numeric_ids(table)
+            uses = text_uses(table)
+        table = with_obvious_choices(table, uses, keeps_empty=request.one_class)
+    return table, uses
 
 
 def _fit_encoding(
     table: Table,
     frame: "pd.DataFrame",
     train: SourceRows,
-    notes: list[str],
-    one_class: bool,
-    version: int,
     uses: Mapping[str, TextUse],
-    legacy_codes: bool,
+    request: LoadRequest,
+    notes: list[str],
 ) -> TablePreprocessing:
-    schema = table.schema
-    codes = find_text_codes(frame, train, knows_systems=not legacy_codes) if version else []
+    """Compute the scales, categories and classes from the training rows, and append to `notes`."""
+    schema, version = table.schema, encoding_version(request.options)
+    knows_systems = request.reading_version.knows_code_systems
+    codes = find_text_codes(frame, train, knows_systems=knows_systems) if version else []
     texts = [name for name in uses if uses[name] in ("words", "dates")]
     basic = fit_preprocessing(
-        frame, schema.target, train.positions, schema.task, one_class=one_class, codes=[*codes, *texts]
+        frame, schema.target, train.positions, schema.task, one_class=request.one_class, codes=[*codes, *texts]
     )
     for name in (column.name for column in basic.columns if column.name not in texts):
         notes += filter(None, [id_or_date_warning(name, frame[name]) or person_names_warning(name, frame[name])])
@@ -130,7 +132,7 @@ def _fit_encoding(
     if version > 1:
         encoding = extend_to_second_version(encoding, table, frame.iloc[train.positions], uses, codes)
     notes += guess_notes(basic, encoding)
-    return encoding if legacy_codes else without_rare_codes(encoding, train)
+    return without_rare_codes(encoding, train) if knows_systems else encoding
 
 
 def select_rows(

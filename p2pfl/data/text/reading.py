@@ -248,7 +248,7 @@ def _read_table_column(source: TextSource) -> TextCorpus:
 
     used_columns = [name for name in (source.text, source.target, source.writer) if name]
     _check_size(source.path.name, [source.path])
-    file = read_table(source.path, keep=used_columns, string_columns=used_columns, legacy=True)
+    file = read_table(source.path, keep=used_columns, string_columns=used_columns, cleans=False)
     for name in used_columns:
         if name not in file.frame:
             columns = ", ".join(map(str, file.frame.columns))

@@ -25,6 +25,7 @@ from p2pfl.data.tables.parsing.decoding import CELL_SEPARATOR
 from p2pfl.errors import DataError
 from p2pfl.grid.catalog.schemas import MAX_LABEL_LENGTH, MAX_VALUES, sort_labels
 from p2pfl.limits import MIN_ROWS
+from p2pfl.migrations.table_reading import CURRENT_READING, ReadingVersion
 from p2pfl.printable import pluralize
 from p2pfl.recipe.read_options import ReadOptions
 from p2pfl.specs import join_names
@@ -117,13 +118,15 @@ class TableAdvice(msgspec.Struct, frozen=True, kw_only=True):
     notes: list[str]
 
 
-def analyze_table(path: Path, options: ReadOptions | None = None, *, legacy: bool = False) -> TableAdvice:
+def analyze_table(
+    path: Path, options: ReadOptions | None = None, *, version: ReadingVersion = CURRENT_READING
+) -> TableAdvice:
     """Read a table file and return advice on each column that `options` do not exclude.
 
     Raises:
         DataError: If the file or an option is invalid.
     """
-    table = read_with_schema(path, options or {}, legacy=legacy)
+    table = read_with_schema(path, options or {}, version=version)
     file, frame = table.file, table.frame
     if not len(frame):
         raise DataError(f"{path.name} has a header but no data rows. Choose a table that contains data.")

@@ -13,7 +13,8 @@ from p2pfl.budget.log import open_release_log
 from p2pfl.budget.row_hashes import store_row_hashes
 from p2pfl.command_lines import command_line
 from p2pfl.data.examples import Data, Examples
-from p2pfl.data.sources.load import NAMES, load_data
+from p2pfl.data.sources.builtin import NAMES
+from p2pfl.data.sources.load import load_data
 from p2pfl.data.tables.declarations.column import ColumnDeclaration
 from p2pfl.data.tables.declarations.schema_file import NO_GROUP
 from p2pfl.data.tables.encoding.preprocessing import decode_table_preprocessing, encode_inputs
@@ -276,7 +277,7 @@ def _load_mock(mock_name: str, source: DatasetSource, data: Data) -> Examples:
     encoding = source.preparation or (source.image_preprocessing if Path(mock_name).expanduser().is_dir() else None)
     unsplit: ReadOptions = {"group": NO_GROUP, "time": "", "task": None, "if_present": True}  # a mock needs no IDs
     options = source.options | unsplit if source.preparation else ReadOptions()
-    mock = load_data(mock_name, encoding=encoding, legacy=source.reading is None, **options)
+    mock = load_data(mock_name, encoding=encoding, reading_version=source.reading_version, **options)
     examples = _all_samples(mock)
     _reject_private_rows(examples, data, source, mock_name)
     mock_format, data_format = _describe_format(mock), _describe_format(data)

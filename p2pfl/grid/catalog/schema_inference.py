@@ -172,7 +172,7 @@ def _infer_table_schema(source: DatasetSource) -> tuple[DatasetSource, Schema, l
         table, schema=replace(table.schema, columns=columns, task=task), ignored=table.ignored.union(unused)
     )
     frame, notes = select_rows(table)
-    train, test = split_rows(table, frame, notes, legacy=source.reading is None)
+    train, test = split_rows(table, frame, notes, version=source.reading_version)
     numeric_inputs = [column.name for column in described.values() if column.kind == "number"]
     numbers = frame[[*numeric_inputs, name]].assign(**{"": 0.0})  # `fit_preprocessing` needs at least one input column
     fitted = fit_preprocessing(numbers, name, train.positions, task)
@@ -243,11 +243,11 @@ def _describe_inputs(table: Table) -> tuple[dict[str, Column], tuple[ColumnSchem
 
 def _read_declared_table(source: DatasetSource) -> Table:
     """Read a table, and add the owner's ranges and categories to its columns."""
-    path, is_legacy = Path(source.data), source.reading is None
+    path = Path(source.data)
     if not path.exists():
         raise DataError(f"the file {path.absolute()} does not exist. Check the path.")
     declarations: dict[str, ColumnDeclaration] = {**source.ranges, **source.values}
-    table = read_with_schema(path, source.options, detect_group=not is_legacy, legacy=is_legacy)
+    table = read_with_schema(path, source.options, detect_group=True, version=source.reading_version)
     if any(find_name(name, declarations) for name in table.schema.names("group")):  # a declared column is an input
         table = read_with_schema(path, source.options)
     columns = {column.name: column for column in table.schema.columns}

@@ -12,6 +12,7 @@ import msgspec
 from p2pfl.data.tables.declarations.column import Range
 from p2pfl.errors import DataError
 from p2pfl.grid.catalog.schemas import sort_labels
+from p2pfl.migrations.table_reading import ReadingVersion, published_reading_version
 from p2pfl.recipe.read_options import ReadOptions, read_options
 from p2pfl.specs import is_file_function_reference, is_function_reference
 from p2pfl.specs.matching import respell
@@ -30,8 +31,7 @@ class DatasetSource(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=Tru
         data: The dataset name or function, or an absolute path.
         folder: The folder in which to look for data functions and torchvision files.
         reading: The other `ReadOptions`, with the content of the preparation file. A table's group and the start of its
-            test period are fixed here at publication. None marks a dataset that an earlier release published, which
-            is read and split as in that release.
+            test period are fixed here at publication. See `reading_version` for None.
         part: The partition of a random split to use, for experiments. `alpha` and `seed` control the split.
         ranges: The declared ranges of numeric columns.
         values: The declared categories of text columns.
@@ -63,6 +63,11 @@ class DatasetSource(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=Tru
         """All options with which the data is read."""
         fields = {"target": self.target, "task": self.task, "missing": self.missing, "ignore": self.ignore}
         return read_options({**fields, **(self.reading or {})})
+
+    @property
+    def reading_version(self) -> ReadingVersion:
+        """The rules by which the data was read and split when it was published."""
+        return published_reading_version(self.reading)
 
     @property
     def image_preprocessing(self) -> "Mapping[str, JSON] | None":
@@ -101,8 +106,8 @@ class DatasetSource(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=Tru
             seed=self.seed,
             encoding=preparation or self.preparation or self.image_preprocessing,
             root=Path(self.folder) / "data",
-            private=self.reading is not None,  # any run may use differential privacy, and all runs share one split
-            legacy=self.reading is None,
+            private=self.reading_version.publishes_as_private,
+            reading_version=self.reading_version,
             **(self.options | {"task": None} if self.preparation else self.options),  # the encoding defines the task
         )
         return relabel(data, sort_labels(self.classes)) if self.classes and self.preparation is None else data

@@ -85,7 +85,7 @@ def keep_columns_private(
 
 def _read_columns(source: DatasetSource) -> Sequence[Column]:
     """Return the columns of a dataset's table, including the ignored ones."""
-    return read_with_schema(Path(source.data), source.options, legacy=source.reading is None).schema.columns
+    return read_with_schema(Path(source.data), source.options, version=source.reading_version).schema.columns
 
 
 def _allowed_headers(columns: Sequence[Column], previous: PublishedDataset, chosen: Sequence[str]) -> set[str]:

@@ -60,16 +60,18 @@ def read_table_rows(published: PublishedDataset) -> TableRows:
     """Read a published table. Raises `DataError` if it is missing or its columns have changed."""
     source = published.source
     schema = published.schema
-    is_legacy = published.source.reading is None
+    version = published.source.reading_version
     encoding = decode_table_preprocessing(source.preparation) if source.preparation else None
-    table = read_with_schema(Path(source.data), source.options | {"task": None}, encoding, legacy=is_legacy)
+    table = read_with_schema(Path(source.data), source.options | {"task": None}, encoding, version=version)
     names = [column.name for column in schema.columns if column.width or column.is_date]
     if schema.target:
         names.append(schema.target)
     if not {*names} <= {*table.frame.columns}:
         raise DataError("the columns of the dataset have changed since it was published")
     cells = table.frame
-    trained = select_rows(table, skip_other_classes=not is_legacy)[0].index if schema.target else cells.index
+    trained = (
+        select_rows(table, skip_other_classes=version.publishes_as_private)[0].index if schema.target else cells.index
+    )
     if source.part is not None and (rows := published.load_data().train.rows) is not None:
         cells = cells.loc[rows.frame.index]
     frame = cells[names].copy()

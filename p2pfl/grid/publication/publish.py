@@ -20,7 +20,8 @@ from p2pfl.budget.refusals import model_refusal_reason, provenance_refusal_reaso
 from p2pfl.budget.row_hashes import store_row_hashes
 from p2pfl.budget.source import ReleaseSource
 from p2pfl.command_lines import command_line
-from p2pfl.data.sources.load import NAMES, load_data
+from p2pfl.data.sources.builtin import NAMES
+from p2pfl.data.sources.load import load_data
 from p2pfl.errors import ModelError, UsageError
 from p2pfl.grid.catalog.cards import MAX_LABELS, MAX_MODEL_BYTES, MAX_NAME_LENGTH, MAX_SETTING_LENGTH, ModelCard
 from p2pfl.grid.catalog.dataset_publication import NAME_PATTERN, normalize_tags

@@ -47,7 +47,7 @@ def with_training_rules(
         return completed
     table = decode_table_preprocessing(metadata.preparation)
     schema = with_file_options(decode_table_schema(preparation), options)
-    frame = read_file(source, schema, table, metadata.is_legacy).frame
+    frame = read_file(source, schema, table, metadata.reading_version).frame
     if rules.date_order and not schema.date_order:
         orders = [date_orders(frame[name]) for name in frame.columns]
         if all(rules.date_order in each for each in orders if each):

@@ -8,10 +8,10 @@ import torch
 from torch import nn
 
 from p2pfl.data.examples import UINT8_SHAPE
-from p2pfl.data.sources.vision import was_trained_on_transposed_images
 from p2pfl.errors import ModelError
 from p2pfl.learning.models.graph_files import load_model, read_graph
 from p2pfl.learning.models.named import build_model
+from p2pfl.migrations.transposed_images import was_trained_on_transposed_images
 from p2pfl.printable import printable
 from p2pfl.specs import is_function_reference
 from p2pfl.storage.models.model_files import ModelMetadata

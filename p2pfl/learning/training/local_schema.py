@@ -64,7 +64,6 @@ def build_local_schema(
     wishes: dict[str, object] = {
         "is_auto": conditions.asks_for_auto,
         "sums_classes": has_counts and uses_decision_weights(request),
-        "knows_split_classes": is_table,
     }
     if (
         conditions.is_decided

@@ -25,7 +25,8 @@ from p2pfl.data.schema.schema import (
     decode_network_facts,
 )
 from p2pfl.data.schema.second_version import needs_second_version
-from p2pfl.data.sources.load import BUNDLED, Data, image_source, is_builtin_data, is_table_source, load_data, part_of
+from p2pfl.data.sources.builtin import BUNDLED, is_builtin_data
+from p2pfl.data.sources.load import Data, image_source, is_table_source, load_data, part_of
 from p2pfl.data.tables.declarations.specification import TablePreprocessing
 from p2pfl.data.validation import split_train_validation
 from p2pfl.errors import DataError, RecipeError
@@ -33,6 +34,10 @@ from p2pfl.learning.models.named import data_profile
 from p2pfl.learning.training.converged import validation_fraction
 from p2pfl.learning.training.earlier_model import EarlierModel
 from p2pfl.learning.training.local_schema import SchemaConditions, build_local_schema
+from p2pfl.migrations.table_reading import (
+    CURRENT_READING,
+    ReadingVersion,
+)
 from p2pfl.privacy.differential import PrivacySettings
 from p2pfl.protocol.schema_types import LocalSchema
 from p2pfl.recipe.auto import DataProfile, is_auto
@@ -82,9 +87,9 @@ class PeerData:
         return "preparation" in self.options and "columns" not in self.read().measured
 
     @property
-    def legacy(self) -> bool:
-        """Whether the run continues the work of an earlier release, and therefore loads its data as that did."""
-        return self.earlier is not None and self.earlier.metadata.is_legacy
+    def _reading_version(self) -> ReadingVersion:
+        """The rules for reading the data. A run that continues from a model keeps the rules of that model."""
+        return CURRENT_READING if self.earlier is None else self.earlier.metadata.reading_version
 
     @property
     def _asks_for_auto(self) -> bool:
@@ -179,7 +184,7 @@ class PeerData:
             one_class=not self.is_demo_data and is_table_source(name, self.options),
             root=self.root,
             private=self._is_private,
-            legacy=self.legacy,
+            reading_version=self._reading_version,
         )
 
     def load(self, recipe: NetworkRecipe) -> Data:

@@ -16,6 +16,9 @@ from p2pfl.learning.training.earlier_model import EarlierModel
 from p2pfl.live.access.config import ConnectionConfig
 from p2pfl.live.driver.learner_setup import LearnerSetup
 from p2pfl.live.state.peer_files import PeerFiles
+from p2pfl.migrations.table_reading import (
+    CURRENT_READING,
+)
 from p2pfl.privacy.provenance import Provenance
 from p2pfl.recipe.recipe import NetworkRecipe
 from p2pfl.recipe.saved_rounds import SavedRounds
@@ -88,5 +91,5 @@ class PeerConfig:
         facts = msgspec.structs.replace(facts, provenance=provenance if gate or provenance.runs else msgspec.UNSET)
         if has_noise:
             facts = msgspec.structs.replace(facts, reading=msgspec.UNSET)
-        split = "legacy" if self.earlier is not None and self.earlier.metadata.is_legacy else "current"
+        split = (CURRENT_READING if self.earlier is None else self.earlier.metadata.reading_version).model_split
         return msgspec.structs.replace(facts, network=self.connection.network, peer=self.name, round=round, split=split)

@@ -2,7 +2,7 @@
 
 from collections.abc import Callable, Iterable
 
-from p2pfl.data.sources.load import NAMES
+from p2pfl.data.sources.builtin import NAMES
 from p2pfl.learning.learner import Learner
 from p2pfl.learning.training.learner_builder import LearnerBuilder
 from p2pfl.live.state.config import PeerConfig

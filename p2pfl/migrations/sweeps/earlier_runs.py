@@ -17,7 +17,7 @@ from p2pfl.recipe.from_settings import convert_types
 from p2pfl.recipe.read_options import option_entries
 from p2pfl.recipe.recipe import Recipe
 from p2pfl.simulation.setup.data_split import client_key
-from p2pfl.simulation.state.checkpoints import is_legacy_run
+from p2pfl.simulation.state.checkpoints import stored_reading_version
 from p2pfl.simulation.sweeps.jobs import HASH_CHARS, SweepJob, add_identity
 from p2pfl.simulation.sweeps.plan import Cell
 from p2pfl.specs.matching import find_name
@@ -80,7 +80,7 @@ def find_earlier_runs(cells: Sequence[Cell], out: Path, note: Callable[[str], No
 def _is_released(run: RunFolder) -> bool:
     """Return whether a run was started by a release that did not record identities."""
     summary = run.summary_or_empty()
-    return "identity" not in summary if summary else is_legacy_run(run.path, "clients")
+    return "identity" not in summary if summary else not stored_reading_version(run.path).excludes_client_column
 
 
 def _adopt(job: SweepJob, folder: Path, record: SweepRecord) -> None:

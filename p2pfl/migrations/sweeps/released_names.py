@@ -5,8 +5,8 @@ import inspect
 from collections.abc import Callable
 from pathlib import Path
 
+from p2pfl.migrations.code_digests import hash_function_code
 from p2pfl.recipe.recipe import Recipe
-from p2pfl.recipe.user_code.code_digests import hash_function_code
 from p2pfl.recipe.user_code.loading import PLUGIN_SETTINGS
 from p2pfl.specs import is_file_function_reference, plugins, split_names, split_path
 

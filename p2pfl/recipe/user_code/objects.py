@@ -12,7 +12,7 @@ from pathlib import Path
 from types import ModuleType
 from typing import Any
 
-from p2pfl.recipe.user_code.code_digests import hash_function_code
+from p2pfl.migrations.code_digests import hash_function_code
 from p2pfl.specs import plugins
 
 IN_MEMORY_MODULE = "own"  # placeholder module name for objects that cannot be imported

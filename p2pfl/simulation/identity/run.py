@@ -16,7 +16,8 @@ from typing import Any
 
 from torch import nn
 
-from p2pfl.data.sources.load import NAMES, image_source
+from p2pfl.data.sources.builtin import NAMES
+from p2pfl.data.sources.load import image_source
 from p2pfl.errors import P2pflError
 from p2pfl.graphs import named
 from p2pfl.graphs.schedule import Schedule

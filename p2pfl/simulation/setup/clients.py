@@ -23,6 +23,10 @@ from p2pfl.data.from_python import loaded_paths
 from p2pfl.data.model_call import TARGET_NAMES
 from p2pfl.data.sources.fields import check_read_options, select_fields
 from p2pfl.errors import DataError, RecipeError
+from p2pfl.migrations.table_reading import (
+    CURRENT_READING,
+    ReadingVersion,
+)
 from p2pfl.recipe.auto import implies_encoding
 from p2pfl.recipe.read_options import option_entries, read_options
 from p2pfl.recipe.recipe import Recipe
@@ -43,7 +47,7 @@ _FOLD_MESSAGE = (
 
 
 def resolve_clients(
-    recipe: Recipe, given: Any, train: Any, test: Any, *, legacy_codes: bool = False
+    recipe: Recipe, given: Any, train: Any, test: Any, *, reading_version: ReadingVersion = CURRENT_READING
 ) -> tuple[Recipe, ClientData]:
     """Load the clients, and return them with a recipe that has one peer for each.
 
@@ -51,7 +55,7 @@ def resolve_clients(
         given: The clients as a Python object, or None if the recipe's `clients` setting names them.
         train: The training data that indices, keys and functions divide, or None for the recipe's dataset.
         test: The test data on which all peers are evaluated, or None.
-        legacy_codes: Whether `auto` ignores clinical code systems, as the release that started the run did.
+        reading_version: The rules for reading and splitting a table, which a resumed run keeps.
 
     Raises:
         RecipeError, DataError, UsageError: The clients are invalid, or another setting contradicts them.
@@ -62,7 +66,7 @@ def resolve_clients(
     if given is None and recipe.clients == OWN:
         raise RecipeError("the clients were Python objects, which a recipe cannot store. Pass them again as clients=.")
     source = _Source(
-        recipe if given is None else msgspec.structs.replace(recipe, clients=OWN), train, test, legacy_codes
+        recipe if given is None else msgspec.structs.replace(recipe, clients=OWN), train, test, reading_version
     )
     clients = _divide_by_setting(source) if given is None else _divide(source, given)
     if empty := [name for name, part in zip(clients.names, clients.parts, strict=True) if not len(part)]:
@@ -83,13 +87,15 @@ class _Source:
     recipe: Recipe
     train: Any
     test: Any
-    legacy_codes: bool = False
+    reading_version: ReadingVersion = CURRENT_READING
 
     @cached_property
     def data(self) -> Data:
         if self.test is not None and self.train is None:
             raise RecipeError("test= was passed without train=. Pass both, or select a dataset by name with data=.")
-        return resolve_data(self.recipe, self.train, self.test, has_module=False, legacy_codes=self.legacy_codes)[1]
+        return resolve_data(self.recipe, self.train, self.test, has_module=False, reading_version=self.reading_version)[
+            1
+        ]
 
     def hiding(self, key: str) -> "_Source":
         """Return the source with a key of its samples that is not an input, unless the key is the target."""
@@ -212,7 +218,7 @@ def _pool(source: _Source, clients: Sequence[Client]) -> ClientData:
         is_auto = (
             recipe.auto_encoding or recipe.encoding_version > 0 or implies_encoding(msgspec.structs.asdict(recipe))
         )
-        files = [_load_file(recipe, client, source.legacy_codes) for client in clients]
+        files = [_load_file(recipe, client, source.reading_version) for client in clients]
         pooled = pool_files([client.name for client in clients], files, _POOLED_NAME, is_auto=is_auto)
         if note := describe_trained_test_data(pooled.names):
             pooled = replace(pooled, data=replace(pooled.data, notes=(note, *pooled.data.notes)))
@@ -227,7 +233,7 @@ def _pool(source: _Source, clients: Sequence[Client]) -> ClientData:
     return replace(pooled, source_paths=loaded_paths(*(client.train for client in clients)))
 
 
-def _load_file(recipe: Recipe, client: Client, legacy_codes: bool) -> Data:
+def _load_file(recipe: Recipe, client: Client, reading_version: ReadingVersion) -> Data:
     """Load a client's file. Without a test file, a part of it is held out."""
     if client.test is not None and not (is_path(client.train) and is_path(client.test)):
         raise DataError(
@@ -239,7 +245,7 @@ def _load_file(recipe: Recipe, client: Client, legacy_codes: bool) -> Data:
 
     def load(path: object, **options: Any) -> Data:
         of_file = msgspec.structs.replace(recipe, data=str(path), clients="")
-        return data_in(of_file, one_class=True, legacy_codes=legacy_codes, **options)
+        return data_in(of_file, one_class=True, reading_version=reading_version, **options)
 
     try:
         if client.test is None:

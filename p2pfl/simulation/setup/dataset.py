@@ -13,6 +13,10 @@ from p2pfl.data.tables.parsing.decoding import is_table
 from p2pfl.data.text.reading import parse_text_source
 from p2pfl.errors import DataError, RecipeError
 from p2pfl.learning.learner import DatasetLike
+from p2pfl.migrations.table_reading import (
+    CURRENT_READING,
+    ReadingVersion,
+)
 from p2pfl.recipe.auto import implies_encoding, needs_classes
 from p2pfl.recipe.read_options import AUTO_OPTIONS, option_entries, read_options
 from p2pfl.recipe.recipe import Recipe
@@ -29,9 +33,7 @@ def resolve_data(
     test: DatasetLike | None,
     *,
     has_module: bool,
-    legacy: bool = False,
-    legacy_column: bool = False,
-    legacy_codes: bool = False,
+    reading_version: ReadingVersion = CURRENT_READING,
 ) -> tuple[Recipe, Data]:
     """Load the recipe's dataset or convert `train` and `test`, and return the data with the recipe that names it."""
     if train is not None:
@@ -60,7 +62,7 @@ def resolve_data(
             f"the target setting selects a column of a .csv file, but the dataset is {recipe.data!r}. Remove the "
             "target setting."
         )
-    return recipe, data_in(recipe, legacy=legacy, legacy_column=legacy_column, legacy_codes=legacy_codes)
+    return recipe, data_in(recipe, reading_version=reading_version)
 
 
 def with_quadratic_options(recipe: Recipe) -> Recipe:
@@ -81,9 +83,7 @@ def with_quadratic_options(recipe: Recipe) -> Recipe:
 def data_in(
     recipe: Recipe,
     *,
-    legacy: bool = False,
-    legacy_column: bool = False,
-    legacy_codes: bool = False,
+    reading_version: ReadingVersion = CURRENT_READING,
     one_class: bool = False,
     whole: bool = False,
     encoding: Mapping[str, JSON] | None = None,
@@ -93,7 +93,7 @@ def data_in(
     The column that assigns the rows of a table to peers is not an input, because it often gives the target away.
     See `load_data` for the other arguments.
     """
-    key = "" if legacy_column else client_key(recipe)
+    key = client_key(recipe) if reading_version.excludes_client_column else ""
     ignored = option_entries(recipe.ignore)
     if key and _is_text_column_without_writer(recipe):
         if recipe.clients:
@@ -101,9 +101,7 @@ def data_in(
     elif key and find_name(key, [recipe.target, *ignored]) is None and is_table(recipe.data, recipe.target):
         try:
             return data_in(
-                msgspec.structs.replace(recipe, ignore=join_names([*ignored, key])),
-                legacy=legacy,
-                legacy_codes=legacy_codes,
+                msgspec.structs.replace(recipe, ignore=join_names([*ignored, key])), reading_version=reading_version
             )
         except DataError as error:
             if error.absent_ignored_column != key:  # the split has its own message for a missing column
@@ -114,8 +112,7 @@ def data_in(
         recipe.data,
         **options,
         fold=fold_of(recipe),
-        legacy=legacy,
-        legacy_codes=legacy_codes,
+        reading_version=reading_version,
         one_class=one_class,
         whole=whole,
         encoding=encoding,
@@ -128,12 +125,7 @@ def data_in(
     groups = () if data.train.rows is None or recipe.group else data.train.rows.schema.names("group")
     if find_name(client_key(recipe), groups) and ":" not in recipe.fold:
         # Each peer gets the rows of one ID, so no ID can be held out entirely.
-        return data_in(
-            msgspec.structs.replace(recipe, group=NO_GROUP),
-            legacy=legacy,
-            legacy_column=legacy_column,
-            legacy_codes=legacy_codes,
-        )
+        return data_in(msgspec.structs.replace(recipe, group=NO_GROUP), reading_version=reading_version)
     return data
 
 

@@ -33,6 +33,10 @@ from p2pfl.learning.step.training_batches import batches_per_epoch
 from p2pfl.learning.training.custom_metrics import CustomMetric
 from p2pfl.learning.training.task_metrics import task_metrics
 from p2pfl.learning.training.torch_learner import TorchLearner
+from p2pfl.migrations.table_reading import (
+    CURRENT_READING,
+    ReadingVersion,
+)
 from p2pfl.privacy.provenance import Provenance
 from p2pfl.recipe.recipe import Recipe
 from p2pfl.recipe.user_code.fresh_state import without_traces
@@ -71,7 +75,7 @@ class Problem:
         metrics: The user-defined metrics.
         validation: The training samples that are held out to select the best round and settings.
         scheduler: A function that creates a learning rate scheduler from the custom optimizer, or None.
-        legacy: Whether the data was loaded as an earlier release did, because that release started the run.
+        reading_version: The rules for reading and splitting a table, which a resumed run keeps.
         record_ids: The IDs of the run's `TrainingRecord`.
         provenance: The provenance of the saved models, if the data comes from the user's files.
         validation_parts: The indices into `data.train` of each peer's validation samples, if there are any.
@@ -80,8 +84,6 @@ class Problem:
         files: The datasets that `data` was joined from, if the clients are files.
         source_paths: The files and folders that the user's own Datasets were loaded from.
         identity: The digests of the run's inputs. See `simulation.identity.run`.
-        legacy_column: Whether the column of a split stays an input, because an earlier release started the run.
-        legacy_codes: Whether `auto` ignores clinical code systems, as the release that started the run did.
         model_device: The device of the user's module, and of the models that the user and custom metrics receive.
             `build` always returns a module on the CPU.
         fast_path_mismatch: How a fast path differed from the reference step, if the run has restarted for that reason.
@@ -105,7 +107,7 @@ class Problem:
     metrics: tuple[CustomMetric, ...] = ()
     validation: Examples | None = None
     scheduler: ScheduleFactory | None = None
-    legacy: bool = False
+    reading_version: ReadingVersion = CURRENT_READING
     record_ids: frozenset[str] = frozenset()
     validation_parts: tuple[Indices, ...] = ()
     revision: str = ""
@@ -113,10 +115,8 @@ class Problem:
     files: tuple[Data, ...] = ()
     source_paths: frozenset[str] = frozenset()
     identity: Mapping[str, str] = field(default_factory=dict)
-    legacy_column: bool = False
     model_device: str = "cpu"
     fast_path_mismatch: str = ""
-    legacy_codes: bool = False
     pooled_steps: int = 0
     memories: FunctionMemories = field(default_factory=dict, repr=False, compare=False)
     shared_state: str = ""
@@ -163,11 +163,10 @@ class Problem:
             best_round: The earlier round that the weights are from, if any.
         """
         metadata = self.data.model_metadata("" if self.recipe.model == "own" else self.recipe.model, round)
-        split = "legacy" if self.legacy else "current"
         metadata = msgspec.structs.replace(
             metadata,
             peer=peer,
-            split=split,
+            split=self.reading_version.model_split,
             decision_weights=self.decision_weights,
             revision=self.revision or msgspec.UNSET,
             provenance=self.provenance or msgspec.UNSET,

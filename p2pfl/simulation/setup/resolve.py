@@ -49,6 +49,10 @@ from p2pfl.learning.step.dry_run import DryRun, try_first_batch
 from p2pfl.learning.step.loss import BatchLoss, FixedDeviceLoss, InputConversion, check_mixed_precision
 from p2pfl.learning.step.model_data import initialize_lazy_layers, select_examples, with_input_form
 from p2pfl.learning.training.converged import validation_fraction
+from p2pfl.migrations.table_reading import (
+    CURRENT_READING,
+    ReadingVersion,
+)
 from p2pfl.optimization.losses import NamedLoss, loss_for_model, named_loss
 from p2pfl.printable import format_names, pluralize
 from p2pfl.recipe.auto import is_auto
@@ -89,9 +93,7 @@ def resolve(
     loss: Loss | None = None,
     topology: TopologyLike | None = None,
     clients: Any = None,
-    legacy: bool = False,
-    legacy_column: bool = False,
-    legacy_codes: bool = False,
+    reading_version: int = CURRENT_READING.value,
 ) -> Problem:
     """Load and partition the recipe's dataset, and build the `Problem` that a simulation engine runs.
 
@@ -106,33 +108,27 @@ def resolve(
         loss: A function that maps (outputs, targets) to a mean loss. It replaces the default loss for the targets.
         topology: A custom topology that replaces the recipe's topology.
         clients: The clients as a Python object other than a function. See `simulate`.
-        legacy: Whether an earlier release started the run. See `load_data`.
-        legacy_column: Whether the column of a split stays an input and never names the peers, as up to release 0.2.0.
-        legacy_codes: Whether `auto` ignores clinical code systems, as the release that started the run did.
+        reading_version: The rules for reading and splitting a table, which a resumed run keeps.
 
     Raises:
         RecipeError: Settings conflict, or the algorithm does not support the topology.
         DataError, ModelError, TopologyError: The dataset, model or topology is invalid.
     """
+    reading_version = ReadingVersion(reading_version)
     has_clients = clients is not None or bool(recipe.clients)
     _check_arguments(recipe, model, train, test, has_clients=has_clients)
     loss = _resolve_loss(recipe, loss)
     custom_schedule = None if topology is None else load_schedule(topology)
     if has_clients:
-        recipe, divided = resolve_clients(recipe, clients, train, test, legacy_codes=legacy_codes)
+        recipe, divided = resolve_clients(recipe, clients, train, test, reading_version=reading_version)
         recipe, data = _complete_from_data(recipe, divided.data, divided.parts, has_model=model is not None)
     else:
         recipe, data = resolve_data(
-            recipe,
-            train,
-            test,
-            has_module=isinstance(model, nn.Module),
-            legacy=legacy,
-            legacy_column=legacy_column,
-            legacy_codes=legacy_codes,
+            recipe, train, test, has_module=isinstance(model, nn.Module), reading_version=reading_version
         )
         recipe, data = _complete_from_data(recipe, data, has_model=model is not None)
-        recipe, divided = split_dataset(recipe, data, None if legacy_column else custom_schedule or recipe.topology)
+        named_by = (custom_schedule or recipe.topology) if reading_version.excludes_client_column else None
+        recipe, divided = split_dataset(recipe, data, named_by)
         data = divided.data
     names = divided.names
     parts, validation_indices = without_validation(recipe, replace(divided, data=data))
@@ -187,9 +183,7 @@ def resolve(
         objective if model is None else None,
         validation=None if validation_indices is None else data.train.subset(torch.from_numpy(validation_indices)),
         validation_parts=validation_parts,
-        legacy=legacy,
-        legacy_column=legacy_column,
-        legacy_codes=legacy_codes,
+        reading_version=reading_version,
         own_tests=own_tests,
         files=divided.files,
         source_paths=loaded_paths(train) | divided.source_paths,

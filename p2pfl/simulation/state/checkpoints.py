@@ -15,6 +15,11 @@ from p2pfl.averaging.shares.frozen_weights import replace_frozen, without_frozen
 from p2pfl.errors import DataError, RecipeError, UsageError
 from p2pfl.graphs import named
 from p2pfl.graphs.mixing import mixing_csr, push_sum_csr
+from p2pfl.migrations.table_reading import (
+    CURRENT_READING,
+    ReadingVersion,
+    run_reading_version,
+)
 from p2pfl.printable import pluralize, without_period
 from p2pfl.recipe.from_settings import build_recorded_recipe
 from p2pfl.recipe.recipe import Recipe
@@ -197,10 +202,8 @@ def write_digests(folder: Path, digests: Mapping[str, str]) -> None:
 
 def input_digests(problem: Problem) -> dict[str, str]:
     """Return digests of the inputs that a recipe only refers to by name: the training set and any custom topology."""
-    digests = {"training examples": problem.data.train.fingerprint()} | ({} if problem.legacy else {"split": "current"})
-    if not problem.legacy_codes:
-        digests["codes"] = "current"
-    if not problem.legacy_column:
+    digests = {"training examples": problem.data.train.fingerprint(), **problem.reading_version.run_digests()}
+    if problem.reading_version.excludes_client_column:
         clients = [problem.names, [part.tolist() for part in problem.parts]] if problem.recipe.clients else []
         digests["clients"] = hashlib.blake2b(msgspec.json.encode(clients), digest_size=16).hexdigest()
     if parse_name(problem.recipe.topology) not in named.NAMES:
@@ -225,14 +228,11 @@ def check_digests(folder: Path, digests: Mapping[str, str]) -> None:
             )
 
 
-def is_legacy_run(folder: Path, missing_digest: str = "split") -> bool:
-    """Return whether an earlier release started the run in a folder, whose data must then be loaded as it was.
-
-    Args:
-        missing_digest: The digest that the release did not write: "split" up to 0.2.0, "clients" up to 0.2.1, and
-            "codes" until `auto` recognized clinical code systems.
-    """
-    return checkpoint_path(folder).exists() and missing_digest not in _read_digests(folder)
+def stored_reading_version(folder: Path) -> ReadingVersion:
+    """Return the rules by which the run in a folder reads its data. A run without a checkpoint starts again."""
+    if not checkpoint_path(folder).exists():
+        return CURRENT_READING
+    return run_reading_version(_read_digests(folder))
 
 
 def _read_digests(folder: Path) -> dict[str, str]:

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import msgspec
 
-from p2pfl.data.sources.load import data_function_arguments
+from p2pfl.data.sources.data_functions import data_function_arguments
 from p2pfl.errors import P2pflError, UsageError
 from p2pfl.learning.models.named import Builder
 from p2pfl.printable import format_names, pluralize

@@ -7,6 +7,10 @@ from typing import Annotated, Any
 import msgspec
 
 from p2pfl.errors import ModelError
+from p2pfl.migrations.table_reading import (
+    ReadingVersion,
+    model_reading_version,
+)
 from p2pfl.privacy.provenance import UNKNOWN_ORIGIN, Provenance
 from p2pfl.vectors import framing
 
@@ -80,8 +84,7 @@ class ModelMetadata(msgspec.Struct, frozen=True, kw_only=True):
         peer: The name of the peer that trained the model, if any.
         round: The round that the weights are from. In the files of earlier releases, it is `rounds_done`.
         fold: The cross-validation fold of `data` that was held out. Unset for the default test split.
-        split: How the run read and split its data: "current", or "legacy" if it continues the work of an earlier
-            release. Unset in the files of those releases, whose runs have no training record.
+        split: The stored form of `reading_version`. If it is unset, the run has no training record.
         decision_weights: A factor for each class's probability, applied to choose the predicted class (see
             `learning.decision`). Unset if the most likely class is predicted.
         privacy: The protection by privacy noise. Unset without noise, and in the files of earlier releases.
@@ -143,9 +146,9 @@ class ModelMetadata(msgspec.Struct, frozen=True, kw_only=True):
         return UNKNOWN_ORIGIN if self.provenance is msgspec.UNSET else self.provenance
 
     @property
-    def is_legacy(self) -> bool:
-        """Whether the model's data must be loaded with `load_data(legacy=True)`."""
-        return self.split in (msgspec.UNSET, "legacy")
+    def reading_version(self) -> ReadingVersion:
+        """The rules by which the model's table is read and split."""
+        return model_reading_version(self.split)
 
 
 class _Header(msgspec.Struct):

@@ -7,7 +7,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping
 from pathlib import Path
 
 from p2pfl.averaging.catalog_cache import ComponentInfo, load_component_catalog
-from p2pfl.data.sources import load, quadratic, vision
+from p2pfl.data.sources import builtin, quadratic, vision
 from p2pfl.graphs import named as topologies
 from p2pfl.graphs import weighting
 from p2pfl.learning.models import named as models
@@ -311,7 +311,7 @@ def _models() -> Iterator[str]:
 
 def _datasets() -> Iterator[str]:
     yield "Instead of the name of a built-in dataset, you can pass your own [files or function](data_formats.md)."
-    for name in load.NAMES:
+    for name in builtin.NAMES:
         if name not in vision.SOURCES:
             description, options = _DATASETS[name]
             items = _quadratic_options() if name == quadratic.NAME else [f"**Option** {option}" for option in options]

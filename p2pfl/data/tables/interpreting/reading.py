@@ -1,11 +1,11 @@
 """Reads a table file according to its schema: renames, recodes and converts the columns, and assigns their roles."""
 
 from collections import Counter
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from functools import cache
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Literal
 
 from msgspec.structs import replace
 
@@ -40,6 +40,10 @@ from p2pfl.data.tables.parsing.notes import OptionHint, plain_notes
 from p2pfl.data.tables.parsing.numbers import is_number
 from p2pfl.data.tables.parsing.rows import NormalizedRows
 from p2pfl.errors import DataError
+from p2pfl.migrations.table_reading import (
+    CURRENT_READING,
+    ReadingVersion,
+)
 from p2pfl.printable import format_names, shell_quote
 from p2pfl.recipe.read_options import ReadOptions
 from p2pfl.specs import did_you_mean_suffix, split_names
@@ -136,87 +140,124 @@ def read_with_schema(
     encoding: TablePreprocessing | None = None,
     *,
     detect_group: bool = False,
-    legacy: bool = False,
-    legacy_codes: bool = False,
+    version: ReadingVersion = CURRENT_READING,
 ) -> Table:
     """Read a table file with the schema that results from its `preparation` and the other options.
 
     Args:
         encoding: The preprocessing of a saved model. It replaces any that `preparation` declares.
         detect_group: Whether an ID column with repeated values may become the group.
-        legacy: Whether to interpret the cells as release 0.1.0 does.
-        legacy_codes: Whether to ignore clinical code systems.
+        version: The rules that a stored run, model or dataset was read by.
 
     Raises:
         DataError: If the file or schema is invalid, or an option names a column that the file lacks.
     """
+    is_auto = options.get("auto_encoding", False)
     schema = decode_table_schema(resolve_preparation(options.get("preparation")) or {})
-    uses_all = encoding is not None or (options.get("auto_encoding", False) and schema.encoding() is None)
+    uses_all = encoding is not None or (is_auto and schema.encoding() is None)
     schema = schema.with_role("auto", "input" if uses_all else "ignored")
-    # A saved model checks for its own inputs, and so does a declared encoding.
-    roles = () if encoding else ("group", "time") if schema.encoding() else ("input", "group", "time")
-    required = [ColumnOption("--preparation", each.file_name, {}) for each in schema.columns if each.role in roles]
+    required = [] if encoding else _required_columns(schema)  # a saved model checks for its own inputs
     encoding = encoding or schema.encoding()
-    schema = with_file_options(schema, options)
-
-    @cache
-    def column_names() -> list[str]:
-        return [*read_file(path, schema, None, legacy).frame.columns, *(column.name for column in schema.columns)]
-
-    flags = list(column_options({**options, "target": options.get("target") or schema.target}, column_names))
-    for flag in flags:
-        schema = with_column_option(schema, flag)
+    schema, flags = _with_options(path, schema, options, version)
     if encoding is not None:
         schema = _with_encoded_target(schema, encoding)
-    file = read_file(path, schema, encoding, legacy)
+
+    file = read_file(path, schema, encoding, version)
+    notes = list(file.notes)
     columns = _match_columns(file, schema, encoding)
-    known = {name: column.name for column in columns for name in (column.file_name, column.name)}
-    ignore = [name for text in options.get("ignore", ()) for name in _split_unless_known(text, known)]
-    absent = [
-        (flag.flag, flag.column)
-        for flag in (*flags, *required, *(ColumnOption("--ignore", name, {}) for name in ignore))
-        if flag.flag != "--target" and flag.column not in known and find_name(flag.column, known) is None
-    ]
-    if absent and not options.get("if_present"):
-        raise _absent_column_error(file, *absent[0])
-    ignored = {known[found] for name in ignore if (found := find_name(name, known))}
-    columns = [
-        replace(column, role="ignored") if column.name in ignored and column.role in ("input", "target") else column
-        for column in columns
-    ]
-    notes = [*file.notes, *(f"{flag} {name} has no effect, because there is no such column" for flag, name in absent)]
-    codes = _find_clinical_codes(file, columns) if encoding is None and not (legacy or legacy_codes) else []
+    columns, ignored = _apply_named_columns(file, columns, [*flags, *required], options, notes)
+
+    codes: list[Column] = []
+    if encoding is None and version.cleans_cells and version.knows_code_systems:
+        codes = _find_clinical_codes(file, columns)
     numerals = [column.name for column in codes if column_kind(file.frame[column.file_name]) == "number"]
-    if not options.get("auto_encoding"):
+    if not is_auto:
         notes += map(_code_as_number_note, numerals)
-        codes = []
+        codes, numerals = [], []
     if codes:
-        file = read_file(path, schema, encoding, legacy, [column.file_name for column in codes])
+        file = read_file(path, schema, encoding, version, [column.file_name for column in codes])
     frame = file.frame.set_axis([column.name for column in columns], axis=1)
     code_names = [column.name for column in codes] if encoding is None else encoding.text_code_columns
     for name in frame.columns.intersection([*code_names]):
         frame[name] = without_float_suffix(name, frame[name])
+
     noted_id = None
-    if detect_group and schema.detect_group and not any(column.role == "group" for column in columns):
-        noted_id = _find_group(frame, [column for column in columns if column.name not in code_names], encoding)
+    if detect_group and version.detects_groups and schema.detect_group:
+        noted_id = _find_group(frame, columns, code_names, encoding)
     if noted_id is not None:
         columns = _with_detected_group(frame, columns, noted_id, notes)
-    dates = _date_columns(frame, columns, encoding, guesses=options.get("auto_encoding", False))
-    orders = {order for name in dates for order in date_orders(frame[name])}
-    date_order = schema.date_order or (orders.pop() if len(orders) == 1 else "")
+
+    dates = _date_columns(frame, columns, encoding, guesses=is_auto)
+    date_order = schema.date_order or _common_date_order(frame, dates)
     rules = ReadingRules(schema.missing, date_order, schema.missing_codes, column_rules(columns))
     for column in columns:
+        if column.role == "ignored":
+            ignored.add(column.name)
         if column.name in dates:
             frame[column.name] = parse_days(column.name, frame[column.name], schema.date_order)
         elif column.role in ("input", "target"):
             notes += (*file.column_notes.get(column.file_name, ()), *_unused_recoding_notes(file, column))
-            note = _convert_column(frame, column, merges_spellings=encoding is None and not legacy)
+            note = _convert_column(frame, column, merges_spellings=encoding is None and version.cleans_cells)
             is_hashed = uses_all and column.role == "input" and note and column_kind(frame[column.name]) == "text"
-            notes += [note] if note and not is_hashed else []  # hashing always ignores letter case
-    ignored |= {column.name for column in columns if column.role == "ignored"}
+            if note and not is_hashed:  # hashing always ignores letter case
+                notes.append(note)
     schema = replace(schema, columns=tuple(columns))
-    numeral_codes = tuple(name for name in numerals if name in code_names)
-    return Table(file, frame, schema, encoding, frozenset(ignored), tuple(notes), dates, numeral_codes, rules, noted_id)
+    return Table(file, frame, schema, encoding, frozenset(ignored), tuple(notes), dates, (*numerals,), rules, noted_id)
+
+
+def _required_columns(schema: TableSchema) -> list[ColumnOption]:
+    """Return the columns of a preparation file that the table must have. A declared encoding checks its own inputs."""
+    roles = ("group", "time") if schema.encoding() else ("input", "group", "time")
+    return [ColumnOption("--preparation", column.file_name, {}) for column in schema.columns if column.role in roles]
+
+
+def _with_options(
+    path: Path | TableText, schema: TableSchema, options: ReadOptions, version: ReadingVersion
+) -> tuple[TableSchema, list[ColumnOption]]:
+    """Return the schema with all options applied, and those of the options that name a column."""
+    schema = with_file_options(schema, options)
+
+    @cache
+    def column_names() -> list[str]:
+        return [*read_file(path, schema, None, version).frame.columns, *(column.name for column in schema.columns)]
+
+    flags = list(column_options({**options, "target": options.get("target") or schema.target}, column_names))
+    for flag in flags:
+        schema = with_column_option(schema, flag)
+    return schema, flags
+
+
+def _apply_named_columns(
+    file: TableFile, columns: Sequence[Column], named: Sequence[ColumnOption], options: ReadOptions, notes: list[str]
+) -> tuple[list[Column], set[str]]:
+    """Check that the columns which options name exist, and apply `ignore`. Return the columns and the ignored names.
+
+    Raises:
+        DataError: If a column is absent. With `if_present`, a note is appended instead.
+    """
+    known = {}
+    for column in columns:
+        known[column.file_name] = column.name
+        known[column.name] = column.name
+    to_ignore = [name for text in options.get("ignore", ()) for name in _split_unless_known(text, known)]
+    for option in (*named, *(ColumnOption("--ignore", name, {}) for name in to_ignore)):
+        if option.flag == "--target" or option.column in known or find_name(option.column, known) is not None:
+            continue
+        if not options.get("if_present"):
+            raise _absent_column_error(file, option.flag, option.column)
+        notes.append(f"{option.flag} {option.column} has no effect, because there is no such column")
+    ignored = {known[found] for name in to_ignore if (found := find_name(name, known))}
+    result = []
+    for column in columns:
+        is_ignored = column.name in ignored and column.role in ("input", "target")
+        result.append(replace(column, role="ignored") if is_ignored else column)
+    return result, ignored
+
+
+def _common_date_order(frame: "pd.DataFrame", dates: Sequence[str]) -> Literal["", "dmy", "mdy"]:
+    """Return the order of day and month that the date columns show, or "" if they show none or several."""
+    orders = {order for name in dates for order in date_orders(frame[name])}
+    return orders.pop() if len(orders) == 1 else ""
 
 
 def _find_clinical_codes(file: TableFile, columns: Sequence[Column]) -> list[Column]:
@@ -269,7 +310,7 @@ def read_file(
     path: Path | TableText,
     schema: TableSchema,
     encoding: TablePreprocessing | None,
-    legacy: bool,
+    version: ReadingVersion,
     codes: Sequence[str] = (),
 ) -> TableFile:
     """Parse a file with the types that the schema or the encoding requires. The file's columns `codes` stay text."""
@@ -280,7 +321,7 @@ def read_file(
         numbers: Sequence[str] = [column.name for column in schema.columns if column.kind == "number"]
     else:
         used = [*(column.name for column in encoding.columns), encoding.target]
-        texts = encoding.literal_na_columns if legacy else encoding.text_columns
+        texts = encoding.text_columns if version.cleans_cells else encoding.literal_na_columns
         numbers = encoding.numeric_columns
     return read_table(
         path,
@@ -292,7 +333,7 @@ def read_file(
         target=sources.get(match_key(schema.target), ""),
         classes=encoding.labels if encoding else (),
         replacements=cell_replacements(schema),
-        legacy=legacy,
+        cleans=version.cleans_cells,
         keeps_written=encoding is not None,
     )
 
@@ -302,15 +343,14 @@ def _match_columns(file: TableFile, schema: TableSchema, encoding: TablePreproce
     headers = [str(name) for name in file.frame.columns]
     listed = {column.file_name: column for column in schema.columns}
     entries = _match_names(headers, [*listed])
-    columns = [
-        listed[entries[header]] if header in entries else Column(name=header, role=schema.other_columns)
-        for header in headers
-    ]
+    columns = []
+    for header in headers:
+        if header in entries:
+            columns.append(listed[entries[header]])
+        else:
+            columns.append(Column(name=header, role=schema.other_columns))
     if encoding is not None:
-        used = {match_key(column.name) for column in columns if column.role != "ignored"}
-        # An excluded column never takes the place of a used one whose name differs only in case.
-        names = [column.name for column in columns if column.role != "ignored" or match_key(column.name) not in used]
-        encoded = _match_names(names, [*(column.name for column in encoding.columns), encoding.target])
+        encoded = _encoded_names(columns, encoding)
         columns = [_as_encoded(column, encoded.get(column.name), column.file_name in listed) for column in columns]
     for name, count in Counter(column.name for column in columns).items():
         if count > 1:
@@ -319,6 +359,14 @@ def _match_columns(file: TableFile, schema: TableSchema, encoding: TablePreproce
         replace(column, source="" if header == column.name else header)
         for header, column in zip(headers, columns, strict=True)
     ]
+
+
+def _encoded_names(columns: Sequence[Column], encoding: TablePreprocessing) -> dict[str, str]:
+    """Map the name of each column that an encoding uses to its spelling in the encoding."""
+    used = {match_key(column.name) for column in columns if column.role != "ignored"}
+    # An excluded column never takes the place of a used one whose name differs only in case.
+    names = [column.name for column in columns if column.role != "ignored" or match_key(column.name) not in used]
+    return _match_names(names, [*(column.name for column in encoding.columns), encoding.target])
 
 
 def _as_encoded(column: Column, encoded_name: str | None, is_listed: bool) -> Column:
@@ -353,13 +401,20 @@ def _absent_column_error(file: TableFile, flag: str, name: str) -> DataError:
     return error
 
 
-def _find_group(frame: "pd.DataFrame", columns: list[Column], encoding: TablePreprocessing | None) -> str | None:
-    """Return an ID column with repeated values, unless its type is declared or a saved model needs it."""
-    candidates = [
-        column.name
-        for column in columns
-        if column.role == "ignored" or (column.role == "input" and encoding is None and column.kind is None)
-    ]
+def _find_group(
+    frame: "pd.DataFrame", columns: Sequence[Column], codes: Collection[str], encoding: TablePreprocessing | None
+) -> str | None:
+    """Return an ID column with repeated values, unless its type is declared or a saved model needs it.
+
+    Return None if another column is already the group. The columns `codes` are never IDs.
+    """
+    candidates = []
+    for column in columns:
+        if column.role == "group":
+            return None
+        is_free_input = column.role == "input" and encoding is None and column.kind is None
+        if column.name not in codes and (column.role == "ignored" or is_free_input):
+            candidates.append(column.name)
     return find_group_column(frame, candidates)
 
 

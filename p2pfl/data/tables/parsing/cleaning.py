@@ -2,7 +2,7 @@
 
 import re
 from collections import Counter
-from collections.abc import Collection, Iterator, Mapping
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
@@ -105,10 +105,9 @@ def clean_column(name: str, cells: "pd.Series[str]", roles: ColumnRoles) -> Clea
     is_target = name == roles.target
     sample = [cell for cell in cells.iloc[:: 1 + len(cells) // _SAMPLE_CELLS].unique() if not is_missing_marker(cell)]
     others = [cell for cell in sample if not is_amount(cell)]
-    quantities = [match for match in map(_QUANTITY.fullmatch, others) if match and is_number(match["number"])]
+    quantities = [*_match_amounts(others, _QUANTITY).values()]
     units = {match_key(match["unit"]): repr(match[0]) for match in quantities}
-    are_codes = any(re.fullmatch(r"0\d.*|\d+[^\W\d]", match[0]) for match in quantities)  # such as 007ab or 12A
-    is_measured = not (is_text or are_codes) and len({match["number"] for match in quantities}) > _MAX_LEVELS
+    is_measured = not is_text and _are_measurements(quantities)
     if is_measured and 1 < len(units) <= _MAX_CELLS_LISTED and name not in roles.numeric and not is_target:
         note = f"column {name!r} is read as text. If {' and '.join(units.values())} are measurements, use one unit."
         return Cleaning(notes=(note,))
@@ -116,8 +115,10 @@ def clean_column(name: str, cells: "pd.Series[str]", roles: ColumnRoles) -> Clea
     non_numbers = len(others) - len(quantities) if has_unit else len(others)
     is_numeric = not is_text and 2 * non_numbers <= len(sample)
     counts = Counter(cells.tolist() if is_numeric or is_target else ())
-    pattern = _QUANTITY if has_unit and quantities else _AMOUNT
-    cleaning = _clean_numbers(name, counts, pattern, name in roles.numeric) if is_numeric else None
+    cleaning = None
+    if is_numeric:
+        pattern = _QUANTITY if has_unit and quantities else _AMOUNT
+        cleaning = _clean_numbers(name, counts, pattern, name in roles.numeric)
     if is_target and (cleaning is None or _has_only_notes(cleaning)):
         classes = _clean_classes(name, counts, roles.classes)
         return replace(classes, notes=classes.notes + (cleaning or Cleaning()).notes, is_text=is_text)
@@ -134,67 +135,113 @@ def _has_only_notes(cleaning: Cleaning) -> bool:
     return bool(cleaning.notes) and not cleaning.edits and not cleaning.invalid_cell
 
 
+def _match_amounts(cells: Iterable[str], pattern: re.Pattern[str]) -> dict[str, re.Match[str]]:
+    """Return the cells that are a number with a bound, a currency or a unit, each with its parts."""
+    amounts = {}
+    for cell in cells:
+        match = pattern.fullmatch(cell)
+        if match and is_number(match["number"]):
+            amounts[cell] = match
+    return amounts
+
+
+def _are_measurements(quantities: Sequence[re.Match[str]]) -> bool:
+    """Return whether numbers with units are measurements, and neither levels nor codes such as 007ab or 12A."""
+    if any(re.fullmatch(r"0\d.*|\d+[^\W\d]", match[0]) for match in quantities):
+        return False
+    return len({match["number"] for match in quantities}) > _MAX_LEVELS
+
+
 def _clean_numbers(
     name: str, counts: Mapping[str, int], pattern: re.Pattern[str], is_declared: bool
 ) -> Cleaning | None:
     """Return how to read a text column as numbers, or None if it contains categories, such as 1, 2 and >2."""
-    rows = sum(counts.values())
     others = [cell for cell in counts if not is_number(cell)]
-    amounts = {cell: match for cell in others if (match := pattern.fullmatch(cell)) and is_number(match["number"])}
-    markers = [cell for cell in others if cell and is_missing_marker(cell)]
+    amounts = _match_amounts(others, pattern)
     words = [cell for cell in others if cell not in amounts and not is_missing_marker(cell)]
     levels = [match for match in amounts.values() if match["bound"] or match["open"]]
-    distinct = len(counts) - len(others) + len(amounts) - len(levels)
-    is_ordinal = not is_declared and distinct <= _MAX_LEVELS and 2 * len(counts) < rows
+    distinct = len(counts) - len(others) + len(amounts) - len(levels)  # numbers that are not bounds
+    is_ordinal = not is_declared and distinct <= _MAX_LEVELS and 2 * len(counts) < sum(counts.values())
     if words:
-        are_levels = any(map(str.isdigit, "".join(words))) or 2 * sum(counts[word] for word in words) > rows
-        codes = sum(bool(_PREFIXED_NUMBER.fullmatch(word)) for word in words)
-        are_codes = not is_declared and len(counts) > MAX_CATEGORIES and 10 * codes > distinct
-        if distinct <= len(words) or (is_ordinal and are_levels) or are_codes:
-            return None
-        word = max(words, key=counts.__getitem__)
-        hint = OptionHint(
-            f"column {name!r} contains {distinct} different numbers, but also {_list_cells(words, counts)}, so it is "
-            f"not read as numeric. If {word!r} means 'missing', add --missing-code {shell_quote(f'{name}={word}')}. "
-            f"To replace it with a number, add --recode {shell_quote(f'{name}:{word}=NUMBER')}."
-        )
-        is_measurement = distinct > 2 * _MAX_LEVELS and len(word) > 2 and not any(map(str.isdigit, word))
-        return Cleaning({}, (hint,), word if is_measurement or len(counts) > MAX_CATEGORIES else "")
-    has_fractions = is_ordinal and any((parse_number(cell) or 0) % 1 for cell in counts)
-    if levels and is_ordinal and not has_fractions:
+        return _explain_words(name, counts, words, distinct, is_ordinal=is_ordinal, is_declared=is_declared)
+    if levels and is_ordinal and not any((parse_number(cell) or 0) % 1 for cell in counts):
         return None
     if not distinct and not is_declared:
         return None
-    edits = {cell: ("-" if match["open"] or match["sign"] else "") + match["number"] for cell, match in amounts.items()}
-    units = {match_key(unit): cell for cell, match in amounts.items() if (unit := match["currency"] or match["unit"])}
-    plain = {cell: abs(parse_number(cell) or 0) for cell in counts} if "%" in units else {}
-    if 0 < max(plain.values(), default=0) <= 1:
-        units["fraction"] = max(plain, key=plain.__getitem__)
+    markers = [cell for cell in others if cell and is_missing_marker(cell)]
+    return _clean_amounts(name, counts, amounts, markers)
+
+
+def _explain_words(
+    name: str, counts: Mapping[str, int], words: Sequence[str], distinct: int, *, is_ordinal: bool, is_declared: bool
+) -> Cleaning | None:
+    """Return a note about the words among `distinct` different numbers, or None for categories and codes."""
+    word_rows = sum(counts[word] for word in words)
+    are_levels = any(map(str.isdigit, "".join(words))) or 2 * word_rows > sum(counts.values())
+    codes = sum(bool(_PREFIXED_NUMBER.fullmatch(word)) for word in words)
+    are_codes = not is_declared and len(counts) > MAX_CATEGORIES and 10 * codes > distinct
+    if distinct <= len(words) or (is_ordinal and are_levels) or are_codes:
+        return None
+    word = max(words, key=counts.__getitem__)
+    hint = OptionHint(
+        f"column {name!r} contains {distinct} different numbers, but also {_list_cells(words, counts)}, so it is "
+        f"not read as numeric. If {word!r} means 'missing', add --missing-code {shell_quote(f'{name}={word}')}. "
+        f"To replace it with a number, add --recode {shell_quote(f'{name}:{word}=NUMBER')}."
+    )
+    is_measurement = distinct > 2 * _MAX_LEVELS and len(word) > 2 and not any(map(str.isdigit, word))
+    if is_measurement or len(counts) > MAX_CATEGORIES:
+        return Cleaning(notes=(hint,), invalid_cell=word)
+    return Cleaning(notes=(hint,))
+
+
+def _clean_amounts(
+    name: str, counts: Mapping[str, int], amounts: Mapping[str, re.Match[str]], markers: Sequence[str]
+) -> Cleaning:
+    """Return the edits that turn amounts into plain numbers, and missing-value markers into empty cells."""
+    units = _find_units(counts, amounts)
     if len(units) > 1:
         examples = format_names([*map(repr, units.values())], _MAX_CELLS_LISTED, conjunction="and")
-        return Cleaning(
-            {}, (f"column {name!r} mixes units, as in {examples}. Convert it to one unit.",), [*units.values()][-1]
-        )
-    unit_examples = (amounts[cell] for cell in units.values())
-    money = next((example for example in unit_examples if re.search(_CURRENCY, example[0])), None)
-    if money:
+        note = f"column {name!r} mixes units, as in {examples}. Convert it to one unit."
+        return Cleaning(notes=(note,), invalid_cell=[*units.values()][-1])
+    edits = {}
+    example_by_form = {}
+    for cell, match in amounts.items():
+        sign = "-" if match["open"] or match["sign"] else ""
+        edits[cell] = sign + match["number"]
+        example_by_form[match["bound"], match["open"], match["number"].isdigit()] = cell
+    unit_example = next(iter(units.values()), "")
+    if re.search(_CURRENCY, unit_example):
         numbers = {cell: edits.get(cell, cell) for cell in counts if not is_missing_marker(cell)}
         grouped = _find_thousands(numbers)
-        unusual = [cell for cell in grouped if ("." if money["currency"] else ",") in cell]
+        usual_decimal_mark = "." if amounts[unit_example]["currency"] else ","  # as in $1.50 and 1,50 €
+        unusual = [cell for cell in grouped if usual_decimal_mark in cell]
         if unusual and all(re.match(r"\D?\d\b", number) for number in numbers.values()):  # as in fuel prices
             note = f"column {name!r} contains {unusual[0]!r}, which is ambiguous. Remove the currency from its cells."
-            return Cleaning({}, (note,), unusual[0])
-        edits |= {cell: re.sub("[.,]", "", numbers[cell]) for cell in grouped}
-    readings = {(match["bound"], match["open"], match["number"].isdigit()): cell for cell, match in amounts.items()}
+            return Cleaning(notes=(note,), invalid_cell=unusual[0])
+        for cell in grouped:
+            edits[cell] = re.sub("[.,]", "", numbers[cell])
     notes = []
     if {*markers} - MISSING_MARKERS:
-        notes.append(
-            OptionHint(
-                f"column {name!r}: read {_list_cells(markers, counts)} as missing. To change that, use --recode."
-            )
-        )
-    edits |= dict.fromkeys(markers if notes or amounts else (), "")
-    return Cleaning(edits, tuple(notes), examples=(*readings.values(),)[:_MAX_CELLS_LISTED])
+        note = f"column {name!r}: read {_list_cells(markers, counts)} as missing. To change that, use --recode."
+        notes.append(OptionHint(note))
+    if notes or amounts:
+        edits |= dict.fromkeys(markers, "")
+    return Cleaning(edits, tuple(notes), examples=(*example_by_form.values(),)[:_MAX_CELLS_LISTED])
+
+
+def _find_units(cells: Iterable[str], amounts: Mapping[str, re.Match[str]]) -> dict[str, str]:
+    """Return an example cell for each unit or currency. Beside percentages, numbers up to 1 are a unit of their own."""
+    units = {}
+    for cell, match in amounts.items():
+        unit = match["currency"] or match["unit"]
+        if unit:
+            units[match_key(unit)] = cell
+    if "%" in units:
+        sizes = {cell: abs(parse_number(cell) or 0) for cell in cells}
+        largest = max(sizes, key=sizes.__getitem__)
+        if 0 < sizes[largest] <= 1:
+            units["fraction"] = largest
+    return units
 
 
 def _find_thousands(numbers: Mapping[str, str]) -> list[str]:

@@ -106,7 +106,7 @@ def read_table(
     target: str = "",
     classes: Collection[str] = (),
     replacements: Callable[[str], Mapping[str, str]] | None = None,
-    legacy: bool = False,
+    cleans: bool = True,
     keeps_written: bool = False,
 ) -> TableFile:
     """Read a CSV, TSV, Excel or Parquet file into a table with typed columns.
@@ -122,8 +122,8 @@ def read_table(
         target: The column to predict. It selects the sheet, and its missing-value markers are not classes.
         classes: The known classes of the target, which may include a marker such as "NA".
         replacements: A function that maps a column name to the replacements (old text to new text) for its cells.
-        legacy: Whether to read the file as earlier releases did: without cleaning cells, skipping rows or applying
-            stored types. `TableFile.rows` is the same either way.
+        cleans: Whether to clean cells, skip the rows that are not samples, apply stored types and choose the best
+            sheet. `TableFile.rows` is the same either way.
         keeps_written: Whether to retain `NormalizedRows.written`.
 
     Raises:
@@ -135,11 +135,14 @@ def read_table(
         path = Path("the DataFrame")
     else:
         check_format(path)
-        rows = normalize_rows(path.name, read_text(path, sheet, None if legacy else [target, *keep]), keep, header_row)
-    rows = rows if keeps_written else replace(rows, written=b"")  # a large file should not stay in memory twice
-    table = _parse_table(path.name, rows, string_columns if legacy else (), rows.file_row_number)
-    if legacy:
-        return table
+        wanted = [target, *keep] if cleans else None
+        rows = normalize_rows(path.name, read_text(path, sheet, wanted), keep, header_row)
+    if not keeps_written:
+        rows = replace(rows, written=b"")  # a large file should not stay in memory twice
+    if not cleans:
+        return _parse_table(path.name, rows, string_columns, rows.file_row_number)
+
+    table = _parse_table(path.name, rows, (), rows.file_row_number)
     names = [*table.frame.columns]
     roles = ColumnRoles(
         numeric=_find_columns(number_columns, names),
@@ -153,34 +156,46 @@ def read_table(
     summary_rows = find_summary_rows(cleaned.frame)
     if replacements and not summary_rows:  # a spreadsheet includes missing-value codes in its sums
         summary_rows = find_summary_rows(_clean_table(table, rows, skipped, roles, None).frame)
-    labeled = [*find_labeled_rows(cleaned.frame.drop(index=[*summary_rows]))]
-    summary_rows |= {row: f"the {label!r}" for row, label, is_certain in labeled if is_certain}
+    labels = {}
+    for row, label, is_certain in find_labeled_rows(cleaned.frame.drop(index=[*summary_rows])):
+        labels[row] = label
+        if is_certain:
+            summary_rows[row] = f"the {label!r}"
     if summary_rows and is_file:
         skipped |= summary_rows
         cleaned = _clean_table(table, rows, skipped, roles, replacements)
-    notes = list(cleaned.notes)
-    if doubtful := [f"{rows.file_row_number(row)} ({label!r})" for row, label, _ in labeled if row not in skipped]:
+
+    notes = (*cleaned.notes, *_row_notes(rows, skipped, labels))
+    column_notes = dict(cleaned.column_notes)
+    for name, note in (*missing_code_notes(cleaned.frame), *_header_notes(rows, names)):
+        column_notes[name] = (*column_notes.get(name, ()), note)
+    return replace(cleaned, rows=table.rows, notes=notes, column_notes=column_notes)
+
+
+def _row_notes(rows: NormalizedRows, skipped: Mapping[int, str], labels: Mapping[int, str]) -> Iterator[str]:
+    """Yield notes about the rows that were kept despite a label such as "Total", and about the skipped rows."""
+    doubtful = [f"{rows.file_row_number(row)} ({label!r})" for row, label in labels.items() if row not in skipped]
+    if doubtful:
         listed = format_names(doubtful, MAX_COLUMNS_LISTED)
-        notes.append(
-            f"row {listed} may summarize other rows. If so, delete it from the file, or it is used as a sample."
-        )
+        yield f"row {listed} may summarize other rows. If so, delete it from the file, or it is used as a sample."
     for kind in dict.fromkeys(skipped.values()):
         numbers = [str(rows.file_row_number(row)) for row in skipped if skipped[row] == kind]
-        notes.append(f"skipped {kind} in row {format_names(numbers, MAX_COLUMNS_LISTED)}")
-    column_notes = dict(cleaned.column_notes)
-    found = [*missing_code_notes(cleaned.frame)]
-    for name in (name for name, kind in rows.stored_types.items() if kind == "percent"):
-        hint = OptionHint(
-            f"column {name!r} is formatted as a percentage, so 95% is read as 0.95. If the model or other peers use "
-            f"95, as for '95%' in a CSV file, add --factor {shell_quote(f'{name}=100')}."
-        )
-        found.append((name, hint))
-    for written, name in zip(rows.header.decode().lstrip("\ufeff").split(CELL_SEPARATOR), names, strict=True):
+        yield f"skipped {kind} in row {format_names(numbers, MAX_COLUMNS_LISTED)}"
+
+
+def _header_notes(rows: NormalizedRows, names: Sequence[str]) -> Iterator[tuple[str, str]]:
+    """Yield the name and a note for each column that is formatted as a percentage, or that was renamed."""
+    for name, kind in rows.stored_types.items():
+        if kind == "percent":
+            hint = OptionHint(
+                f"column {name!r} is formatted as a percentage, so 95% is read as 0.95. If the model or other peers "
+                f"use 95, as for '95%' in a CSV file, add --factor {shell_quote(f'{name}=100')}."
+            )
+            yield name, hint
+    written_names = rows.header.decode().lstrip("\ufeff").split(CELL_SEPARATOR)
+    for written, name in zip(written_names, names, strict=True):
         if written != name:
-            found.append((name, f"several columns are named {written!r}, so one of them was renamed to {name!r}"))
-    for name, note in found:
-        column_notes[name] = (*column_notes.get(name, ()), note)
-    return replace(cleaned, rows=table.rows, notes=tuple(notes), column_notes=column_notes)
+            yield name, f"several columns are named {written!r}, so one of them was renamed to {name!r}"
 
 
 def _find_columns(wanted: Collection[str], names: Sequence[str]) -> set[str | None]:
@@ -200,53 +215,84 @@ def _clean_table(
     Args:
         table: The result of parsing `rows` as they are.
     """
+    changes = _find_changes(table.frame, rows, skipped, roles, replacements)
     frame = table.frame
-    wanted = {name: new for name in frame.columns if replacements and (new := replacements(name))}
-    inspected = [
-        index
-        for index, (name, dtype) in enumerate(zip(frame.columns, frame.dtypes, strict=True))
-        if name in wanted or name in roles.text or name in roles.stored_as or dtype.kind == "O"
-    ]
-    edits: dict[int, Mapping[str, str]] = {}
-    notes: dict[str, tuple[str, ...]] = {}
-    errors: dict[str, str] = {}
-    texts, examples = {}, {}
-    for index, cells in _read_cells(rows, frame, inspected):
-        name = frame.columns[index]
-        new = match_replacements(cells, frame[name], wanted[name]) if name in wanted else {}
-        if frame[name].dtype.kind in "iuf" and not (new or name in roles.text or name in roles.stored_as):
-            continue
-        cells = (cells.map(lambda cell, new=new: new.get(cell, cell)) if new else cells).drop(index=[*skipped])
-        cleaning = clean_column(name, cells, roles)
-        if cleaning.invalid_cell:
-            row = rows.file_row_number(cells.index[cells == cleaning.invalid_cell][0])
-            errors[name] = f"row {row}: {cleaning.notes[0]}"
-        elif cleaning.notes:
-            notes[name] = cleaning.notes
-        if cleaning.examples:
-            examples[name] = {cell: cells.index[cells == cell][0] for cell in cleaning.examples}
-        new = {**cleaning.edits, **{old: cleaning.edits.get(cell, cell) for old, cell in new.items()}}
-        if cleaning.is_text:
-            texts[name] = cells.mask(cells.isin(["", *cleaning.edits]))
-        elif new:
-            edits[index] = {**new, NA_MARKER: new.get("", NA_MARKER)}
-    if skipped or edits:
+    if skipped or changes.edits:
         kept = frame.index.delete([*skipped])
-        table = _parse_table(
-            table.name, rows.edited(skipped, edits), texts, lambda row: rows.file_row_number(kept[row])
-        )
+        edited = rows.edited(skipped, changes.edits)
+        table = _parse_table(table.name, edited, changes.texts, lambda row: rows.file_row_number(kept[row]))
         frame = table.frame.set_axis(kept)
     frame = frame.copy()  # also merges the columns into blocks, which makes wide tables faster
-    for name, cells in texts.items():
+    for name, cells in changes.texts.items():
         frame[name] = cells
-    for name, found in examples.items():
-        read = ", ".join(f"{cell!r} as {str(frame[name][row]).removesuffix('.0')}" for cell, row in found.items())
+    notes = changes.notes
+    for name, examples in changes.examples.items():
+        read = ", ".join(f"{cell!r} as {str(frame[name][row]).removesuffix('.0')}" for cell, row in examples.items())
         note = OptionHint(
             f"column {name!r}: read {read}, and so on. To change that, use --recode, --missing-code or --factor."
         )
         notes[name] = (note, *notes.get(name, ()))
-    errors = {name: message for name, message in table.column_errors.items() if name not in texts} | errors
-    return replace(table, frame=frame, column_errors=errors, column_notes=notes)
+    errors = {name: message for name, message in table.column_errors.items() if name not in changes.texts}
+    return replace(table, frame=frame, column_errors=errors | changes.errors, column_notes=notes)
+
+
+@dataclass
+class _Changes:
+    """What cleaning changes in a table. The keys are column names, except in `edits`.
+
+    Attributes:
+        edits: The new text of the cells that change, by column index.
+        texts: The cells of the columns that stay text.
+        examples: Some edited cells, each with the first row that contains it.
+    """
+
+    edits: dict[int, Mapping[str, str]] = field(default_factory=dict)
+    texts: "dict[str, pd.Series[str]]" = field(default_factory=dict)
+    examples: dict[str, dict[str, int]] = field(default_factory=dict)
+    notes: dict[str, tuple[str, ...]] = field(default_factory=dict)
+    errors: dict[str, str] = field(default_factory=dict)
+
+
+def _find_changes(
+    frame: "pd.DataFrame",
+    rows: NormalizedRows,
+    skipped: Collection[int],
+    roles: ColumnRoles,
+    replacements: Callable[[str], Mapping[str, str]] | None,
+) -> _Changes:
+    """Apply the user's replacements and `clean_column` to each column that they may change."""
+    requested = {name: replacements(name) for name in frame.columns} if replacements else {}
+    typed_as_text = {*roles.text, *roles.stored_as}
+    inspected = []
+    for index, (name, dtype) in enumerate(zip(frame.columns, frame.dtypes, strict=True)):
+        if requested.get(name) or name in typed_as_text or dtype.kind == "O":
+            inspected.append(index)
+
+    changes = _Changes()
+    for index, cells in _read_cells(rows, frame, inspected):
+        name = frame.columns[index]
+        replaced = match_replacements(cells, frame[name], requested[name]) if requested.get(name) else {}
+        if replaced:
+            cells = cells.map(lambda cell, new=replaced: new.get(cell, cell))
+        elif frame[name].dtype.kind in "iuf" and name not in typed_as_text:
+            continue
+        cells = cells.drop(index=[*skipped])
+        cleaning = clean_column(name, cells, roles)
+        if cleaning.invalid_cell:
+            row = rows.file_row_number(cells.index[cells == cleaning.invalid_cell][0])
+            changes.errors[name] = f"row {row}: {cleaning.notes[0]}"
+        elif cleaning.notes:
+            changes.notes[name] = cleaning.notes
+        if cleaning.examples:
+            changes.examples[name] = {cell: cells.index[cells == cell][0] for cell in cleaning.examples}
+        edits = dict(cleaning.edits)
+        for old, new in replaced.items():
+            edits[old] = cleaning.edits.get(new, new)
+        if cleaning.is_text:
+            changes.texts[name] = cells.mask(cells.isin(["", *cleaning.edits]))
+        elif edits:
+            changes.edits[index] = {**edits, NA_MARKER: edits.get("", NA_MARKER)}
+    return changes
 
 
 def _read_cells(

@@ -35,26 +35,17 @@ def find_text_rows(name: str, rows: NormalizedRows, *, check_header: bool) -> di
     Raises:
         DataError: If `check_header` is set, and the row that was read as the header does not name the columns.
     """
-    first_line = rows.header
-    header = ["" if cell.startswith("Unnamed: ") else cell for cell in first_line.decode().split(CELL_SEPARATOR)]
-    found = {}
-    if len(header) > 1 and rows.text.count(first_line) > 1 and not all(map(is_number, header)):
-        repeats = [row for row in range(len(rows)) if rows[row].removeprefix("\ufeff".encode()) == first_line]
-        found = dict.fromkeys(repeats if 4 * len(repeats) < len(rows) else (), "a repetition of the header")
+    header = ["" if cell.startswith("Unnamed: ") else cell for cell in rows.header.decode().split(CELL_SEPARATOR)]
+    found = dict.fromkeys(_find_repeated_headers(rows, header), "a repetition of the header")
     sample = [row for row in range(min(len(rows), 2 * _MIN_ROWS + _SAMPLE_CELLS // len(header))) if row not in found]
     if len(sample) < _MIN_ROWS:
         return found
     columns = [Counter(filter(None, cells)) for cells in zip(*map(rows.cells, sample), strict=True)]
     is_numeric = [2 * sum(map(is_amount, cells)) > len(cells) for cells in columns]
-
-    def is_text_row(cells: Sequence[str]) -> bool:
-        filled = ((cell, seen) for cell, seen in zip(cells, columns, strict=True) if not is_missing_marker(cell))
-        return all(seen[cell] <= 1 and not is_amount(cell) for cell, seen in filled)
-
     for row in sample[:_MAX_EDGE_ROWS]:
         cells = rows.cells(row)
         words = [cell for cell, numeric in zip(cells, is_numeric, strict=True) if numeric]
-        if not is_text_row(cells) or (all(map(is_missing_marker, words)) and {*cells} - {"-", ""}):
+        if not _is_text_row(cells, columns) or (all(map(is_missing_marker, words)) and {*cells} - {"-", ""}):
             break
         if check_header and header.count("") > cells.count(""):
             raise DataError(
@@ -68,13 +59,42 @@ def find_text_rows(name: str, rows: NormalizedRows, *, check_header: bool) -> di
             f"to name the columns column1, column2 and so on, or --header-row {rows.file_row_number(0) - 1} if that "
             "row does contain the column names."
         )
+    if any(is_numeric):
+        found |= _find_footnotes(rows, columns)
+    return found
+
+
+def _find_repeated_headers(rows: NormalizedRows, names: Sequence[str]) -> list[int]:
+    """Return the rows that equal the header, as in concatenated files, unless they are common enough to be data."""
+    header = rows.header
+    if len(names) < 2 or rows.text.count(header) < 2 or all(map(is_number, names)):
+        return []
+    repeats = [row for row in range(len(rows)) if rows[row].removeprefix("\ufeff".encode()) == header]
+    return repeats if 4 * len(repeats) < len(rows) else []
+
+
+def _find_footnotes(rows: NormalizedRows, columns: Sequence[Counter[str]]) -> dict[int, str]:
+    """Return the last rows that are notes, such as "Source: ...", each with its description."""
+    found = {}
     for row in range(len(rows) - 1, _MIN_ROWS - 1, -1):
         cells = rows.cells(row)
-        is_note = re.search(r"^[*#†]|:|\w \w", cells[0]) and not cells[-1] and any(is_numeric)
-        if not (is_note and is_text_row(cells if ":" not in cells[0] else [cells[0], *[""] * len(cells[1:])])):
+        first = cells[0]
+        if cells[-1] or not re.search(r"^[*#†]|:|\w \w", first):
             break
-        found[row] = f"the footnote {cells[0][:40]!r}"
+        if ":" in first:  # any value may follow a label
+            cells = [first] + [""] * (len(cells) - 1)
+        if not _is_text_row(cells, columns):
+            break
+        found[row] = f"the footnote {first[:40]!r}"
     return found
+
+
+def _is_text_row(cells: Sequence[str], columns: Sequence[Counter[str]]) -> bool:
+    """Return whether no cell of a row is a number or recurs in its column. `columns` counts the cells of a sample."""
+    for cell, counts in zip(cells, columns, strict=True):
+        if not is_missing_marker(cell) and (counts[cell] > 1 or is_amount(cell)):
+            return False
+    return True
 
 
 def _is_data_row(header: Sequence[str], columns: Sequence[Counter[str]], is_numeric: Sequence[bool]) -> bool:

@@ -67,32 +67,31 @@ def detect_number_format(cells: Sequence[str]) -> ColumnNumberFormat | None:
     # Even a million numbers have only a few digit patterns, such as 90,99, so each pattern is checked once.
     patterns = _JOIN_SEPARATOR.join(cells).translate(_TO_DIGIT_PATTERN).split(_JOIN_SEPARATOR)
     counts = Counter(patterns)
-    unparsed = {
-        decimal: [pattern for pattern in counts if not _can_parse(decimal, pattern)] for decimal in _NUMBER_REGEXES
-    }
-    invalid_counts = {
-        decimal: sum(counts[pattern] for pattern in unparsed_patterns)
-        for decimal, unparsed_patterns in unparsed.items()
-    }
+    unparsed = {}
+    invalid_counts = {}
+    for separator in _NUMBER_REGEXES:
+        unparsed[separator] = [pattern for pattern in counts if not _can_parse(separator, pattern)]
+        invalid_counts[separator] = sum(counts[pattern] for pattern in unparsed[separator])
     decimal: DecimalSeparator = "," if invalid_counts[","] < invalid_counts["."] else "."
-    if invalid_count := invalid_counts[decimal]:
-        max_typos = (
-            min(len(cells) // _MIN_CELLS_PER_TYPO, _MAX_TYPOS)
-            if len({*cells}) <= _FEW_DISTINCT_VALUES
-            else len(cells) // _MIN_CELLS_PER_TYPO
-        )
-        are_typos = invalid_count <= max(1, max_typos) and len(cells) >= 5 * invalid_count
-        return (
-            ColumnNumberFormat(decimal, invalid_cell=cells[patterns.index(unparsed[decimal][0])]) if are_typos else None
-        )
+    if invalid_counts[decimal]:
+        if not _are_typos(invalid_counts[decimal], cells):
+            return None
+        return ColumnNumberFormat(decimal, invalid_cell=cells[patterns.index(unparsed[decimal][0])])
     formatted = [pattern for pattern in counts if not _is_plain_number(pattern)]
     if not formatted:
         return ColumnNumberFormat(".")
     with_separator = next((pattern for pattern in (*formatted, *counts) if "," in pattern or "." in pattern), "")
     sample = cells[patterns.index(with_separator or formatted[0])]
-    return ColumnNumberFormat(
-        None if with_separator and invalid_counts[","] == invalid_counts["."] else decimal, sample
-    )
+    is_ambiguous = with_separator and invalid_counts[","] == invalid_counts["."]
+    return ColumnNumberFormat(None if is_ambiguous else decimal, sample)
+
+
+def _are_typos(invalid_count: int, cells: Sequence[str]) -> bool:
+    """Return whether so few cells of a column are not numbers that they are mistakes, and not categories."""
+    max_typos = len(cells) // _MIN_CELLS_PER_TYPO
+    if len({*cells}) <= _FEW_DISTINCT_VALUES:
+        max_typos = min(max_typos, _MAX_TYPOS)
+    return invalid_count <= max(1, max_typos) and len(cells) >= 5 * invalid_count
 
 
 def is_number(cell: str) -> bool:

@@ -300,7 +300,7 @@ def _first_lines(text: TableText, start: int) -> list[str]:
 
 
 def _default_column_name(index: int) -> str:
-    return f"Unnamed: {index}"  # the name that pandas uses, and that models of release 0.1.0 contain
+    return f"Unnamed: {index}"  # the name that pandas uses, and that stored models contain
 
 
 def _mark_unquoted_na(lines: Iterable[str], separator: str) -> Iterator[str]:

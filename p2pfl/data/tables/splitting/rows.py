@@ -13,10 +13,13 @@ from p2pfl.data.tables.interpreting.personal import find_group_column
 from p2pfl.data.tables.interpreting.reading import Table
 from p2pfl.data.tables.interpreting.times import parse_start, parse_times, time_order_warnings
 from p2pfl.data.tables.parsing.notes import OptionHint
-from p2pfl.data.tables.parsing.rows import MAX_COLUMNS_LISTED
 from p2pfl.data.tables.splitting import split
 from p2pfl.errors import DataError
-from p2pfl.printable import format_names, pluralize, shell_quote
+from p2pfl.migrations.table_reading import (
+    CURRENT_READING,
+    ReadingVersion,
+)
+from p2pfl.printable import pluralize, shell_quote
 from p2pfl.specs import did_you_mean_suffix
 from p2pfl.specs.matching import find_name
 
@@ -31,7 +34,7 @@ def split_rows(
     *,
     fold: Fold | None = None,
     private: bool = False,
-    legacy: bool = False,
+    version: ReadingVersion = CURRENT_READING,
     whole: bool = False,
 ) -> tuple[SourceRows, SourceRows]:
     """Return the training rows and the test rows of `frame`, a subset of the table's rows, and append to `notes`.
@@ -39,11 +42,11 @@ def split_rows(
     Args:
         fold: The cross-validation fold to hold out instead of the default test set.
         private: Whether the side of a row must not depend on other rows, as differential privacy requires.
-        legacy: Whether ignored columns affect the split, as in release 0.1.0.
+        version: The rules that a stored run, model or dataset was split by.
     """
     cells, index = table.frame.loc[frame.index], frame.index.tolist()
     group, time = (next(iter(table.schema.names(role)), "") for role in ("group", "time"))
-    used = [position for position, name in enumerate(cells.columns) if legacy or name not in table.ignored]
+    used = version.split_columns([*cells.columns], table.ignored)
     train, test = hold_back(split.row_contents(table.file, index, used), whole=whole)
     order = np.concatenate([test, train])
     groups = split.group_keys(cells[group], split.row_contents(table.file, index, used)) if group else None
@@ -66,8 +69,9 @@ def split_rows(
         train, test = _split_fold(table.file.name, rows, fold, group)
     elif groups is not None:
         train, test = split.split_by_mask(order, split.is_test_group(group, groups))
-    notes += [] if time else time_order_warnings(cells, table.dates)
-    may_have_group = (private or legacy) and not group and table.schema.detect_group
+    if not time:
+        notes += time_order_warnings(cells, table.dates)
+    may_have_group = (private or not version.detects_groups) and not group and table.schema.detect_group
     if may_have_group and (name := find_group_column(cells, cells.columns)):
         notes.append(
             OptionHint(
@@ -75,12 +79,7 @@ def split_rows(
                 f"of each ID together, start a new run with --group {shell_quote(name)}."
             )
         )
-    if legacy and table.ignored:
-        notes.append(
-            "the test rows are those of an earlier release, and also depend on the unused columns "
-            f"{format_names(sorted(table.ignored), MAX_COLUMNS_LISTED)}. If these have changed, the model may have "
-            "been trained on some of the test rows."
-        )
+    notes += version.split_warnings(table.ignored)
     return replace(rows, positions=train), replace(rows, positions=test)
 
 

@@ -4,9 +4,10 @@ A table is given as cell hashes of shape [columns, rows]. The hash of several ce
 """
 
 import numpy as np
+import numpy.typing as npt
 
-from p2pfl.data.sources.row_pairing import Mask, count_among
-from p2pfl.privacy.row_sketch import Words
+type Mask = npt.NDArray[np.bool_]
+type Words = npt.NDArray[np.uint64]
 
 # Limits for the expected number of other people with the same inputs, and with the same inputs except for one.
 _MAX_TWINS, _MAX_NEAR_TWINS = 0.2, 1e-4
@@ -24,7 +25,7 @@ def find_seen_rows(trained: Words, new: Words, paired: Mask, held_out: Mask, *, 
     """
     rows = trained.shape[1]
     old_rows, new_rows = trained.sum(axis=0), new.sum(axis=0)
-    counts = np.array([count_among(column, column) for column in trained])
+    counts = np.array([_occurrences(column) for column in trained])
     is_distinctive = rows * np.prod((counts - 1) / rows, axis=0) < _MAX_TWINS
     similar = np.isin(new_rows, old_rows[is_distinctive])
     log_fractions = np.log(counts / rows)
@@ -33,9 +34,15 @@ def find_seen_rows(trained: Words, new: Words, paired: Mask, held_out: Mask, *, 
         old_rest, new_rest = old_rows - old_cells, new_rows - new_cells
         has_changed = (  # as an age does from year to year
             paired.sum() < rows / 2
-            and (count_among(old_rest, old_rest) == 1).mean() > 1 - _MAX_TWINS
+            and (_occurrences(old_rest) == 1).mean() > 1 - _MAX_TWINS
             and np.isin(old_rest, new_rest).mean() > 0.5
         )
         similar |= np.isin(new_rest, old_rest[(log_twins - log_fraction < np.log(_MAX_NEAR_TWINS)) | has_changed])
     seen: Mask = (similar & ~held_out) | (paired & (are_pairs_certain or is_distinctive.mean() >= 0.5))
     return seen
+
+
+def _occurrences(keys: Words) -> npt.NDArray[np.intp]:
+    """Return how often each of the keys occurs."""
+    _, inverse, counts = np.unique(keys, return_inverse=True, return_counts=True)
+    return counts[inverse]
