@@ -12,33 +12,25 @@ connection is closed once both ends have retired it. No message is therefore los
 """
 
 from collections.abc import Callable, Container, Iterable
-from dataclasses import dataclass
 from heapq import nsmallest
 from math import inf
 
 from p2pfl.errors import ProtocolError
 from p2pfl.protocol.membership.dial_budget import DIALS_PER_S, DialBudget
+from p2pfl.protocol.membership.dial_target import DialTarget, longest_waiting_key, newest_first_key
 from p2pfl.protocol.messages import PROTOCOL_VERSIONS, Hello
 from p2pfl.protocol.participant import Dial, LinkId
 from p2pfl.seeds import derive_seed
 from p2pfl.types import PeerId
 
-INITIAL_BACKOFF_S = 0.25
-MAX_BACKOFF_S = 10.0
-MAX_MEMBER_BACKOFF_S = 3.0  # maximum backoff for known members, which often return after a short outage
 _PEER_ID_LENGTH = 52  # length of a peer ID (see `identity.peer_id`); an alias is half as long
-_MAX_FAST_RETRIES = 40  # failed dials after which a member gets the normal, longer backoff
 # Maximum number of dial targets. When full, unknown peers are evicted first, then unreachable members.
 MAX_TARGETS = 1024
 _SIMULTANEOUS_WINDOW_S = 15.0  # two handshakes that finish within this time count as simultaneous
 MIN_EXPEDITE_INTERVAL_S = 5.0  # minimum interval at which reports from other peers can bring a dial forward
-# Maximum backoff for a member that never answered at its addresses, which may belong to a third party.
-MAX_UNCONFIRMED_BACKOFF_S = 300.0
-MAX_DEAD_BACKOFF_S = 30.0  # maximum backoff for a dead member, after the fast retries
 # Time after which a dead member is no longer dialed. A higher value heals longer partitions in networks without LAN
 # discovery.
 FORGET_DEAD_AFTER_S = 3600.0
-_SPARE_BRIDGE_DELAY_S = 60.0  # added to the backoff for a peer of a run to which there are enough bridges
 
 # Dial budget for members. A recovering network needs many dials, but unverified addresses could direct them all at one
 # host.
@@ -50,35 +42,6 @@ _LARGE_NETWORK_DIAL_BURST = 2
 _WELL_LINKED_DIALS_PER_S = 0.5
 
 
-@dataclass
-class _DialTarget:
-    """The dial state of a peer, or of an address whose peer is not yet known."""
-
-    addresses: tuple[str, ...]
-    next_dial_at: float
-    failures: int = 0
-    was_refused: bool = False  # whether the last failed dial found no process listening
-    is_dialing: bool = False
-    is_retry_pending: bool = False  # a retry was requested while the current dial was in progress
-    is_dial_outdated: bool = False  # a newer incarnation was reported after the latest dial started
-    is_member: bool = False  # the peer has sent a hello, or several members have reported it
-    dial_once: bool = False  # reported by only one member, so a false report costs one dial
-    is_user_specified: bool = False  # specified by the user
-    is_spare_bridge: bool = False  # the peer belongs to another run, to which there are enough bridges
-    is_paused: bool = False  # specified by the user, but not needed at the moment
-    is_dead: bool = False  # a member that has been declared dead
-    budget: DialBudget | None = None  # the budget that the dial in progress counts against
-    confirmed_addresses: frozenset[str] = frozenset()  # addresses of the last successful dial
-    failing_since: float | None = None
-    rejections: int = 0  # consecutive connections that either end rejected
-    expedited_at: float = -inf
-
-    @property
-    def has_confirmed_address(self) -> bool:
-        """Whether a successful dial has confirmed at least one of the peer's current addresses."""
-        return not self.confirmed_addresses.isdisjoint(self.addresses)
-
-
 class LinkTable:
     """The state of one peer's control connections and pending dials.
 
@@ -88,7 +51,7 @@ class LinkTable:
     def __init__(self, me: PeerId, network: str) -> None:
         self._me = me
         self._network = network
-        self._targets: dict[str, _DialTarget] = {}
+        self._targets: dict[str, DialTarget] = {}
         self._dial_keys: dict[LinkId, str | None] = {}  # dial key of each open connection; None if incoming
         self._peer_by_link: dict[LinkId, PeerId] = {}
         self._link_by_peer: dict[PeerId, LinkId] = {}
@@ -129,7 +92,7 @@ class LinkTable:
         target = self._targets.get(key)
         if target is None:
             if key != self._me and self._make_room(is_member, is_user_specified):
-                self._targets[key] = target = _DialTarget(
+                self._targets[key] = target = DialTarget(
                     addresses, now, is_member=is_member, is_user_specified=is_user_specified
                 )
                 self._schedule_scan(max(now, self._budget_for(target).next_available_at(now)))
@@ -162,7 +125,7 @@ class LinkTable:
             target.is_retry_pending = target.is_dialing
             self._expedite(target, now)
 
-    def _expedite(self, target: _DialTarget, now: float) -> None:
+    def _expedite(self, target: DialTarget, now: float) -> None:
         if target.next_dial_at > now and now - target.expedited_at >= MIN_EXPEDITE_INTERVAL_S:
             target.next_dial_at = target.expedited_at = now
         self._schedule_scan(max(target.next_dial_at, self._budget_for(target).next_available_at(now)))
@@ -226,11 +189,12 @@ class LinkTable:
         if not self.is_dialing_enabled or now < self._next_scan_at:
             return []
         active_keys = self._active_keys()
-        waiting: dict[bool, list[tuple[str, _DialTarget]]] = {True: [], False: []}
+        waiting: dict[bool, list[tuple[str, DialTarget]]] = {True: [], False: []}
         for key, target in self._targets.items():
             if not (target.is_dialing or target.is_paused) and key not in active_keys:
-                waiting[_uses_member_budget(target)].append((key, target))
-        sort_key, dials = _newest_first_key if self._newest_first else _longest_waiting_key, []
+                waiting[target.uses_member_budget].append((key, target))
+        sort_key = newest_first_key if self._newest_first else longest_waiting_key
+        dials = []
         self._next_scan_at = inf
         # Many unresponsive targets may share one budget, so query it once instead of once per target.
         for is_member, budget in ((True, self._member_budget), (False, self._unknown_peer_budget)):
@@ -255,8 +219,8 @@ class LinkTable:
         """Return the time of the next connection attempt, or None if none is scheduled."""
         return self._next_scan_at if self.is_dialing_enabled and self._next_scan_at < inf else None
 
-    def _budget_for(self, target: _DialTarget) -> DialBudget:
-        return self._member_budget if _uses_member_budget(target) else self._unknown_peer_budget
+    def _budget_for(self, target: DialTarget) -> DialBudget:
+        return self._member_budget if target.uses_member_budget else self._unknown_peer_budget
 
     def _active_keys(self) -> set[str]:
         """Return the keys of the peers that are connected, or were dialed and are still in the handshake."""
@@ -275,10 +239,7 @@ class LinkTable:
         return key not in self._targets or self._targets[key].is_dial_outdated
 
     def record_dial_failure(self, key: str, now: float, *, refused: bool = False) -> None:
-        """Record a failed connection attempt, and schedule a retry with exponential backoff and jitter.
-
-        The delay doubles with each failure, up to the limit given by `_max_backoff_s`.
-        """
+        """Record a failed connection attempt, and schedule a retry with exponential backoff and jitter."""
         target = self._targets.get(key)
         if target is None:
             return
@@ -295,17 +256,12 @@ class LinkTable:
             self.remove_target(key)
             return
         jitter = 0.75 + 0.5 * (derive_seed(target.failures, "dial", self._me, key) % 1024) / 1024
-        target.next_dial_at = (
-            now + min(_max_backoff_s(target), INITIAL_BACKOFF_S * 2.0 ** min(target.failures, 12)) * jitter
-        )
-        if target.is_spare_bridge and not target.is_member:
-            target.next_dial_at += _SPARE_BRIDGE_DELAY_S
-        target.failures += 1
+        target.back_off(now, jitter)
         if is_retry_pending and not refused:
             self._expedite(target, now)
         self._schedule_scan(max(target.next_dial_at, self._budget_for(target).next_available_at(now)))
 
-    def _finish_dial(self, target: _DialTarget, now: float = -inf) -> None:
+    def _finish_dial(self, target: DialTarget, now: float = -inf) -> None:
         target.is_dialing = target.is_retry_pending = False
         if target.budget is not None:
             if not target.budget.has_free_slot:
@@ -531,32 +487,3 @@ class LinkTable:
 def is_peer_id(key: str) -> bool:
     """Return whether a dial key is a peer ID, as opposed to a network address or a discovery alias."""
     return len(key) == _PEER_ID_LENGTH and ":" not in key
-
-
-def _uses_member_budget(target: _DialTarget) -> bool:
-    """Return whether a dial target uses the dial budget for members instead of the budget for unknown peers.
-
-    This applies to peers that the user specified, and to members whose address is confirmed or has not failed yet.
-    """
-    return target.is_user_specified or (target.is_member and (target.has_confirmed_address or not target.failures))
-
-
-# Dials alternate between two orders: fewest failures and newest first, and longest waiting first. Unresponsive targets
-# can use up the budget, and neither a new peer nor a peer whose first dial failed should have to wait for all of them.
-
-
-def _newest_first_key(item: tuple[str, _DialTarget]) -> tuple[bool, int, float]:
-    return not item[1].is_user_specified, item[1].failures, -item[1].next_dial_at
-
-
-def _longest_waiting_key(item: tuple[str, _DialTarget]) -> tuple[bool, float]:
-    return not item[1].is_user_specified, item[1].next_dial_at
-
-
-def _max_backoff_s(target: _DialTarget) -> float:
-    """Return the maximum backoff, in seconds, between two connection attempts to a target."""
-    if target.is_member and not target.has_confirmed_address and not target.is_user_specified:
-        return MAX_UNCONFIRMED_BACKOFF_S
-    if target.is_member and target.failures < _MAX_FAST_RETRIES:
-        return MAX_MEMBER_BACKOFF_S
-    return MAX_DEAD_BACKOFF_S if target.is_dead else MAX_BACKOFF_S

@@ -17,7 +17,6 @@ from collections.abc import Sequence
 
 from p2pfl.events import Finished, Started, StateChanged, Warned
 from p2pfl.protocol.extension.hooks import ProtocolExtension
-from p2pfl.protocol.extension.review import AttachedExtensions
 from p2pfl.protocol.frozen_weights import FROZEN_MISMATCH_WARNING
 from p2pfl.protocol.membership.membership import MembershipLayer
 from p2pfl.protocol.messages import (
@@ -26,7 +25,6 @@ from p2pfl.protocol.messages import (
     ModelOffer,
     ProgressUpdate,
     RunDescriptor,
-    Settings,
     SnapshotRequest,
 )
 from p2pfl.protocol.participant import Effect, Emit, Fetched, Mixed, SettingsMismatch, Terminated
@@ -37,13 +35,13 @@ from p2pfl.protocol.peer.newcomer import (
     RunJoiner,
     observer_warning,
 )
-from p2pfl.protocol.peer.round_factory import RoundFactory, RoundMachine
+from p2pfl.protocol.peer.round_factory import RoundFactory
 from p2pfl.protocol.peer.run_members import RunMembers
+from p2pfl.protocol.peer.run_position import RunPosition
 from p2pfl.protocol.prepared import Prepared
 from p2pfl.protocol.recipe_agreement import SettingConflict
 from p2pfl.protocol.rounds.early_offers import EarlyOffers
 from p2pfl.protocol.rounds.frontier import RoundFrontier
-from p2pfl.protocol.rounds.model_history import RoundModel
 from p2pfl.protocol.rounds.pairwise.round import PairwiseRounds
 from p2pfl.protocol.rounds.progress import PeerProgress
 from p2pfl.protocol.rounds.synchronous.round import SynchronousRound
@@ -65,7 +63,7 @@ _OLDER_CHECKPOINT_WARNING = (
 _ALREADY_COMPLETE_WARNING = "this peer's model has already completed the run's last round ({}), so it is left unchanged"
 
 
-class Lifecycle:
+class Lifecycle(RunPosition):
     """The state machine for a peer's lifecycle: waiting in the lobby, joining, training, finishing and leaving.
 
     The handlers return effects, and ignore input that does not apply to the current state.
@@ -82,24 +80,19 @@ class Lifecycle:
         barrier: StartBarrier,
         extensions: Sequence[ProtocolExtension],
     ) -> None:
-        self._resumed_round, self._extensions = config.resumed_round, extensions
-        self.attached = AttachedExtensions(extensions)
-        table = layer.table
-        messenger = layer.messenger
-        disseminator = layer.disseminator
+        members = RunMembers(layer.table, layer.messenger, layer.disseminator, progress, frontier, lobby)
+        self._round_factory = RoundFactory(config, layer, introducer, progress)
+        super().__init__(lobby, members, self._round_factory.history, extensions)
+        self._resumed_round = config.resumed_round
         self._layer = layer
         self._frontier = frontier
-        self._id = table.me.peer
-        self._table = table
-        self._messenger = messenger
-        self._disseminator = disseminator
+        self._id = layer.table.me.peer
+        self._table = layer.table
+        self._messenger = layer.messenger
         self._progress = progress
-        self._lobby = lobby
         self._barrier = barrier
         self.announcer = LobbyAnnouncer(layer, lobby)
-        self._members = RunMembers(table, messenger, disseminator, progress, frontier, lobby)
-        self._joiner = RunJoiner(table, messenger, disseminator, introducer, lobby, self._members)
-        self._round_factory = RoundFactory(config, layer, introducer, progress)
+        self._joiner = RunJoiner(layer.table, layer.messenger, layer.disseminator, introducer, lobby, members)
         self._early_offers = EarlyOffers()
         self._early_requests: dict[PeerId, SnapshotRequest] = {}  # requests that arrived before the run was entered
         self._linger_until: float | None = None
@@ -107,61 +100,7 @@ class Lifecycle:
         self.is_end_delayed = False  # whether the peer would have left, had its result not been open
         self.has_reached_end = False  # whether the run has had its last round, or was ended for all members
         self._is_rejoining = False  # whether this peer is rejoining a run for which it already has a model
-        self._rounds_before_gap: int | None = None  # set while the model is from before some skipped rounds
         self.warnings = WarningDeduplicator(self._id)
-        self.rounds: RoundMachine | None = None  # None until the peer enters a run
-        self.state = "lobby"
-
-    @property
-    def round(self) -> int:
-        """The index of the current round, or of the next round if none is in progress."""
-        if self.rounds is not None:
-            return self.rounds.round
-        return self._lobby.prepared.round if self._lobby.prepared else 0
-
-    @property
-    def model(self) -> Vector | None:
-        """The parameter vector with which the current round starts, or None if no model has been built."""
-        if self.rounds is not None:
-            return self.rounds.model
-        return self._lobby.prepared.vector if self._lobby.prepared else None
-
-    @property
-    def rounds_done(self) -> int:
-        """The number of completed rounds, as shown to users.
-
-        With overlap, the last round only counts as complete after the final model exchange that follows it.
-        """
-        rules = self._lobby.prepared.rules if self._lobby.prepared is not None else None
-        if rules is None or not 0 < rules.timetable.final_exchange <= self.round:
-            return self.round
-        is_in_final_exchange = isinstance(self.rounds, SynchronousRound) and self.rounds.is_in_progress
-        return rules.rounds - 1 if is_in_final_exchange else rules.rounds
-
-    @property
-    def final_round_count(self) -> int:
-        """The number of rounds to report if the peer stops now.
-
-        Skipped rounds count only once the model has caught up, or the run has finished.
-        """
-        if self.rounds is None or self.rounds.finished or self._rounds_before_gap is None:
-            return self.rounds_done
-        return self._rounds_before_gap
-
-    @property
-    def final_model(self) -> RoundModel | None:
-        """The model to end the run with, which has no local training since the last averaging, or None before a run."""
-        if self.rounds is None or self.rounds.model is None:
-            return self.attached.final_model()  # such as the result of a run that ended before this peer resumed it
-        if isinstance(self.rounds, PairwiseRounds):
-            return RoundModel(self.rounds.model, self.rounds_done)
-        vector = self.rounds.model if self.rounds.average is None else self.rounds.average
-        return self.attached.final_model() or RoundModel(vector, self._round_factory.history.round)
-
-    @property
-    def settings(self) -> Settings:
-        """The training settings of the run or, before it starts, the settings that the peers have requested."""
-        return self._lobby.running.settings if self._lobby.running is not None else (self._lobby.target_settings or {})
 
     def next_deadline(self) -> float | None:
         """Return the time of the earliest pending lobby, join or round timer, or None if there is none."""
@@ -230,9 +169,8 @@ class Lifecycle:
         if prepared.layout != running.layout:
             self._barrier.clear()
             return self._become_observer(prepared, running)
-        cannot_join_later = (
-            prepared.rules.totals or self.attached.model_source(self._lobby.running) == self._id
-        )  # a one-time sum, or its model
+        is_model_source = self.attached.model_source(running) == self._id
+        cannot_join_later = prepared.rules.totals or is_model_source  # totals are summed only once
         is_undecided = self.state == "lobby" and not is_initial_member
         if cannot_join_later and is_undecided and self._barrier.should_wait_for_start(now):
             return []  # wait until this peer's membership is certain
@@ -250,7 +188,9 @@ class Lifecycle:
             effects += self.warnings.warn(_OLDER_CHECKPOINT_WARNING.format(running.start, prepared.round))
         effects += self._create_rounds(prepared, running, now, can_start=can_start)
         requests, self._early_requests = self._early_requests, {}
-        return effects + [e for peer, request in requests.items() for e in self.handle_snapshot_request(peer, request)]
+        for peer, request in requests.items():
+            effects += self.handle_snapshot_request(peer, request)
+        return effects
 
     def _create_rounds(
         self, prepared: Prepared, running: RunDescriptor, now: float, *, can_start: bool
@@ -265,7 +205,7 @@ class Lifecycle:
         dropped = self.rounds.stop_serving() if self.rounds is not None else []
         self.attached.review = None
         if self.rounds is None:
-            self._round_factory.history.begin(rounds_done if prepared.model_round is None else prepared.model_round)
+            self._history.begin(rounds_done if prepared.model_round is None else prepared.model_round)
         self.rounds, context = self._round_factory.create(prepared, running)
         for peer, reported_round in self._progress.reported_rounds:
             self.rounds.on_peer_round(peer, reported_round)
@@ -303,11 +243,7 @@ class Lifecycle:
     def handle_local_record_change(self, old: MemberRecord | None, new: MemberRecord, now: float) -> list[Effect]:
         """React to a change in this peer's member record, such as a granted first round or a report of its death."""
         if self.state == "joining" and new.since is not None and (old is None or new.since != old.since):
-            return (
-                self._request_snapshot(now)
-                if (resume_effects := self.resume_if_others_caught_up(now)) == []
-                else resume_effects
-            )
+            return self.resume_if_others_caught_up(now) or self._request_snapshot(now)
         if self.state == "joining" and new.since is None:
             return self._request_first_round(now)
         if self.state == "observer" and new.state != "observer":
@@ -380,10 +316,10 @@ class Lifecycle:
         if not event.finite:
             return self._request_first_round(now)
         assert self._lobby.prepared is not None
-        history = self._round_factory.history
         round = max(0, event.offer.round - event.offer.steps)
-        history.discard_rounds_alone()
-        history.round, history.downloaded = self._lobby.prepared.rules.completed(round - 1), event.vector
+        self._history.discard_rounds_alone()
+        self._history.round = self._lobby.prepared.rules.completed(round - 1)
+        self._history.downloaded = event.vector
         self._rounds_before_gap = None
         return self._start_training(event.offer.round, event.vector, now)
 
@@ -415,45 +351,6 @@ class Lifecycle:
         if not self._members.is_awaited_by_all():
             return []
         return [*self.warnings.warn(OLDER_MODEL_WARNING), *self._start_training(since, model, now, alone=True)]
-
-    def is_far_behind(self) -> bool:
-        """Return whether most members are so many rounds ahead that this peer should adopt their model and rejoin."""
-        if isinstance(self.rounds, PairwiseRounds):
-            return False  # pairwise exchanges do not require peers to be in the same round
-        return self.state == "running" and self._members.is_far_behind(self.round)
-
-    def record_suspension(self, suspended_s: float, now: float) -> None:
-        """Record that this process has resumed after being suspended for `suspended_s` seconds."""
-        self._members.record_suspension(suspended_s, now)
-        for extension in self._extensions:
-            extension.on_woken(suspended_s, now)
-
-    def fell_behind_while_suspended(self, now: float) -> bool:
-        """Return whether a few members advanced many rounds while this peer and most others were suspended."""
-        in_rounds = self.state == "running" and not isinstance(self.rounds, PairwiseRounds)
-        return in_rounds and self._members.fell_behind_while_suspended(self.round, now)
-
-    def earliest_change_round(self) -> int:
-        """Return the first round in which a membership change announced now can take effect."""
-        return self._members.earliest_change_round(self.round, joining=self.state == "joining")
-
-    def max_change_round(self) -> int:
-        """Return the highest round for which another peer can plausibly have announced a membership change."""
-        return self._members.max_change_round(self.round, is_outside_run=self.state in ("lobby", "joining", "finished"))
-
-    def max_first_round(self, reported_run: RunDescriptor | None = None) -> int | None:
-        """Return the highest round that this peer accepts as its first round, or None if it is not waiting for one.
-
-        In the lobby, the record that makes this peer an initial member may arrive with the run description, before
-        `Start`.
-
-        Args:
-            reported_run: The run description in the message that is being processed, if any.
-        """
-        running = self._lobby.running or reported_run
-        if self.state == "lobby" and running is not None:
-            return self._members.acceptable_start_round(running)
-        return self._members.max_first_round(self.round) if self.state == "joining" else None
 
     # Rounds and shutdown
 

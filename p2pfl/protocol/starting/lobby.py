@@ -36,9 +36,8 @@ class LobbyConfig:
 
     required_settings: Settings  # settings requested at this launch; the peer stops if the network uses other values
     custom_code_flags: str = ""  # flags that refer to the user's custom code
-    missing_code_flags: Callable[[Settings], str] = lambda settings: (
-        ""
-    )  # returns the flags for custom code that is missing locally
+    # Returns the flags for custom code that is missing locally.
+    missing_code_flags: Callable[[Settings], str] = lambda settings: ""
     wait_until: float | None = None  # deadline for the run to start, or None to wait forever
     wait_s: float = 0.0  # the same limit as a duration, for the error message
 
@@ -51,9 +50,7 @@ class Lobby:
     ) -> None:
         self._me, self._extensions = me, extensions
         self._config = config
-        self._missing_code_warnings: dict[
-            PeerId, str
-        ] = {}  # warnings about peers that request code which is missing locally
+        self._missing_code_warnings: dict[PeerId, str] = {}  # about peers that request code which is missing locally
         self._pending_warnings: list[str] = []
         self._code_unshared_since: float | None = None  # since when other peers have lacked this peer's custom code
         self._unshared_code_warning = ""  # warning about those peers
@@ -139,8 +136,10 @@ class Lobby:
         self._startable_since = None
         self.next_check_time = None
         accepted = self._exclude_peers_with_unknown_code(present)
-        if (order := [member.peer for member, _ in accepted]) != self._present:
-            self._present, self._last_change_time = order, now
+        order = [member.peer for member, _ in accepted]
+        if order != self._present:
+            self._present = order
+            self._last_change_time = now
         requests = [(member.name, peer_settings) for member, peer_settings in accepted]
         settings = merge_settings(requests)
         if conflict := find_conflict(self._config.required_settings, settings, requests):
@@ -150,9 +149,8 @@ class Lobby:
         prepared = self.prepared
         if prepared is None or prepared.settings != settings:
             return KeepWaiting()
-        ready = {peer: self.ready_messages[peer] for peer in order if peer in self.ready_messages and reachable(peer)}
-        ready[self._me] = self.ready_message(prepared)
         self._has_sent_ready |= len(order) > 1
+        ready = self._collect_ready_messages(prepared, reachable)
         peers = ReadyPeers(self._me, settings, prepared, [member for member, _ in accepted], ready)
         if action := self._agree_on_frozen_parameters(peers) or self._agree_on_code(peers, now):
             return action
@@ -170,10 +168,22 @@ class Lobby:
             return replace(self._build_request(settings), peers=len(chosen))
         self._startable_since = now if startable_since is None else startable_since
         is_checked = partial(is_connectivity_known, frozenset(chosen))
-        if now < (start_at := self._earliest_start(self._startable_since, now, run_has_started, is_checked)):
+        start_at = self._earliest_start(self._startable_since, now, run_has_started, is_checked)
+        if now < start_at:
             self.next_check_time = start_at
             return KeepWaiting()
         return self._start(peers, chosen, unreachable or {})
+
+    def _collect_ready_messages(
+        self, prepared: Prepared, reachable: Callable[[PeerId], bool]
+    ) -> dict[PeerId, ModelReady]:
+        """Return the `ModelReady` messages of this peer and of the waiting peers that are reachable."""
+        ready = {}
+        for peer in self._present:
+            if peer in self.ready_messages and reachable(peer):
+                ready[peer] = self.ready_messages[peer]
+        ready[self._me] = self.ready_message(prepared)
+        return ready
 
     def _request_model(self, settings: Settings, now: float, run_has_started: bool) -> Prepare | None:
         """Request a model if the settings have changed, or if the wait for a missing setting is over."""
@@ -513,18 +523,12 @@ class Lobby:
         verb = "was" if peer_count == 1 else "were"
         summary = "no peer was found" if not peer_count else f"only {peer_count} of the required peers {verb} found"
         summary += f" within {round(self._config.wait_s, 2):g} s"  # a remaining time can have many digits
-        if reasons := [
-            *filter(
-                None,
-                (
-                    *rejections,
-                    *self.schema_negotiation.refusals,
-                    *self._missing_code_warnings.values(),
-                    self._unshared_code_warning,
-                    self._deferred.error if self._deferred else "",
-                ),
-            )
-        ]:
+        reasons = [*rejections, *self.schema_negotiation.refusals, *self._missing_code_warnings.values()]
+        reasons.append(self._unshared_code_warning)
+        if self._deferred:
+            reasons.append(self._deferred.error)
+        reasons = [reason for reason in reasons if reason]
+        if reasons:
             return f"{summary}: {'; '.join(reason.removesuffix('.') for reason in reasons)}."
         if self._model_mismatch:
             wait_s = round(self._config.wait_s, 2)

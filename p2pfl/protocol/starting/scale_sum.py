@@ -67,25 +67,19 @@ class ScaleSum:
             me: This peer's ID.
 
         Returns:
-            An `MaskScales` effect if the driver must compute this peer's contribution, None while contributions are
+            A `MaskScales` effect if the driver must compute this peer's contribution, None while contributions are
             missing, True once the scales are stored in `scales`, or False if the sum cannot be computed.
         """
         if len(columns) > MAX_SUM_COLUMNS or not all(member.exchange for member, _ in senders):
             return False
         question = ColumnStatisticsQuery(dict.fromkeys(columns))
-        masked_senders = tuple(SecureSumSender(member.peer, member.exchange, 1.0) for member, _ in senders)
-        count = max(1, len(senders) // _MIN_GROUP_SIZE)
-        groups = (masked_senders[len(senders) * i // count : len(senders) * (i + 1) // count] for i in range(count))
-        specs = [SecureSumSpec(self._network, ALL_MEMBERS, 0, str(question), group) for group in groups]
+        specs = self._group_sums(question, senders)
         spec_by_peer = {sender.peer: spec for spec in specs for sender in spec.senders}
         secure_sum = spec_by_peer.get(me, specs[0])
         if secure_sum.digest != self._requested_digest:
             self._requested_digest = secure_sum.digest
-            names = {member.peer: member.name for member, _ in senders if spec_by_peer[member.peer] is secure_sum}
-            return MaskScales(
-                {name: {peer: names[peer] for peer in peers if peer in names} for name, peers in columns.items()},
-                secure_sum,
-            )
+            group = [member for member, _ in senders if spec_by_peer[member.peer] is secure_sum]
+            return MaskScales(_names_by_column(columns, group), secure_sum)
         contributions = [ready.share for member, ready in senders if ready.sum == spec_by_peer[member.peer].digest]
         if not all(contributions):
             return False
@@ -98,10 +92,35 @@ class ScaleSum:
             totals = question.decode(sum_secret_shares(contributions), len(contributions))
         except ValueError:
             return False  # a peer sent an invalid contribution
-        self.scales = tuple(
-            {**dict(self.scales), **{name: _mean_and_std(name, total) for name, total in totals.items()}}.items()
-        )
+        scales = dict(self.scales)
+        for name, total in totals.items():
+            scales[name] = _mean_and_std(name, total)
+        self.scales = tuple(scales.items())
         return True
+
+    def _group_sums(
+        self, question: ColumnStatisticsQuery, senders: Sequence[tuple[MemberRecord, ModelReady]]
+    ) -> list[SecureSumSpec]:
+        """Divide the senders into groups of consecutive seats, and return the secure sum of each group."""
+        masked_senders = tuple(SecureSumSender(member.peer, member.exchange, 1.0) for member, _ in senders)
+        group_count = max(1, len(senders) // _MIN_GROUP_SIZE)
+        specs = []
+        for index in range(group_count):
+            start = len(senders) * index // group_count
+            end = len(senders) * (index + 1) // group_count
+            specs.append(SecureSumSpec(self._network, ALL_MEMBERS, 0, str(question), masked_senders[start:end]))
+        return specs
+
+
+def _names_by_column(
+    columns: Mapping[str, Collection[PeerId]], group: Sequence[MemberRecord]
+) -> dict[str, dict[PeerId, str]]:
+    """Return, for each column, the names of the group's members that have the column."""
+    names = {member.peer: member.name for member in group}
+    by_column = {}
+    for column, peers in columns.items():
+        by_column[column] = {peer: names[peer] for peer in peers if peer in names}
+    return by_column
 
 
 def _mean_and_std(name: str, total: ExactColumnTotals) -> tuple[float, float]:

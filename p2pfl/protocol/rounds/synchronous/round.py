@@ -50,6 +50,7 @@ from p2pfl.protocol.rounds.round_state import RoundState, is_norm_excessive
 from p2pfl.protocol.rounds.served_shares import ServedShares
 from p2pfl.protocol.rounds.snapshots import SnapshotProvider
 from p2pfl.protocol.rounds.synchronous.incoming_shares import IncomingShares
+from p2pfl.protocol.rounds.synchronous.missing_shares import MissingShareWarnings
 from p2pfl.protocol.rounds.synchronous.outgoing_shares import OutgoingShares
 from p2pfl.protocol.rounds.synchronous.round_times import RoundTimes
 from p2pfl.protocol.rounds.synchronous.setup import RoundSetup
@@ -58,13 +59,6 @@ from p2pfl.protocol.rounds.synchronous.waiting import WaitPolicy
 from p2pfl.protocol.warnings import WarningDeduplicator
 from p2pfl.types import PeerId
 from p2pfl.vectors.layout import Vector
-
-_CORRECTION_ERROR_WARNING = (
-    "a neighbor's model is missing in this round, and every missing model adds a small permanent error to this "
-    "algorithm's correction terms. If more than 1 % of the models are late or lost, the algorithm "
-    "quasi-global-momentum may give better results."
-)
-_STARVED_ROUNDS_BEFORE_WARNING = 5  # consecutive rounds, because one or two can happen by chance
 
 
 class SynchronousRound:
@@ -75,6 +69,7 @@ class SynchronousRound:
         self._times = RoundTimes(context.rules)
         self._known_rounds = KnownRounds(context.me, context.is_large)
         self._warnings = WarningDeduplicator(context.me)
+        self._missing_shares = MissingShareWarnings(context, self._warnings)
         self._served = ServedShares()
         self._records = ShareRecords.create(context.prepared)
         self._neighborhood = Neighborhood(context.me, context.rules, context.placement, context.unlinked_seats)
@@ -87,7 +82,6 @@ class SynchronousRound:
         self._wait_policy = WaitPolicy(context, self._served, self._neighborhood, self._times, self._known_rounds)
         self._current: RoundState | None = None
         self._norm: float | None = None  # norm of the last trained model
-        self._starved_rounds = 0  # consecutive rounds with too few shares to learn from the neighbors
         self.model: Vector | None = None  # model at the start of the current round
         self.average: Vector | None = None  # `model` without this peer's unshared training progress, if any
         self.peers_to_notify: tuple[PeerId, ...] = ()  # peers that may be waiting to learn of the new round
@@ -467,33 +461,14 @@ class SynchronousRound:
     def _finish_gathering(self, current: RoundState, now: float) -> list[Effect]:
         """Give up on the shares that are still missing, and combine the others."""
         effects = self._incoming.abandon_missing(current)
-        missing = [peer for peer in current.sources if peer not in current.received]
-        if self._context.rules.balanced and any(map(self._context.reachable, missing)):
-            effects += self._warnings.warn(_CORRECTION_ERROR_WARNING)  # the corrections are reset when a peer leaves
+        effects += self._missing_shares.warn_about_corrections(current)
         current.mixing_since = now
         return effects + self._report_state("mixing") + self._combine_shares(current, now)
 
     def _combine_shares(self, current: RoundState, now: float) -> list[Effect]:
         """Average the local model with the shares that have arrived, once the round has stopped waiting."""
         current.phase = "mixing"
-        return self._warnings.warn(self._too_few_shares_warning(current)) + self._incoming.mix(current)
-
-    def _too_few_shares_warning(self, current: RoundState) -> str:
-        """Return a warning if too few models arrived for robust aggregation in several consecutive rounds.
-
-        The result is an empty string otherwise.
-        """
-        expected_count = len(current.sources)
-        if not expected_count or current.neighbors.warning:  # the topology warning already covers this case
-            return ""
-        has_enough = self._context.rules.has_enough_shares(len(current.received), expected_count)
-        self._starved_rounds = 0 if has_enough else self._starved_rounds + 1
-        if self._starved_rounds < _STARVED_ROUNDS_BEFORE_WARNING:
-            return ""
-        return (
-            f"for {_STARVED_ROUNDS_BEFORE_WARNING} rounds, a peer received so few models that all of them could be "
-            "malicious, so it keeps its own model until more arrive. Run p2pfl doctor to look for the cause."
-        )
+        return self._missing_shares.warn_if_starved(current) + self._incoming.mix(current)
 
     def next_deadline(self) -> float | None:
         """Return the time at which `advance` must be called next, or None if the round is not waiting."""
