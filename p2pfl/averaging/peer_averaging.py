@@ -12,25 +12,23 @@ import torch
 from p2pfl.averaging.algorithm_steps import choose_recovery, skip_round
 from p2pfl.averaging.algorithms.algorithm import (
     LocalResult,
-    Memory,
     StepCorrection,
     send_trained_model,
     use_mixed_model,
 )
-from p2pfl.averaging.compression.encoding import ShareCodec
-from p2pfl.averaging.compression.named import NO_COMPRESSION, make_compressor
+from p2pfl.averaging.compression.named import NO_COMPRESSION
 from p2pfl.averaging.method import Method
 from p2pfl.averaging.mixing.divergence import parameter_element_count
-from p2pfl.averaging.mixing.kernel import finite_and_norm, is_finite
+from p2pfl.averaging.mixing.kernel import finite_and_norm
 from p2pfl.averaging.mixing.overlap import OverlapState, add_training_update
 from p2pfl.averaging.mixing.slices import join_slices
 from p2pfl.averaging.mixing.tree_sums import TreeSumState, sum_tree_models
 from p2pfl.averaging.peer_algorithm import PeerAlgorithm
+from p2pfl.averaging.peer_compression import PeerCompression, tensors_with_prefix
 from p2pfl.averaging.peer_mix import DivergenceGuard, MixInputs, MixResult, RobustCall, mix_peer
-from p2pfl.averaging.shares.replicas import Replicas
 from p2pfl.averaging.shares.share import CollectedShares, ModelShare, share_layout
 from p2pfl.averaging.shares.shared_tensors import SharedTensors, select_shared_tensors
-from p2pfl.errors import ModelError, ProtocolError, TrainingDiverged
+from p2pfl.errors import ModelError
 from p2pfl.types import PeerId, Seat
 from p2pfl.vectors.layout import ModelLayout, Vector
 from p2pfl.vectors.state import State
@@ -90,40 +88,28 @@ class PeerAverager:
         if is_masked or method.compressor != NO_COMPRESSION or not self.sends_trained_model:
             # Masks and compressors have their own formats, and rounding errors in a correction would accumulate.
             self.shares = self.shares.widened()
-        self._size, self._parameter_count = self.shared.layout.size, parameter_element_count(self.shared.layout)
-        self.checks_divergence, self.local_diverged = (
-            not layout.digits,
-            False,
-        )  # digits of a secure sum can have any magnitude
+        self._size = self.shared.layout.size
+        self._parameter_count = parameter_element_count(self.shared.layout)
+        self.checks_divergence = not layout.digits  # digits of a secure sum can have any magnitude
+        self.local_diverged = False
         self.excluded_peers: tuple[PeerId, ...] = ()
         self._fallback_model: Vector | None = None  # full model before the latest training, used as a fallback
         self._overlap = OverlapState()
-        self._compressor = make_compressor(method.compressor, self.shares)
-        self._codec: ShareCodec | None = None
-        if self._compressor is not None:
-            self._codec = ShareCodec(self._compressor, method.algorithm.own_as_sent, seed)
-        self._seat = seat
+        self._compression = PeerCompression(method, self.shares, seat, seed)
         self._prox = prox
         self._algorithm = PeerAlgorithm(method.algorithm, self.shared, lr, examples if method.multiplied else 1, seat)
-        self._compressor_memory: Memory | None = None  # compressor state
         self._tree_sums = TreeSumState() if method.algorithm.exchange == "relay" else None
-        self._replicas: Replicas | None = None
-        self._quantized_share: Vector | None = None  # quantized local share, as the neighbors received it
         self._latest_full_model: Vector | None = None  # latest full model, set only if some tensors are private
 
     @property
     def is_compressed(self) -> bool:
-        return self._compressor is not None
-
-    @property
-    def _is_sparse(self) -> bool:
-        """Whether the compressor omits some elements of the model shares."""
-        return self._compressor is not None and self._compressor.sparse
+        return self._compression.compressor is not None
 
     @property
     def max_share_bytes(self) -> int:
         """The maximum size in bytes of a model share on the wire, which is exact if there is no compressor."""
-        return self.shares.framed_bytes if self._compressor is None else self._compressor.most_bytes
+        compressor = self._compression.compressor
+        return self.shares.framed_bytes if compressor is None else compressor.most_bytes
 
     @property
     def exact_share_bytes(self) -> int | None:
@@ -200,36 +186,7 @@ class PeerAverager:
             local_share = self._algorithm.write_share(out)
         if self._tree_sums is not None:
             self._tree_sums.add_received_sums(local_share)
-        if self._codec is None:
-            return ModelShare(local_share, local_share)
-        try:
-            return self._compress_share(self._codec, round, local.before, local_share, include_full_model)
-        except ProtocolError as error:  # the sender also decodes its own share
-            if is_finite(local_share):
-                raise
-            raise TrainingDiverged(
-                f"the model contains NaN or infinite values in round {round + 1}, which the compressor cannot encode. "
-                "Lower the learning rate, or check this peer's data."
-            ) from error
-
-    def _compress_share(
-        self, codec: ShareCodec, round: int, start_model: Vector, local_share: Vector, include_full_model: bool
-    ) -> ModelShare:
-        if codec.sends_differences:
-            self._replicas = self._replicas or Replicas(start_model)
-        replica = self._quantized_share if self._replicas is None else self._replicas.local
-        if self._compressor_memory is None:
-            self._compressor_memory = codec.initial_memory(start_model)
-        body, self._compressor_memory = codec.encode(self._seat, round, local_share, replica, self._compressor_memory)
-        if self._replicas is not None:
-            codec.decode(body, self._replicas.local)
-            return ModelShare(
-                self._replicas.local,
-                body,
-                self._replicas.local.clone().view(torch.uint8) if include_full_model else None,
-            )
-        self._quantized_share = None if codec.compressor.sparse else codec.decode(body, replica)
-        return ModelShare(local_share, body)
+        return self._compression.encode(round, local.before, local_share, include_full_model)
 
     def make_overlap_share(self, round: int, model: Vector) -> tuple[ModelShare, int]:
         """Build the model share from the model at the start of a round, so that sending can overlap with training.
@@ -283,15 +240,7 @@ class PeerAverager:
         Raises:
             ProtocolError: If the bytes are malformed.
         """
-        assert self._compressor is not None  # shares are encoded only if there is a compressor
-        if not is_full_model or not self.method.algorithm.own_as_sent:
-            return self._compressor.decode(body)
-        if body.shape[0] != self.shares.vector_bytes:
-            raise ProtocolError(
-                "malformed share",
-                f"the full model has the wrong size: expected {self.shares.vector_bytes} bytes, got {body.shape[0]}",
-            )
-        return body.view(self.shares.torch_dtype)
+        return self._compression.decode(body, is_full_model)
 
     def measure_share(self, values: Vector) -> tuple[bool, float]:
         """Return whether all values of a model share are finite, and the norm of the share.
@@ -305,7 +254,7 @@ class PeerAverager:
             norm = norm / (count if is_scaled else 1) if count > 0 else math.inf
             return finite and count < _MAX_CLAIMED_WEIGHT, norm
         result = finite_and_norm(values)
-        if result[0] or not self._is_sparse:
+        if result[0] or not self._compression.is_sparse:
             return result
         return finite_and_norm(values.nan_to_num(nan=0.0, posinf=torch.inf, neginf=-torch.inf))
 
@@ -360,10 +309,10 @@ class PeerAverager:
             assert self._algorithm.memory is not None
             target.copy_(self.shared.extract(self._fallback_model))
             skip_round(self._algorithm.memory)
-            self._compressor_memory = None
+            self._compression.memory = None
         elif recovery == "restart":
             target.copy_(out[: self._size])
-            self._algorithm.memory = self._compressor_memory = None
+            self._algorithm.memory = self._compression.memory = None
         elif self.method.algorithm.update is not use_mixed_model:
             self._algorithm.update(round_shares, out, target, self._parameter_count)
         elif target.data_ptr() != out.data_ptr():
@@ -394,13 +343,12 @@ class PeerAverager:
         has_diverged = not finite_and_norm(after)[0]
         if self.local_diverged or has_diverged:  # discard training that started from or produced a diverged model
             self.local_diverged = True
-            self._algorithm.memory = self._compressor_memory = None
+            self._algorithm.memory = self._compression.memory = None
             next_model = self._overlap.average = self.merge_with_private(mixed, model)
         else:
             start_model, trained = self._algorithm.local_result.before, self.shared.extract(after)
-            self._overlap.average = self.merge_with_private(
-                mixed
-            )  # private tensors keep their values from before training
+            # The private tensors of the average keep their values from before training.
+            self._overlap.average = self.merge_with_private(mixed)
             self.store_private_tensors(after)
             add_training_update(mixed, start_model, trained, self._parameter_count)
             self._overlap.needs_divergence_check = True
@@ -416,22 +364,13 @@ class PeerAverager:
         self, round_shares: CollectedShares, out: Vector, loss: Callable[[Vector], float] | None, norms: Sequence[float]
     ) -> MixResult:
         """Write the average of the local and received model shares to `out`, applying any robust rule."""
-        received = round_shares.received
+        received = self._compression.reconstruct_shares(round_shares)
         guard = None
         robust = None
-        if self._replicas is not None:
-            self._replicas.retain_neighbors(round_shares.neighbors)
-            senders = zip(round_shares.parties, received, strict=True)
-            received = [
-                (weight, self._replicas.update(peer, sent, peer in round_shares.whole))
-                for peer, (weight, sent) in senders
-            ]
         if self.checks_divergence and self._fallback_model is not None:
-            trained_parameters = (
-                None
-                if self._replicas is None or self._algorithm.local_result is None
-                else self._algorithm.local_result.after[: self._parameter_count]
-            )
+            trained_parameters = None
+            if self._compression.replicas is not None and self._algorithm.local_result is not None:
+                trained_parameters = self._algorithm.local_result.after[: self._parameter_count]
             has_only_parameters = self.shares.size == self._parameter_count and not self.is_compressed
             start_model = self.shared.extract(self._fallback_model)
             guard = DivergenceGuard(
@@ -454,8 +393,8 @@ class PeerAverager:
             round_shares.parties,
             round_shares.total,
             round_shares.since,
-            as_sent=self._quantized_share,
-            sparse=self._is_sparse,
+            as_sent=self._compression.quantized_share,
+            sparse=self._compression.is_sparse,
             neighbor_sum_count=len(round_shares.parties) if self.method.algorithm.counts else None,
             own_position=round_shares.own_position,
         )
@@ -477,7 +416,7 @@ class PeerAverager:
         assert self._fallback_model is not None  # set whenever the divergence check runs
         self.store_private_tensors(self._fallback_model)
         before = self.shared.extract(self._fallback_model)
-        if self._algorithm.local_result is None or self._replicas is not None:
+        if self._algorithm.local_result is None or self._compression.replicas is not None:
             return before
         self._algorithm.local_result = replace(self._algorithm.local_result, after=before)
         return self._algorithm.write_share(torch.empty(self.shares.size, dtype=before.dtype))
@@ -519,21 +458,18 @@ class PeerAverager:
         Names that contain a space belong to a specific neighbor.
         """
         tensors = {f"memory/{name}": value for name, value in (self._algorithm.memory or {}).items()}
-        tensors |= {f"sender/{name}": value for name, value in (self._compressor_memory or {}).items()}
+        tensors |= self._compression.state_dict()
         if self._algorithm.lr is not None:
             tensors["lr"] = torch.tensor([self._algorithm.lr], dtype=torch.float64)
         if self._tree_sums is not None:
             tensors |= {f"came from {peer}": value for peer, value in self._tree_sums.received_sums.items()}
             tensors |= {f"went to {peer}": value for peer, value in self._tree_sums.sent_sums.items()}
-        if self._replicas is not None:
-            tensors["replica"] = self._replicas.local
-            tensors |= {f"replica of {peer}": value for peer, value in self._replicas.by_neighbor.items()}
         if self._algorithm.local_result is not None:  # simulations may save a checkpoint in the middle of a round
             local = self._algorithm.local_result
             tensors |= {"local/before": local.before, "local/after": local.after}
             tensors["local/numbers"] = torch.tensor((int(local.steps), local.phase))
-            if self._quantized_share is not None:
-                tensors["local/as-sent"] = self._quantized_share
+            if self._compression.quantized_share is not None:
+                tensors["local/as-sent"] = self._compression.quantized_share
             if self._latest_full_model is not None:
                 tensors["local/own"] = self._latest_full_model
         return tensors | self._overlap.state_dict()
@@ -560,25 +496,16 @@ class PeerAverager:
                 "the original run."
             )
         self._fallback_model = model
-        self._algorithm.memory = _tensors_with_prefix("memory/", tensors)
-        self._compressor_memory = _tensors_with_prefix("sender/", tensors) or None
+        self._algorithm.memory = tensors_with_prefix("memory/", tensors)
+        self._compression.load_state_dict(tensors)
         self._algorithm.lr = float(tensors["lr"]) if "lr" in tensors else None
         self._algorithm.model = model
         if self._tree_sums is not None:
-            self._tree_sums.received_sums, self._tree_sums.sent_sums = (
-                _tensors_with_prefix("came from ", tensors),
-                _tensors_with_prefix("went to ", tensors),
-            )
-        if "replica" in tensors:
-            self._replicas = Replicas(tensors["replica"])
-            self._replicas.by_neighbor = _tensors_with_prefix("replica of ", tensors)
+            self._tree_sums.received_sums = tensors_with_prefix("came from ", tensors)
+            self._tree_sums.sent_sums = tensors_with_prefix("went to ", tensors)
         if "local/numbers" in tensors:
             steps, phase = tensors["local/numbers"].tolist()
             self._algorithm.local_result = LocalResult(tensors["local/before"], tensors["local/after"], steps, phase)
-            self._quantized_share, self._latest_full_model = tensors.get("local/as-sent"), tensors.get("local/own")
+            self._compression.quantized_share = tensors.get("local/as-sent")
+            self._latest_full_model = tensors.get("local/own")
         self._overlap.load_state_dict(tensors, model)
-
-
-def _tensors_with_prefix(prefix: str, tensors: Mapping[str, torch.Tensor]) -> dict[str, torch.Tensor]:
-    """Return copies of the tensors whose names have the prefix `prefix`, with the prefix removed from the names."""
-    return {name.removeprefix(prefix): value.clone() for name, value in tensors.items() if name.startswith(prefix)}

@@ -230,14 +230,8 @@ class Invitation:
                 AsyncExitStack() as stack,
             ):
                 await asyncio.sleep(_NUMBER_SCAN_S)
-                code = generate_code(
-                    {int(candidate.network) for candidate in discovery.candidates() if candidate.network.isdecimal()},
-                    self._group is not None,
-                )
-                self.code, self.number = str(code), code.number
-                long_code, tickets = generate_long_code(code.number, code.is_group), Tickets()
-                for own_code in (code, long_code) if code.is_group else ():
-                    record_joined_network(str(own_code), self.network)  # this machine must not use up a place
+                code, long_code = self._draw_codes(discovery)
+                tickets = Tickets()
                 guests = self._create_acceptor(long_code, ended)
                 await stack.enter_async_context(guests.open(()))
                 has_member = bool(self._peer or self._member_port or local_members(self.network))
@@ -252,17 +246,37 @@ class Invitation:
                 await discovery.announce(Announcement(label, str(code.number), announced_addresses))
                 self.expires_at = time.time() + self._lifetime_s
                 opened.set_result((loop, ended))
-                with suppress(TimeoutError):
-                    async with asyncio.timeout(self._lifetime_s):
-                        await ended.wait()
-                attempts = self._connection_tasks if self._group else {self._attempt} if self._attempt else set()
-                if attempts and not ended.is_set():  # let the attempts that started before the deadline finish
-                    await asyncio.wait(attempts)
+                await self._wait_until_over(ended)
         finally:
             for listener in listeners.values():
                 listener.close()
             if self.state == "open":
                 self.state = "used" if self.newcomer_names else "over"
+
+    def _draw_codes(self, discovery: MdnsDiscovery) -> tuple[InvitationCode, InvitationCode]:
+        """Return the short and the long code, with a number that no other open invitation on the LAN has."""
+        used_numbers = {int(other.network) for other in discovery.candidates() if other.network.isdecimal()}
+        code = generate_code(used_numbers, self._group is not None)
+        long_code = generate_long_code(code.number, code.is_group)
+        self.code = str(code)
+        self.number = code.number
+        if code.is_group:  # this machine must not use up a place
+            record_joined_network(str(code), self.network)
+            record_joined_network(str(long_code), self.network)
+        return code, long_code
+
+    async def _wait_until_over(self, ended: asyncio.Event) -> None:
+        """Wait until the invitation ends or expires. Attempts that have started before the deadline may finish."""
+        with suppress(TimeoutError):
+            async with asyncio.timeout(self._lifetime_s):
+                await ended.wait()
+        if ended.is_set():
+            return
+        if self._group:
+            if self._connection_tasks:
+                await asyncio.wait(self._connection_tasks)
+        elif self._attempt:
+            await asyncio.wait({self._attempt})
 
     async def _use_late_member(self, code: InvitationCode, guests: ConnectionAcceptor) -> None:
         """Add the line once a member starts listening on this machine, which takes a new peer several seconds."""

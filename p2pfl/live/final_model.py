@@ -91,36 +91,45 @@ def _build_result(run: RunState, outcome: RunOutcome) -> Result:
     run.model_file = saved_model.file
     for extension in run.extensions.values():
         extension.on_model_saved(vector, outcome)
-    module, tally = getattr(learner, "model", None), run.counters.totals(run.isolation.mixed_rounds)
-    if (trained := trained_module(learner)) is not None:
+    module = getattr(learner, "model", None)
+    tally = run.counters.totals(run.isolation.mixed_rounds)
+    trained = trained_module(learner)
+    if trained is not None:
         add_origin(trained, _origin(run))
         add_origin(trained, inherited)
     if isinstance(learner, TorchLearner):
         learner.release_model(restores_device=peer.training.restores_device)
+    full_vector = vector
+    if learner is not None and vector is not None:
+        full_vector = complete_vector(learner.layout, vector)
+    participants = [member for member in run.members if member.since is not None]
+    final_model = None if run.core is None else run.core.final_model
+    error = ""
+    if outcome.exception is not None:
+        error = str(outcome.exception) or type(outcome.exception).__name__
+    has_all_rounds = run.recipe is not None and len(run.history) == run.recipe.rounds
     result = Result(
-        peer.name,
-        outcome.round,
-        tuple(run.history),
-        outcome.failures,
-        run.core.settings if run.core is not None else {},
-        tuple(display_names([member for member in run.members if member.since is not None]).values()),
-        module if isinstance(module, nn.Module) else None,
-        vector if learner is None or vector is None else complete_vector(learner.layout, vector),
-        evaluation,
-        saved_model.file,
-        saved_model.error,
-        tally.mixed,
-        run.isolation.ends_isolated or not tally.mixed,
-        "" if outcome.exception is None else str(outcome.exception) or type(outcome.exception).__name__,
-        tally,
-        peer.checkpoint is not None,
-        run.best,
+        name=peer.name,
+        round=outcome.round,
+        history=tuple(run.history),
+        failures=outcome.failures,
+        settings=run.core.settings if run.core is not None else {},
+        members=tuple(display_names(participants).values()),
+        model=module if isinstance(module, nn.Module) else None,
+        vector=full_vector,
+        tuned=evaluation,
+        file=saved_model.file,
+        not_saved=saved_model.error,
+        mixed=tally.mixed,
+        isolated=run.isolation.ends_isolated or not tally.mixed,
+        error=error,
+        tally=tally,
+        resumed=peer.checkpoint is not None,
+        best=run.best,
         share_bytes=run.driver.averaging.exact_share_bytes if run.history else None,
-        undelivered=run.isolation.is_undelivered(
-            tally.sent, run.recipe is not None and len(run.history) == run.recipe.rounds
-        ),
+        undelivered=run.isolation.is_undelivered(tally.sent, has_all_rounds),
         budget=_final_budget(run),
-        model_round=None if run.core is None or run.core.final_model is None else run.core.final_model.round,
+        model_round=None if final_model is None else final_model.round,
         stopped=run.driver.reporter.is_stopped,
         model_kind="own" if tuned is None else "fine-tuned",
     )

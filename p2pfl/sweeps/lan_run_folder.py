@@ -206,9 +206,12 @@ class LanRunFolder:
         results = [self._results[seat] for seat in range(len(self._names))]
         outcome = merge_outcomes([self._outcome_of(result) for result in results])
         metrics = {name: score.mean for name, score in outcome.scores.items() if name not in ("accuracy", "loss")}
-        if epsilons := [result.epsilon for result in results if result.epsilon is not None]:
+        epsilons = [result.epsilon for result in results if result.epsilon is not None]
+        if epsilons:
             metrics["epsilon"] = max(epsilons)
-        named_as = str(self._job.settings.get("topology", self._recipe.topology))
+        topology = str(self._job.settings.get("topology", self._recipe.topology))
+        if topology.endswith(".toml"):
+            topology = Path(topology).stem
         summary: LanSummary = {
             "version": installed_version(),
             "peers": len(results),
@@ -217,14 +220,14 @@ class LanRunFolder:
             "encrypted": True,
             "rounds": outcome.rounds,
             "steps": self._steps.total(),
-            "topology": Path(named_as).stem if named_as.endswith(".toml") else named_as,
+            "topology": topology,
             "algorithm": self._recipe.algorithm,
             "objective": self._recipe.objective,
             "seed": self._recipe.seed,
             "data": self._recipe.data,
             "wall_s": round(max(result.wall_s for result in results), 3),
-            "accuracy": mean_and_worst([each.scores["accuracy"] for each in results if "accuracy" in each.scores]),
-            "loss": mean_and_worst([each.scores["loss"] for each in results if "loss" in each.scores], worst=max),
+            "accuracy": mean_and_worst(_reported_scores(results, "accuracy")),
+            "loss": mean_and_worst(_reported_scores(results, "loss"), worst=max),
             "metrics": metrics,
             "alone": None,
             "pooled": None,
@@ -238,14 +241,18 @@ class LanRunFolder:
             "folder": self._job.folder,
             "outcome": msgspec.to_builtins(outcome),
         }
-        if self._recipe.tune:  # as in a simulation, the main keys have the scores before fine-tuning
-            last = self._last_rounds.values()
-            summary["tuned"] = summary["accuracy"] or summary["loss"]
-            summary["accuracy"] = mean_and_worst(
-                [each.test_accuracy for each in last if each.test_accuracy is not None]
-            )
-            summary["loss"] = mean_and_worst([each.test_loss for each in last if each.test_loss is not None], worst=max)
+        if self._recipe.tune:
+            self._separate_tuned_scores(summary)
         return summary
+
+    def _separate_tuned_scores(self, summary: LanSummary) -> None:
+        """Move the final scores to "tuned", so that the main keys have those before fine-tuning, as in a simulation."""
+        last_rounds = self._last_rounds.values()
+        accuracies = [entry.test_accuracy for entry in last_rounds if entry.test_accuracy is not None]
+        losses = [entry.test_loss for entry in last_rounds if entry.test_loss is not None]
+        summary["tuned"] = summary["accuracy"] or summary["loss"]
+        summary["accuracy"] = mean_and_worst(accuracies)
+        summary["loss"] = mean_and_worst(losses, worst=max)
 
     def _outcome_of(self, result: ResultEntry) -> Outcome:
         name = self._names[result.seat]
@@ -259,3 +266,8 @@ class LanRunFolder:
             model=SavedModel(result.model_kind, result.model_round, scores, accuracies=accuracies),
             participants=(Participant(name, self._rounds[result.seat], self._steps[result.seat]),),
         )
+
+
+def _reported_scores(results: Sequence[ResultEntry], metric: str) -> list[float]:
+    """Return a metric's value for each peer that has reported it."""
+    return [result.scores[metric] for result in results if metric in result.scores]

@@ -53,16 +53,15 @@ def dissensus(scale: float = 1.0) -> Attack:
 
     def forge(context: AttackContext, memory: Memory) -> tuple[Tensor, Memory]:
         neighbors = context.neighbor_indices[:, 1:]
-        weights = context.weights[:, 1:].to(context.models) * (neighbors >= 0)
+        weights = context.weights[:, 1:].to(context.models).masked_fill(neighbors < 0, 0)
         is_byzantine = context.is_byzantine[neighbors]
-        honest_weights = weights * ~is_byzantine
+        honest_weights = weights.masked_fill(is_byzantine, 0)
         # Use a dense matrix, because gathering a copy of each peer's neighbors would need much more memory.
         mixing = torch.zeros(len(neighbors), len(context.models)).to(weights)
         mixing.scatter_add_(1, neighbors.clamp(min=0), honest_weights)
         honest_update = mixing @ context.models - honest_weights.sum(dim=1, keepdim=True) * context.models
         byzantine_weight = (weights * is_byzantine).sum(dim=1, keepdim=True)
-        return context.models - scale * honest_update / torch.where(
-            byzantine_weight > 0, byzantine_weight, torch.inf
-        ), memory
+        divisor = torch.where(byzantine_weight > 0, byzantine_weight, torch.inf)
+        return context.models - scale * honest_update / divisor, memory
 
     return Attack("dissensus", forge, needs_other_models=True, is_per_receiver=True)

@@ -30,9 +30,8 @@ def balance(gamma: float = 0.3, kappa: float = 1.0, rounds: int | None = None) -
 
     def coefficients(inputs: RuleInputs) -> Tensor:
         threshold = gamma * math.exp(-kappa * min(1.0, inputs.round / rounds)) * inputs.norm
-        return assign_remainder_to_local(
-            inputs.weights * (inputs.squares[..., 0, :] <= threshold.square().unsqueeze(-1))
-        )
+        is_close = inputs.squares[..., 0, :] <= threshold.square().unsqueeze(-1)
+        return assign_remainder_to_local(inputs.weights.where(is_close, 0))
 
     assumed_attackers, _ = make_tolerance_functions("balance", None)
     return Rule("balance", assumed_attackers, lambda neighbors, peers=None: "", coefficients, tolerates_any=True)

@@ -188,31 +188,40 @@ class Predictor:
 
     def _run(self, inputs: Any, top: int, invert: str, options: Mapping[str, Any]) -> list[Prediction]:
         """Return one prediction per input, which is empty for a skipped row, and issue the notes as warnings."""
-        kind, notes = self.facts.preparation.get("kind"), list[str]()
+        kind = self.facts.preparation.get("kind")
         if kind not in ("table", "image"):
             raise ModelError(f"{self.name} was not trained on a table or on image files. Call the module on a tensor.")
         if unknown := [name for name in options if kind == "image" or name not in READ_SETTINGS]:
             raise UsageError(f"there is no option {format_names(unknown)} for {kind}s. Remove it, or check its name.")
-        sources = [*inputs] if np.iterable(inputs) and not isinstance(inputs, str | pd.DataFrame) else [inputs]
-        accepted = (str, Path, pd.DataFrame) if kind == "table" else (str, Path)
-        if isinstance(inputs, Mapping) or not sources or not all(isinstance(each, accepted) for each in sources):
-            expected = "a DataFrame or the path of a table" if kind == "table" else "the paths of image files"
-            raise DataError(f"{self.name} cannot predict from this {type(inputs).__name__}. Pass {expected}.")
-        sources = [TableText.of_frame(each) if isinstance(each, pd.DataFrame) else Path(each) for each in sources]
+        sources = self._list_sources(inputs, kind)
+        notes: list[str] = []
         modes = {layer: layer.training for layer in self.module.modules()}
         adapted = adapt_image_inputs(nn.Sequential(self.module), self.facts).eval()
         model = SavedModel(self.name, self.facts, lambda *_: adapted)
         try:
-            predictions = predict_images(model, sources, invert, top, notes.append) if kind == "image" else []
-            for source in sources if kind == "table" else ():
-                table, by_row = predict_table(model, source, top, options, notes.append)
-                predictions += [by_row.get(number, {}) for number in table.file.rows.row_numbers()]
+            if kind == "image":
+                predictions = predict_images(model, sources, invert, top, notes.append)
+            else:
+                predictions = []
+                for source in sources:
+                    table, by_row = predict_table(model, source, top, options, notes.append)
+                    predictions += [by_row.get(number, {}) for number in table.file.rows.row_numbers()]
         finally:
             for layer, is_training in modes.items():
                 layer.training = is_training
         for note in notes:
             warnings.warn(note, UnusedInput, stacklevel=4)
         return predictions
+
+    def _list_sources(self, inputs: Any, kind: str) -> list[Any]:
+        """Return the inputs as paths and tables, or raise `DataError` if the model cannot predict from them."""
+        is_collection = np.iterable(inputs) and not isinstance(inputs, str | pd.DataFrame)
+        sources = list(inputs) if is_collection else [inputs]
+        accepted = (str, Path, pd.DataFrame) if kind == "table" else (str, Path)
+        if isinstance(inputs, Mapping) or not sources or not all(isinstance(each, accepted) for each in sources):
+            expected = "a DataFrame or the path of a table" if kind == "table" else "the paths of image files"
+            raise DataError(f"{self.name} cannot predict from this {type(inputs).__name__}. Pass {expected}.")
+        return [TableText.of_frame(each) if isinstance(each, pd.DataFrame) else Path(each) for each in sources]
 
 
 def class_probabilities(prediction: Prediction, labels: Sequence[str]) -> list[float]:

@@ -6,7 +6,6 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager
 from dataclasses import replace
 from functools import partial
-from itertools import islice
 from typing import TYPE_CHECKING, Any
 
 import torch
@@ -14,10 +13,8 @@ from torch import nn
 
 from p2pfl.averaging.algorithms.algorithm import StepCorrection
 from p2pfl.data.examples import Data, Examples
-from p2pfl.data.from_python import to_examples, to_learner_datasets, with_stream_length
+from p2pfl.data.from_python import to_examples, to_learner_datasets
 from p2pfl.data.lazy_examples import LazyExamples, batch_size_note, stop_loader_workers
-from p2pfl.data.model_call import extract_logits
-from p2pfl.errors import DataError, ModelError, RecipeError, TrainingDiverged
 from p2pfl.learning.devices import DeviceChoice, fork_default_rng
 from p2pfl.learning.learner import (
     DEFAULT_RNG_LOCK,
@@ -29,7 +26,6 @@ from p2pfl.learning.learner import (
     OutgoingModelHook,
     ScheduleFactory,
     Training,
-    is_classification,
 )
 from p2pfl.learning.modules import own_training_notes, preserve_rng_state, runs_user_code
 from p2pfl.learning.step.class_weights import class_weighted_loss
@@ -40,11 +36,20 @@ from p2pfl.learning.step.flat_module import FlatModule, UnsharedTensorSnapshot, 
 from p2pfl.learning.step.loss import BatchLoss, check_mixed_precision
 from p2pfl.learning.step.model_data import initialize_lazy_layers, select_examples
 from p2pfl.learning.step.optimizer_step import ModuleOptimizer
+from p2pfl.learning.step.output_bias import fit_last_bias
 from p2pfl.learning.step.proximal_term import ProximalTerm
 from p2pfl.learning.step.training_batches import TrainingBatches
 from p2pfl.learning.step_correction import step_corrector
+from p2pfl.learning.training.learner_checks import (
+    check_optimizer_arguments,
+    check_step_settings,
+    choose_loss,
+    count_attacked_classes,
+    usable_datasets,
+)
 from p2pfl.learning.training.neighbor_loss import LOCAL_LOSS_SAMPLES
 from p2pfl.learning.training.rollback import RoundRollback
+from p2pfl.learning.training.round_limits import check_finite_loss, limit_steps
 from p2pfl.optimization.losses import NamedLoss
 from p2pfl.optimization.optimizer import OptimizerConfig
 from p2pfl.privacy.differential import PrivacyPlan, PrivacySettings
@@ -163,33 +168,16 @@ class TorchLearner:
             ModelError: The module cannot be averaged, or two optimizers are specified.
             DataError: A dataset is empty, or a setting is out of range.
         """
-        has_invalid_steps = steps is not None and steps < 1
-        if batch_size < 1 or epochs < 1 or has_invalid_steps or not lr > 0:
-            raise DataError(
-                "the batch size, epochs and steps must be at least 1, and the learning rate must be greater than 0"
-            )
-        if schedule is not None and optimizer is None and (stepping is None or stepping.optimizer.own is None):
-            raise ModelError("a learning rate schedule requires an optimizer. Pass optimizer= together with schedule=.")
-        if stepping is not None and optimizer is not None:
-            raise ModelError(
-                "the recipe sets optimizer or lr_schedule, but this learner also has a custom optimizer. Remove one "
-                "of them."
-            )
-        if named_loss is not None and loss not in (None, named_loss):
-            raise ModelError(
-                f"the recipe sets loss {named_loss.spec}, but this learner also has a custom loss. Remove one of them."
-            )
-        loss = loss or named_loss
+        check_step_settings(batch_size, epochs, steps, lr)
+        check_optimizer_arguments(optimizer, schedule, stepping)
+        loss = choose_loss(loss, named_loss)
         datasets = to_learner_datasets(train, test)
         self.notes = (*own_training_notes(model), *filter(None, [batch_size_note(datasets.train, batch_size)]))
-        train_part = None
-        if datasets.train is not None:
-            samples_per_round = batch_size * steps if steps else 0
-            train_part = with_stream_length(datasets.train, samples_per_round)
         self._converted_train = datasets.train  # identifies the data in the privacy ledger
         self._may_run_on_samples = getattr(model, "mixes", "") is not None  # see `try_first_batch`
-        parts = [_require_nonempty(train_part, "training"), _require_nonempty(datasets.test, "test")]
-        self._train, self._test = select_examples(model, loss, parts, batch_size) if self._may_run_on_samples else parts
+        self._train, self._test = usable_datasets(datasets, batch_size, steps)
+        if self._may_run_on_samples:
+            self._train, self._test = select_examples(model, loss, [self._train, self._test], batch_size)
         initialize_lazy_layers(model, self._test if self._train is None else self._train, seed)
         if isinstance(device, DeviceChoice):
             checked = check_first_gradient(device, model, loss, self._train if self._may_run_on_samples else None)
@@ -211,8 +199,11 @@ class TorchLearner:
         self._modifies_frozen = False  # whether `try_first_batch` saw the model modify frozen parameters
         self._metrics = dict(metrics or {})
         self._batch_size = batch_size
-        self._batches = None if self._train is None else TrainingBatches(self._train, batch_size, seed, seat)
-        self._planned_steps = 0 if self._batches is None else steps or epochs * self._batches.per_epoch
+        self._batches: TrainingBatches | None = None
+        self._planned_steps = 0
+        if self._train is not None:
+            self._batches = TrainingBatches(self._train, batch_size, seed, seat)
+            self._planned_steps = steps or epochs * self._batches.per_epoch
         self._seed = seed
         self._seat = seat
         self._optimizer = ModuleOptimizer(
@@ -430,27 +421,19 @@ class TorchLearner:
             draws = private.round_draws(draws, self.noise_seed, self._seat, round)
         step_losses = plain_steps() if private is None else private.take_steps(plain_steps, self._prepare)
         with draws, correction_context as correct_step:
-            for step_loss in islice(step_losses, self._planned_steps):
+            for step_loss in limit_steps(step_losses, self._planned_steps, budget_s, start_time, stopped):
                 loss_sum += step_loss
                 if correct_step is not None:
                     self._flat.sync()
                     correct_step()
                 steps += 1
-                if stopped() or (
-                    budget_s is not None and _is_budget_exhausted(budget_s, time.perf_counter() - start_time, steps)
-                ):
-                    break
         loss = float(loss_sum) / max(1, steps)
         self._optimizer.end_round(loss)
         snapshot.check()
         self._flat.sync()
         if private is not None:
             return Training(steps, self._planned_steps, None, time.perf_counter() - start_time)
-        if not math.isfinite(loss):
-            raise TrainingDiverged(
-                f"the training loss became {loss} in round {round + 1}. Lower --lr, use --model auto, or check the "
-                "data for invalid values."
-            )
+        check_finite_loss(loss, round)
         return Training(steps, self._planned_steps, loss, time.perf_counter() - start_time)
 
     def _take_steps(self, round: int, drop_last: bool, secret: Examples | None = None) -> Iterator[torch.Tensor]:
@@ -502,22 +485,7 @@ class TorchLearner:
 
     def fit_output_bias(self, examples: Examples) -> None:
         """Fit the model's last bias to the samples, with a standard normal prior on its change."""
-        from scipy.optimize import minimize  # unlike torch.optim, it does not take seconds to load
-
-        bias = [tensor for name, tensor in self.model.named_parameters() if name.endswith("bias")][-1]
-        start = bias.detach().clone()
-
-        def objective(change: Any) -> tuple[float, Any]:
-            bias.detach().copy_(start + start.new_tensor(change).view_as(start))
-            total, gradient = change @ change / 2, change
-            for inputs, targets, size in examples.batches(torch.arange(len(examples)), self._batch_size):
-                loss = self._training_loss(*self._prepare(inputs, targets)) * size
-                total, gradient = total + loss.item(), gradient + torch.autograd.grad(loss, bias)[0].flatten().tolist()
-            return total, gradient
-
-        self.model.eval()
-        with preserve_rng_state(self._device, seed=0):
-            objective(minimize(objective, [0.0] * bias.numel(), jac=True, method="L-BFGS-B", options={"maxfun": 10}).x)
+        fit_last_bias(self.model, examples, self._training_loss, self._prepare, self._batch_size, self._device)
 
     def mislead(self, labels: Callable[[torch.Tensor, int], torch.Tensor]) -> None:
         """Train on poisoned labels from now on, to simulate a Byzantine peer.
@@ -528,17 +496,9 @@ class TorchLearner:
         Raises:
             RecipeError: The targets are numeric values instead of classes.
         """
-        inputs, targets = self._loss.prepare(*self._read_batch(self._local_samples()))
-        self.model.eval()
-        with torch.no_grad():
-            outputs = extract_logits(self._loss.forward(inputs, targets))
-        if outputs is None or not isinstance(targets, torch.Tensor) or not is_classification(outputs, targets):
-            raise RecipeError(
-                "the attack changes class labels, but this peer's targets are numeric values. Use the sign-flip "
-                "attack instead."
-            )
-        num_classes = outputs.shape[1]
-        self._poison_labels, self._local_evaluator = lambda true_labels: labels(true_labels, num_classes), None
+        num_classes = count_attacked_classes(self.model, self._loss, *self.batch_for_model(self._local_samples()))
+        self._poison_labels = lambda true_labels: labels(true_labels, num_classes)
+        self._local_evaluator = None
 
     def _local_samples(self) -> Examples:
         """Return the first `LOCAL_LOSS_SAMPLES` training samples, repeated if there are fewer."""
@@ -584,14 +544,3 @@ class TorchLearner:
         Dicts and tuples are processed tensor by tensor.
         """
         return self._loss.prepare_inputs(inputs)
-
-
-def _require_nonempty(dataset: Examples | None, split: str) -> Examples | None:
-    if dataset is not None and not len(dataset):
-        raise DataError(f"the {split} set contains no samples")
-    return dataset
-
-
-def _is_budget_exhausted(budget_s: float, spent_s: float, steps: int) -> bool:
-    """Return whether stopping now ends closer to the time budget than taking one more step of average duration."""
-    return spent_s + 0.5 * spent_s / steps > budget_s

@@ -54,8 +54,6 @@ def paired_difference(
 
     Source: DeLong, DeLong and Clarke-Pearson, "Comparing the areas under two or more correlated ROC curves", 1988.
     """
-    from scipy.special import stdtrit  # imported here, because SciPy would add 15 MB to every idle peer
-
     _, strata, sizes = torch.unique(strata, return_inverse=True, return_counts=True)
     groups = torch.unique(groups, return_inverse=True)[1]
     means = strata.bincount(changes) / sizes
@@ -80,23 +78,52 @@ def paired_difference(
         unit_variance *= float(changes.square().mean())
     elif is_auc:
         unit_variance *= 1 / 6  # the variance of the difference of two unrelated placement values
-    variance = float(residuals.square().sum()) * (1 - 1 / units) + unit_variance
-    unseen = _UNSEEN_UNITS * math.sqrt(unit_variance) * (1 if error is None else _UNSEEN_ERROR)
-    margin = float(stdtrit(units - 1, 0.975)) * math.sqrt(variance)
-    skewness = float(residuals.pow(3).sum() / (residuals.square().sum() + unit_variance) ** 1.5) if variance else 0.0
-    stretch = skewness * (_BOUNDED_STRETCH if error is None else _UNBOUNDED_STRETCH)
-    low, high = (value + side * max(unseen, margin * math.exp(max(side * stretch, 0))) for side in (-1, 1))
+    below, above = _interval_margins(residuals, units, unit_variance, is_bounded=error is None)
+    low = value - below
+    high = value + above
     if error is None:
         low = max(low, -1.0)
         high = min(high, 1.0)
     if groups.bincount(changes).count_nonzero() < _MIN_DIFFERING:
         low = min(low, 0.0)
         high = max(high, 0.0)
-    is_narrow = max(-low, high) <= _NARROW * (1.0 if error is None else error)
-    outcome: Outcome = "no clear difference" if is_narrow else "too few rows"
+    return Difference(value, low, high, _judge_interval(value, low, high, error))
+
+
+def _interval_margins(residuals: Tensor, units: float, unit_variance: float, is_bounded: bool) -> tuple[float, float]:
+    """Return how far the 95 % interval extends below and above the estimate.
+
+    Args:
+        residuals: The effect of leaving out each group.
+        units: The effective number of independent units in the smallest stratum.
+        unit_variance: The variance that one disagreeing unit per stratum adds.
+        is_bounded: Whether the scores are fractions, and not errors.
+    """
+    from scipy.special import stdtrit  # imported here, because SciPy would add 15 MB to every idle peer
+
+    variance = float(residuals.square().sum()) * (1 - 1 / units) + unit_variance
+    margin = float(stdtrit(units - 1, 0.975)) * math.sqrt(variance)
+    skewness = 0.0
+    if variance:
+        skewness = float(residuals.pow(3).sum() / (residuals.square().sum() + unit_variance) ** 1.5)
+    unseen = _UNSEEN_UNITS * math.sqrt(unit_variance)
+    if is_bounded:
+        stretch = skewness * _BOUNDED_STRETCH
+    else:
+        stretch = skewness * _UNBOUNDED_STRETCH
+        unseen *= _UNSEEN_ERROR
+    below = margin * math.exp(max(-stretch, 0))
+    above = margin * math.exp(max(stretch, 0))
+    return max(unseen, below), max(unseen, above)
+
+
+def _judge_interval(value: float, low: float, high: float, error: float | None) -> Outcome:
+    """Return what the interval of a difference shows about the first model. See `paired_difference` for `error`."""
     if low > 0 or high < 0:
-        outcome = "better" if (value > 0 if error is None else value < 0) else "worse"
-    return Difference(value, low, high, outcome)
+        is_better = value > 0 if error is None else value < 0
+        return "better" if is_better else "worse"
+    scale = 1.0 if error is None else error
+    return "no clear difference" if max(-low, high) <= _NARROW * scale else "too few rows"
 
 
 def _agreement(changes: Tensor, groups: Tensor) -> float:

@@ -58,12 +58,19 @@ def _design_function(train: Examples, preparation: Mapping[str, Any]) -> Callabl
     """Return a function that yields a column of ones, the centered inputs, and one column per word or hash bucket."""
     is_text = preparation.get("kind") == "text"
     table = decode_table_preprocessing(preparation) if preparation.get("kind") == "table" else None
-    width = 0 if is_text else train.inputs.shape[1] - (table.hashed_width if table else 0)
-    words = train.inputs.shape[1] if is_text else table.word_width if table else 0
+    width = train.inputs.shape[1]  # of the numeric inputs, which come first
+    words = 0  # the number of word inputs that follow them
+    if is_text:
+        words = width
+        width = 0
+    elif table:
+        width -= table.hashed_width
+        words = table.word_width
     numbers = train.inputs[:, :width].double().numpy()
     center, scale = numbers.mean(0), numbers.std(0).clip(min=1)  # a rare category is not blown up
     tokens, counts = np.unique(train.inputs[:, width:].numpy(), return_counts=True)
-    idf = (1 + np.log((1 + len(train)) / (1 + counts)).clip(min=0)) * (tokens != PADDING)
+    idf = 1 + np.log((1 + len(train)) / (1 + counts)).clip(min=0)
+    idf[tokens == PADDING] = 0
 
     def design(samples: Examples) -> Any:
         inputs = samples.inputs.double().numpy()

@@ -106,14 +106,12 @@ class Scoreboard:
         """Compare the first model that was added with the others."""
         test = self._test
         first = next(iter(self._results))
-        test_counts = [count for count in class_counts(test)[: 2 if len(self._labels) == 2 else None] if count]
         is_binary = len(self._labels) == 2 and test.targets.ndim == 1
         positive, reason = positive_class(self._labels) if is_binary else (0, "")
-        is_balanced = bool(rare_classes(test_counts) or self._metadata.decision_weights) and len(test_counts) > 1
-        is_balanced &= is_binary or (min(test_counts, default=0) >= _MIN_CLASS_ROWS and not self._is_top3)
-        metric = MAE if self._is_regression else "top-3 accuracy" if self._is_top3 else "accuracy"
+        test_counts = self._test_class_counts()
         has_auc = is_binary and min(test_counts, default=0) >= _MIN_AUC_ROWS
-        metric = ("AUC" if has_auc else "balanced accuracy") if is_balanced else metric
+        is_balanced = self._weights_classes_equally(test_counts, is_binary)
+        metric = self._choose_metric(is_balanced, has_auc)
         names = sorted(self._results, key=["together", "personalized", "alone", "trivial"].index)
         scored = {name: self._score(name, metric, positive, has_auc) for name in names}
         scores = {name: metrics for name, (_, metrics) in scored.items()}
@@ -159,6 +157,28 @@ class Scoreboard:
                 findings=tuple(filter(None, findings)),
             )
         )
+
+    def _test_class_counts(self) -> list[int]:
+        """Return the size of each class that occurs in the test set. A binary model counts only its own two classes."""
+        counts = class_counts(self._test)
+        if len(self._labels) == 2:
+            counts = counts[:2]
+        return [count for count in counts if count]
+
+    def _weights_classes_equally(self, test_counts: list[int], is_binary: bool) -> bool:
+        """Return whether the classes are unbalanced, and the test set allows a metric that weights them equally."""
+        is_unbalanced = bool(rare_classes(test_counts) or self._metadata.decision_weights)
+        if not is_unbalanced or len(test_counts) < 2:
+            return False
+        return is_binary or (min(test_counts) >= _MIN_CLASS_ROWS and not self._is_top3)
+
+    def _choose_metric(self, is_balanced: bool, has_auc: bool) -> str:
+        """Return the name of the metric by which the models are compared."""
+        if is_balanced:
+            return "AUC" if has_auc else "balanced accuracy"
+        if self._is_regression:
+            return MAE
+        return "top-3 accuracy" if self._is_top3 else "accuracy"
 
     def _score(
         self, name: str, metric: str, positive: int, has_auc: bool

@@ -415,56 +415,63 @@ class ComputeWorker:
             out: The vector into which slices were downloaded, if any.
         """
         learner, averaging = self._learner(), self.averaging
-        # The protocol no longer needs the neighbors' shares, so the last one is reused as the output buffer. The
-        # remaining entries of `effect.received` are parts of this peer's shares, which neighbors may still fetch.
-        neighbor_shares = effect.received[: len(effect.parties)]
-        reusable = [vector for _, vector in (*neighbor_shares, *filter(None, [effect.total]))]
         if out is None or not averaging.method.plain:  # an update in place would change the slice that is being served
-            out = reusable[-1] if reusable else self._allocate_vector(averaging.shares)
+            out = self._choose_output_buffer(effect)
         full_buffer = None if averaging.shared.is_full_model else self._allocate_vector(learner.layout)
+        return await self._run_in_worker(self._mix_and_evaluate, learner, averaging, effect, out, full_buffer)
 
-        def work() -> Mixed:
-            start_time = time.perf_counter()
-            if (forger := self.forger) is not None:
-                forger.record_received(effect.own, [neighbor_shares for _, neighbor_shares in effect.received])
-            mixed, distance = averaging.mix(effect, out, full_buffer, make_neighbor_loss(learner), effect.norms)
-            if self._is_share_finite:
-                self._recovery.record_recovery()
-            elif effect.neighbors or effect.total is not None:
-                self._recovery.check_average(effect.round, averaging.shared.layout, averaging.shared.extract(mixed))
-            weights = [weight for weight, _ in effect.received] if effect.total is None else [effect.total[0]]
-            candidate = None
-            if self.moving_average is not None and effect.evaluate:
-                candidate = self.moving_average.update(mixed if averaging.average is None else averaging.average)
-            self._loaded_vector = mixed if candidate is None else candidate
-            learner.load(self._loaded_vector)
-            if averaging.local_diverged and isinstance(learner, HasOptimizerState):
-                learner.forget_steps()  # stale momentum would make the next steps diverge too
-            result = learner.evaluate() if effect.evaluate else Evaluation()
-            self.learner_state = self._copy_learner_state(learner)
-            self.algorithm_state = averaging.state() if self._saves_state else None
-            is_averaging = averaging.method.algorithm.exchange == "average"
-            self.row_sum = math.fsum((effect.own_weight, *weights)) if is_averaging else None
-            releases = self._hooks.releases()
-            metrics = dict(result.metrics) if releases is None else releases.update_metrics(result.metrics)
-            self._freed.trim_if_due()
-            return Mixed(
-                effect.round,
-                mixed,
-                distance,
-                time.perf_counter() - start_time,
-                result.loss,
-                result.accuracy,
-                metrics,
-                averaging.forwarded_neighbors,
-                averaging.excluded_peers,
-                averaging.local_diverged,
-                averaging.average,
-                candidate,
-                None if candidate is None else reported_loss(learner, result),
-            )
+    def _choose_output_buffer(self, effect: Mix) -> Vector:
+        """Return a buffer for a round's average, reusing a download that the protocol no longer needs."""
+        if effect.total is not None:
+            return effect.total[1]
+        # The remaining entries of `effect.received` are parts of this peer's shares, which neighbors may still fetch.
+        neighbor_shares = effect.received[: len(effect.parties)]
+        if neighbor_shares:
+            return neighbor_shares[-1][1]
+        return self._allocate_vector(self.averaging.shares)
 
-        return await self._run_in_worker(work)
+    def _mix_and_evaluate(
+        self, learner: Learner, averaging: PeerAverager, effect: Mix, out: Vector, full_buffer: Vector | None
+    ) -> Mixed:
+        """Do the work of `mix`, in the worker thread."""
+        start_time = time.perf_counter()
+        forger = self.forger
+        if forger is not None:
+            forger.record_received(effect.own, [share for _, share in effect.received])
+        mixed, distance = averaging.mix(effect, out, full_buffer, make_neighbor_loss(learner), effect.norms)
+        if self._is_share_finite:
+            self._recovery.record_recovery()
+        elif effect.neighbors or effect.total is not None:
+            self._recovery.check_average(effect.round, averaging.shared.layout, averaging.shared.extract(mixed))
+        candidate = None
+        if self.moving_average is not None and effect.evaluate:
+            candidate = self.moving_average.update(mixed if averaging.average is None else averaging.average)
+        self._loaded_vector = mixed if candidate is None else candidate
+        learner.load(self._loaded_vector)
+        if averaging.local_diverged and isinstance(learner, HasOptimizerState):
+            learner.forget_steps()  # stale momentum would make the next steps diverge too
+        result = learner.evaluate() if effect.evaluate else Evaluation()
+        self.learner_state = self._copy_learner_state(learner)
+        self.algorithm_state = averaging.state() if self._saves_state else None
+        self.row_sum = _sum_mixing_weights(effect) if averaging.method.algorithm.exchange == "average" else None
+        releases = self._hooks.releases()
+        metrics = dict(result.metrics) if releases is None else releases.update_metrics(result.metrics)
+        self._freed.trim_if_due()
+        return Mixed(
+            round=effect.round,
+            vector=mixed,
+            distance=distance,
+            seconds=time.perf_counter() - start_time,
+            test_loss=result.loss,
+            test_accuracy=result.accuracy,
+            metrics=metrics,
+            relayed=averaging.forwarded_neighbors,
+            diverged=averaging.excluded_peers,
+            fell_back=averaging.local_diverged,
+            average=averaging.average,
+            candidate=candidate,
+            validation_loss=None if candidate is None else reported_loss(learner, result),
+        )
 
     async def wait_until_idle(self) -> str:
         """Wait up to `SHUTDOWN_TIMEOUT_S` seconds for the worker thread to finish its current task.
@@ -523,3 +530,9 @@ class ComputeWorker:
         layout = layout.widened()
         buffer = self._pool.take(layout.framed_bytes)
         return layout.vector_in(buffer.data)
+
+
+def _sum_mixing_weights(effect: Mix) -> float:
+    """Return the total weight of the local share and the received shares."""
+    weights = [weight for weight, _ in effect.received] if effect.total is None else [effect.total[0]]
+    return math.fsum((effect.own_weight, *weights))

@@ -23,7 +23,7 @@ from p2pfl.averaging.shares.frozen_weights import (
 )
 from p2pfl.averaging.shares.shared_tensors import select_shared_tensors
 from p2pfl.data.examples import Examples
-from p2pfl.data.from_python import loaded_examples, to_learner_datasets
+from p2pfl.data.from_python import to_learner_datasets
 from p2pfl.data.lazy_examples import LazyExamples
 from p2pfl.data.scales import Scale
 from p2pfl.data.schema.schema import decode_agreed_schema, have_same_meaning
@@ -43,15 +43,20 @@ from p2pfl.learning.learner import (
 )
 from p2pfl.learning.models.pretrained import hub_revision
 from p2pfl.learning.step.proximal_term import ProximalTerm
-from p2pfl.learning.step_correction import SupportsStepCorrection
 from p2pfl.learning.training.converged import validation_fraction
 from p2pfl.learning.training.custom_metrics import CustomMetric
 from p2pfl.learning.training.learner_builder import LearnerBuilder
 from p2pfl.learning.training.neighbor_loss import check_supports_local_loss
 from p2pfl.learning.training.peer_metrics import attach_metrics
 from p2pfl.learning.training.torch_learner import TorchLearner
+from p2pfl.live.driver.learner_checks import (
+    check_noise,
+    check_public_encoding,
+    check_secure_aggregation,
+    check_step_correction,
+    check_steps_hidden,
+)
 from p2pfl.optimization.losses import AUTO
-from p2pfl.printable import pluralize
 from p2pfl.privacy.aggregation.totals import Values
 from p2pfl.privacy.differential import PrivacySettings
 from p2pfl.protocol.frozen_weights import QUANTIZED, FrozenWeights
@@ -68,7 +73,7 @@ from p2pfl.recipe.user_code.loading import PLUGIN_SETTINGS, import_user_function
 from p2pfl.specs import is_function_reference, plugins
 from p2pfl.storage.models.checkpoint import CheckpointContents, CheckpointFiles
 from p2pfl.storage.models.model_files import CheckpointMetadata
-from p2pfl.vectors.layout import Vector, vector_digest
+from p2pfl.vectors.layout import ModelLayout, Vector, vector_digest
 from p2pfl.vectors.state import Stateful
 
 Build: TypeAlias = Callable[[NetworkRecipe], Learner]  # called in a worker thread once the network's recipe is known
@@ -131,54 +136,6 @@ def _set_proximal_term(learner: Learner, recipe: NetworkRecipe) -> None:
         )
 
 
-def _check_public_encoding(learner: TorchLearner) -> None:
-    """Raise `RecipeError` if p2pfl has encoded a module's samples with what it has measured on the private ones."""
-    if any(part.has_measured_columns for part in loaded_examples(learner.own_examples, learner.training_examples)):
-        raise RecipeError(
-            "this run uses differential privacy, but load_data has computed the scales and categories of the table "
-            "from its rows, which epsilon does not cover. Declare them with load_data(…, preparation=FILE)."
-        )
-    if learner.local_class_names:
-        raise RecipeError(
-            "this run uses differential privacy, but the targets are strings, whose numbering would depend on the "
-            "classes that occur. Pass class indices as the targets."
-        )
-
-
-def _check_noise(learner: Learner, recipe: NetworkRecipe, has_real_data: bool) -> None:
-    """Raise `RecipeError` if a custom learner would not add the differential privacy noise that the recipe requires."""
-    plan, class_name = getattr(learner, "plan", None), type(learner).__name__
-    has_noise_seed = isinstance(learner, TorchLearner) and learner.noise_seed is not None
-    if has_real_data and has_noise_seed and plan and plan.noise:
-        raise RecipeError(
-            "anyone who knows noise_seed can remove the differential privacy noise. Set noise_seed only in simulations."
-        )
-    if recipe.privacy is None or (isinstance(learner, TorchLearner) and learner.only_mixes):
-        return
-    if plan is None or plan.wanted != recipe.privacy:
-        raise RecipeError(
-            f"the network trains with differential privacy, but this peer's {class_name} does not use the same "
-            "privacy settings. Create the learner as TorchLearner(…, **recipe.learner_kwargs), or give it a `plan` "
-            "attribute and add the noise yourself."
-        )
-    if recipe.epsilon and plan.rounds != recipe.rounds:
-        raise RecipeError(
-            f"this peer's {class_name} spreads its privacy budget (epsilon) over {pluralize(plan.rounds, 'round')}, "
-            "but the network "
-            f"trains for {pluralize(recipe.rounds, 'round')}. Create the learner with rounds=recipe.rounds."
-        )
-
-
-def _check_steps_hidden(recipe: NetworkRecipe) -> None:
-    """Raise `RecipeError` if model shares would reveal the number of local steps, and thus the dataset size."""
-    if recipe.method.algorithm.step_correction is not None and not recipe.steps:
-        raise RecipeError(
-            f"--dp-unit peer hides the size of each peer's dataset, but {recipe.algorithm} scales its updates by the "
-            "number of local steps, which reveals that size. Set the same number of steps for all peers, for example "
-            "--steps 20."
-        )
-
-
 def _exclude_frozen(learner: Learner, recipe: NetworkRecipe, include_frozen: bool, is_builtin: bool) -> FrozenWeights:
     """Exclude frozen parameters from the shared model where possible, and return a description of them.
 
@@ -205,6 +162,15 @@ def _exclude_frozen(learner: Learner, recipe: NetworkRecipe, include_frozen: boo
     return FrozenWeights(
         full_layout.digest if may_change else trained_layout.digest, full_layout.digest, full_layout.framed_bytes
     )
+
+
+def _with_frozen_buffers(frozen: FrozenWeights, learner: Learner, shared_layout: ModelLayout) -> FrozenWeights:
+    """Add what identifies the unshared parts of the base model: its buffers, and its revision on the Hub."""
+    if isinstance(learner, TorchLearner):
+        buffers = frozen_buffers(learner.model, shared_layout, learner.layout)
+        return replace(frozen, buffers=frozen_buffers_digest(buffers), revision=hub_revision(learner.model))
+    quantized = getattr(learner, "quantized_digest", "")
+    return replace(frozen, buffers=f"{QUANTIZED}:{quantized}") if quantized else frozen
 
 
 def _sample_count(learner: Learner, recipe: NetworkRecipe) -> int:
@@ -345,59 +311,15 @@ class LearnerSetup:
         recipe = build_network_recipe(settings)
         if recipe.steps and "epochs" in settings:
             raise RecipeError("the network's settings specify both epochs and steps. Set only one of the two.")
-        local_recipe = _with_random_seed(recipe) if self.has_real_data and recipe.secure else recipe
-        if isinstance(self.model, nn.Module):
-            train, test, validation_data = self._split_validation(recipe)
-            learner: Learner = TorchLearner(
-                self.model,
-                train,
-                test,
-                seat=self.seat,
-                **local_recipe.learner_kwargs,
-                **self.learner_options,
-            )
-        else:
-            learner = self.model(local_recipe)
-            _check_noise(learner, recipe, self.has_real_data)
-        if isinstance(learner, TorchLearner):
-            self._learners.add(learner)
-            if self.has_real_data and recipe.privacy is not None and not isinstance(self.model, HasSchema):
-                _check_public_encoding(learner)
-        _set_proximal_term(learner, recipe)
-        is_builtin = isinstance(self.model, HasSchema) and not is_function_reference(recipe.model)
-        is_known_compatible = (
-            is_builtin and recipe.loss == AUTO
-        )  # no trial batch is needed for a built-in model and loss
-        if isinstance(learner, TorchLearner) and not is_known_compatible:
-            learner.try_first_batch()
-        if isinstance(self.model, nn.Module) and isinstance(learner, TorchLearner):
-            attach_metrics(learner, self.metrics, validation_data)
-        if recipe.secure and not self.encrypted:
-            raise RecipeError(
-                "secure aggregation (--secure) requires authenticated connections. Start the peer without --insecure."
-            )
-        if learner.layout.digits and not recipe.secure:
-            raise RecipeError(
-                "this peer's totals can only be sent with secure aggregation, but the network does not use it. Set "
-                "secure=True."
-            )
-        if recipe.secure and learner.layout.dtype != "float32":
-            raise RecipeError(
-                "secure aggregation (--secure) only supports float32 models. Convert the model with "
-                "model.float(), or remove --secure."
-            )
+        learner = self._create_learner(recipe)
+        check_secure_aggregation(learner, recipe, self.encrypted)
         sample_count = _sample_count(learner, recipe)
         frozen = _exclude_frozen(learner, recipe, include_frozen, isinstance(self.model, nn.Module | HasSchema))
         averaging = build_averaging(recipe, learner.layout, self.seat, num_samples=sample_count)
-        if averaging.corrects_steps and not isinstance(learner, SupportsStepCorrection):
-            raise RecipeError(
-                f"algorithm {recipe.algorithm} applies a correction to each local step, but this peer's "
-                f"{type(learner).__name__} does not support that. Add a `steer` method like that of TorchLearner, or "
-                "use the algorithm gossip, d2 or exact-diffusion."
-            )
+        check_step_correction(learner, recipe, averaging)
         hides_size = recipe.privacy is not None and recipe.privacy.unit == "peer"
         if hides_size and self.resumed is None:
-            _check_steps_hidden(recipe)
+            check_steps_hidden(recipe)
         if averaging.method.rule is not None and averaging.method.rule.asks_losses:
             check_supports_local_loss(learner, averaging.method.rule.name)
         vector, saved = self._load_initial_state(learner, averaging, recipe)
@@ -405,12 +327,7 @@ class LearnerSetup:
         shared = averaging.shared  # other peers see only the shared layers, and the rest may differ
         if not include_frozen:  # the frozen weights now come from the checkpoint, if there is one
             frozen = replace(frozen, digest=frozen_parameters_digest(learner.layout.frozen))
-        if isinstance(learner, TorchLearner):
-            buffers = frozen_buffers(learner.model, shared.layout, learner.layout)
-            revision = hub_revision(learner.model)
-            frozen = replace(frozen, buffers=frozen_buffers_digest(buffers), revision=revision)
-        elif quantized := getattr(learner, "quantized_digest", ""):
-            frozen = replace(frozen, buffers=f"{QUANTIZED}:{quantized}")
+        frozen = _with_frozen_buffers(frozen, learner, shared.layout)
         prepared = Prepared(
             settings=settings,
             fingerprint=structs.replace(recipe, common_model=False).fingerprint,  # the agreement compares that
@@ -436,6 +353,35 @@ class LearnerSetup:
             code=self._code_digests(recipe),
         )
         return _with_checkpoint(prepared, saved), learner
+
+    def _create_learner(self, recipe: NetworkRecipe) -> Learner:
+        """Create the learner for a recipe, and check that it can train on the local data as the recipe requires."""
+        local_recipe = _with_random_seed(recipe) if self.has_real_data and recipe.secure else recipe
+        if isinstance(self.model, nn.Module):
+            train, test, validation_data = self._split_validation(recipe)
+            learner: Learner = TorchLearner(
+                self.model,
+                train,
+                test,
+                seat=self.seat,
+                **local_recipe.learner_kwargs,
+                **self.learner_options,
+            )
+        else:
+            learner = self.model(local_recipe)
+            check_noise(learner, recipe, self.has_real_data)
+        if isinstance(learner, TorchLearner):
+            self._learners.add(learner)
+            if self.has_real_data and recipe.privacy is not None and not isinstance(self.model, HasSchema):
+                check_public_encoding(learner)
+        _set_proximal_term(learner, recipe)
+        is_builtin = isinstance(self.model, HasSchema) and not is_function_reference(recipe.model)
+        is_known_compatible = is_builtin and recipe.loss == AUTO  # so that no trial batch is needed
+        if isinstance(learner, TorchLearner) and not is_known_compatible:
+            learner.try_first_batch()
+        if isinstance(self.model, nn.Module) and isinstance(learner, TorchLearner):
+            attach_metrics(learner, self.metrics, validation_data)
+        return learner
 
     def module_examples(self) -> Examples | None:
         """Return the training and validation samples of a module, if they are split from the same data."""

@@ -33,16 +33,26 @@ def summarize_reachability(links: Sequence[SignalLink]) -> Reachability:
     """Combine the reports that arrived on the direct links to other members."""
     direct = [link for link in links if not link.is_forwarded]
     direct = [link for link in direct if not link.is_on_lan] or direct
-    observed = [(link, link.greeting.observed) for link in direct if link.greeting is not None]
-    hosts = [host for link, host in observed if link.address]
-    reached = [link.probed_address if link.address else address for link, address in observed]
-    results = [bool(link.probed_address) or not link.address for link in direct if link.probed_address is not None]
-    proxies = [proxy_in_use(link.address) for link in direct if link.address]
+    hosts: list[str | None] = []
+    reached: list[str | None] = []
+    attempts = []  # for each member that has tried to reach this peer, whether it has succeeded
+    proxy = ""
+    for link in direct:
+        is_incoming = not link.address
+        if link.greeting is not None and is_incoming:
+            reached.append(link.greeting.observed)
+        elif link.greeting is not None:
+            hosts.append(link.greeting.observed)
+            reached.append(link.probed_address)
+        if link.probed_address is not None:
+            attempts.append(is_incoming or bool(link.probed_address))
+        if link.address and not proxy:
+            proxy = str(proxy_in_use(link.address) or "")
     return Reachability(
-        tuple(dict.fromkeys(filter(None, hosts))),
-        tuple(dict.fromkeys(filter(None, reached))),
-        any(results) if results else None,
-        next((str(proxy) for proxy in proxies if proxy is not None), ""),
+        observed_hosts=tuple(dict.fromkeys(filter(None, hosts))),
+        addresses=tuple(dict.fromkeys(filter(None, reached))),
+        is_dialable=any(attempts) if attempts else None,
+        proxy=proxy,
     )
 
 
