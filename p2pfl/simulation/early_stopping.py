@@ -1,6 +1,6 @@
 """Runs a simulation engine with the settings `stop_after`, `rollback` and `common_model`, which engines ignore."""
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 from functools import cached_property
 
@@ -150,20 +150,31 @@ class _Supervisor:
 
     def _validate_and_report(self, report: RoundReport, candidates: torch.Tensor, present: Sequence[int]) -> None:
         """Evaluate each peer's moving average on its own validation samples, and add the results to the report."""
-        parts = {peer: part for peer in present if (part := self._validation[peer]) is not None}
+        results: dict[int, Evaluation] = {}
+        sample_counts: dict[int, int] = {}
         with single_threaded():
-            results = {peer: self._evaluate(candidates[peer], part) for peer, part in parts.items()}
-        totals = {peer: total_loss(result.loss, len(parts[peer])) for peer, result in results.items()}
-        for group, rule in self._rules:
-            if not rule.has_converged:  # like live peers, an engine runs one more round before it stops
-                reporters = map(int, reporting_seats([str(peer) for peer in group if report.present[peer]]))
-                losses = {peer: loss for peer in reporters if (loss := totals.get(peer)) is not None}
-                rule.record(report.round, losses, candidates[group])
+            for peer in present:
+                samples = self._validation[peer]
+                if samples is not None:
+                    results[peer] = self._evaluate(candidates[peer], samples)
+                    sample_counts[peer] = len(samples)
+        totals = {peer: total_loss(result.loss, sample_counts[peer]) for peer, result in results.items()}
+        self._record_losses(report, totals, candidates)
         scores = dict(zip(VALIDATION_COLUMNS, self._per_peer(results), strict=True))
-        weights = [len(part) for part in parts.values()]
-        means = {name: float(np.average(values[[*parts]], weights=weights)) for name, values in scores.items() if parts}
-        known = {name: mean for name, mean in means.items() if not np.isnan(mean)}
-        self._record.report(replace(report, metrics={**report.metrics, **scores}), known)
+        self._record.report(replace(report, metrics={**report.metrics, **scores}), _pool_scores(scores, sample_counts))
+
+    def _record_losses(self, report: RoundReport, totals: Mapping[int, float | None], candidates: torch.Tensor) -> None:
+        """Pass each group's validation losses to its stopping rule, from the peers that would report them live."""
+        for group, rule in self._rules:
+            if rule.has_converged:  # like live peers, an engine runs one more round before it stops
+                continue
+            seats = [str(peer) for peer in group if report.present[peer]]
+            losses = {}
+            for peer in map(int, reporting_seats(seats)):
+                loss = totals.get(peer)
+                if loss is not None:
+                    losses[peer] = loss
+            rule.record(report.round, losses, candidates[group])
 
     def with_best_models(self, ending: FinalState) -> FinalState:
         """Return the final state with the best or common models."""
@@ -235,3 +246,15 @@ class _Supervisor:
     def _training_loss(self, model: torch.Tensor) -> float:
         self._learner.load(model)
         return self._learner.own_loss()
+
+
+def _pool_scores(scores: Mapping[str, PeerFloats], sample_counts: Mapping[int, int]) -> dict[str, float]:
+    """Return each score over all validation samples, given its value per peer. An unknown score is omitted."""
+    if not sample_counts:
+        return {}
+    pooled = {}
+    for name, values in scores.items():
+        mean = float(np.average(values[list(sample_counts)], weights=list(sample_counts.values())))
+        if not np.isnan(mean):
+            pooled[name] = mean
+    return pooled

@@ -14,7 +14,7 @@ import p2pfl
 from p2pfl.cli.experiments.simulate import describe_run, format_duration, format_round_metrics
 from p2pfl.recipe.auto import AUTOMATIC_SETTINGS
 from p2pfl.recipe.recipe import Recipe
-from p2pfl.simulation.results.record import SimulationProgress
+from p2pfl.simulation.results.progress import SimulationProgress
 from tests.support.messages import line_mentions, mentions
 from tests.support.platforms import NO_SUCH_FILE
 

@@ -14,6 +14,7 @@ from torch import nn
 import p2pfl
 from p2pfl.simulation.matrix import pending_rounds
 from p2pfl.simulation.results import record
+from p2pfl.simulation.results.progress import DisplayCallback, SimulationProgress
 from p2pfl.simulation.results.simulated_run import SimulatedRun
 
 TIMES = ["wall_time_s", "train_s", "mix_s"]
@@ -102,10 +103,8 @@ def test_backend_for_small_models_equals_workers(tmp_path: Path, peers: int, top
 @pytest.mark.slow
 def test_stop_takes_effect_in_its_round_and_display_receives_every_round(tmp_path: Path) -> None:
     polls = count(1)
-    shown: list[record.SimulationProgress] = []
-    result = run(
-        tmp_path, evaluate_every=2, stopped=lambda: next(polls) >= 14, progress=record.DisplayCallback(shown.append)
-    )
+    shown: list[SimulationProgress] = []
+    result = run(tmp_path, evaluate_every=2, stopped=lambda: next(polls) >= 14, progress=DisplayCallback(shown.append))
     assert [progress.round for progress in shown] == list(range(1, 15))
     assert [progress.loss for progress in shown] == result.rounds["train_loss"].tolist()
     assert [progress.accuracy for progress in shown[1:]] == result.rounds["test_accuracy"].ffill()[1:].tolist()

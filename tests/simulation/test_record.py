@@ -22,7 +22,8 @@ from p2pfl.recipe.from_settings import build_run_recipe
 from p2pfl.recipe.recipe import Recipe
 from p2pfl.simulation.results import record
 from p2pfl.simulation.results.csv_rows import format_edge_lines, prefix_with_round
-from p2pfl.simulation.results.record import SimulationProgress, SimulationRecorder
+from p2pfl.simulation.results.progress import SimulationProgress
+from p2pfl.simulation.results.record import SimulationRecorder
 from p2pfl.simulation.setup.engine_interface import RoundReport
 from p2pfl.simulation.setup.problem import Problem
 from p2pfl.simulation.setup.resolve import resolve

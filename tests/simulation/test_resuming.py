@@ -13,6 +13,7 @@ from p2pfl.errors import ModelError, RecipeError
 from p2pfl.events import RoundFinished
 from p2pfl.simulation.event.engine import EventEngine
 from p2pfl.simulation.results import record
+from p2pfl.simulation.results.progress import SimulationProgress
 from p2pfl.simulation.setup.engine_interface import InitialState
 from p2pfl.simulation.state import resuming
 from p2pfl.simulation.state.resuming import read_replay_position
@@ -183,7 +184,7 @@ def test_run_with_churn_keeps_last_complete_checkpoint(tmp_path: Path, monkeypat
     monkeypatch.setattr(record, "_CHECKPOINT_INTERVAL_FACTOR", 0.0)
     done = [0]
 
-    def progress(update: record.SimulationProgress) -> None:
+    def progress(update: SimulationProgress) -> None:
         done[0] = update.round
         if done[0] == 6:  # from now on, any data in flight exceeds the limit
             monkeypatch.setattr(resuming, "_MAX_SAVED_BYTES", -1)
@@ -253,7 +254,7 @@ def test_files_of_killed_and_resumed_run_match_uninterrupted_run(
     monkeypatch.setattr(record, "_CHECKPOINT_INTERVAL_FACTOR", 0.0)
     recipe: dict[str, Any] = {"data": "digits", "peers": 5, "rounds": 12, "steps": 2, "algorithm": "pairwise", **SLOW}
 
-    def kill_at_round_8(update: record.SimulationProgress) -> None:
+    def kill_at_round_8(update: SimulationProgress) -> None:
         if update.round == 8:
             raise KeyboardInterrupt
 

@@ -23,7 +23,7 @@ from p2pfl.recipe.recipe import Recipe, to_toml
 from p2pfl.runtime.signals import handle_interrupts
 from p2pfl.setting_references import PYTHON
 from p2pfl.simulation.engines import ENGINES, engine_table, select_engine
-from p2pfl.simulation.results.record import SimulationProgress
+from p2pfl.simulation.results.progress import SimulationProgress
 from p2pfl.simulation.results.simulated_run import SimulatedRun
 from p2pfl.simulation.setup.resolve import resolve
 from p2pfl.simulation.simulate import merge_recipe

@@ -46,7 +46,7 @@ from p2pfl.types import RoundScores
 
 if TYPE_CHECKING:
     from p2pfl.recipe.recipe import Recipe
-    from p2pfl.simulation.results.record import SimulationProgress
+    from p2pfl.simulation.results.progress import SimulationProgress
 
 EXAMPLES = """Examples:
 
@@ -129,7 +129,7 @@ def command(
         from p2pfl.data.sources.load import check_default_model
         from p2pfl.recipe.toml import states_seed
         from p2pfl.recipe.unused import given_settings
-        from p2pfl.simulation.results.record import DisplayCallback
+        from p2pfl.simulation.results.progress import DisplayCallback
         from p2pfl.simulation.simulate import merge_recipe, simulate
 
     if recipe is not None:

@@ -12,7 +12,7 @@ from p2pfl.printable import format_names, pluralize
 from p2pfl.recipe.from_settings import convert_types
 from p2pfl.recipe.protocol_rules import build_protocol_rules
 from p2pfl.recipe.recipe import Recipe
-from p2pfl.simulation.event.peers import waits_for_slow_peers
+from p2pfl.simulation.event.round_rules import waits_for_slow_peers
 from p2pfl.simulation.results.weight_decay import optimizer_decay
 from p2pfl.simulation.setup.baseline_checks import obstacle_to_global_model
 from p2pfl.simulation.sweeps.changed_inputs import set_aside

@@ -227,6 +227,7 @@ class DeferredWork:
                     rows[peer] = _RELEASED
 
     def _execute(self, round: int, work: _RoundBuffers, pending: _PendingWork) -> None:
+        """Run the queued work of a round: joins, training, secure sums, slices and mixing."""
         for peer in pending.rejoining:
             self._trainer.reset_optimizer(peer)
             if self._averagers is not None:
@@ -247,34 +248,35 @@ class DeferredWork:
             checked_elements = parameter_element_count(self.shared.layout) if self.checks_divergence else 0
             average_slice(slice_effect, row, checked_elements)
         mixes = [(peer, resolve_slices(effect)) for peer, effect in mixes]
-        batched_mixes: list[tuple[int, Mix]] = []
-        if self._batched and self._averagers is None:
-            batched_mixes = (
-                mixes_without_divergence(mixes, self._parameter_count) if self.checks_divergence else list(mixes)
-            )
-            batched_mixes = [(peer, mix) for peer, mix in batched_mixes if mix.total is None and mix.slices is None]
+        batched_mixes = self._select_batched_mixes(mixes)
         batched_peers = {peer for peer, _ in batched_mixes}
         for peer, effect in mixes:
-            if peer in batched_peers:
-                continue
-            if self._averagers is not None:
-                result = self._averagers.mix(peer, effect, work.mixed[peer])
-                if peer in work.averages:
-                    average = self._averagers[peer].average
-                    work.averages[peer].copy_(work.mixed[peer] if average is None else average)
-            else:
-                result = mix_one(
-                    effect,
-                    work.mixed[peer],
-                    work.start_models[peer] if self.checks_divergence else None,
-                    self._parameter_count,
-                )
-            work.distance[peer] = np.nan if result.distance is None else result.distance
-            if result.excluded_peers or result.local_diverged:
-                work.diverged[peer] = result
-            if result.local_diverged:
-                self._trainer.reset_optimizer(peer)
+            if peer not in batched_peers:
+                self._mix_peer(peer, effect, work)
         mix_batched(batched_mixes, work.mixed_matrix, work.distance)
+
+    def _select_batched_mixes(self, mixes: list[tuple[int, Mix]]) -> list[tuple[int, Mix]]:
+        """Return the mixes that are plain weighted averages of whole models, which can run as one batch."""
+        if not self._batched or self._averagers is not None:
+            return []
+        plain = mixes_without_divergence(mixes, self._parameter_count) if self.checks_divergence else mixes
+        return [(peer, mix) for peer, mix in plain if mix.total is None and mix.slices is None]
+
+    def _mix_peer(self, peer: int, effect: Mix, work: _RoundBuffers) -> None:
+        """Mix one peer's shares into its row of the round's buffers, and record any divergence."""
+        if self._averagers is not None:
+            result = self._averagers.mix(peer, effect, work.mixed[peer])
+            if peer in work.averages:
+                average = self._averagers[peer].average
+                work.averages[peer].copy_(work.mixed[peer] if average is None else average)
+        else:
+            start_model = work.start_models[peer] if self.checks_divergence else None
+            result = mix_one(effect, work.mixed[peer], start_model, self._parameter_count)
+        work.distance[peer] = np.nan if result.distance is None else result.distance
+        if result.excluded_peers or result.local_diverged:
+            work.diverged[peer] = result
+        if result.local_diverged:
+            self._trainer.reset_optimizer(peer)
 
     def reset_peer(self, peer: int) -> None:
         """Mark a rejoining peer for a state reset, which waits because its earlier work may still be queued."""

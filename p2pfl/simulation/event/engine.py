@@ -42,8 +42,9 @@ from p2pfl.simulation.event.churn_driver import ChurnDriver
 from p2pfl.simulation.event.deferred import PeerTrainer
 from p2pfl.simulation.event.duration import end_time_s, stops_mid_round, with_unreachable_last_round
 from p2pfl.simulation.event.exact_average import ExactAverageRun
-from p2pfl.simulation.event.peers import PacingFeatures, SimulatedPeerGroup
+from p2pfl.simulation.event.peers import SimulatedPeerGroup
 from p2pfl.simulation.event.round_reports import RoundReporter
+from p2pfl.simulation.event.round_rules import PacingFeatures
 from p2pfl.simulation.event.sequential import SequentialTrainer
 from p2pfl.simulation.mixing.attackers import with_poisoned_labels
 from p2pfl.simulation.mixing.divergence_counts import DivergenceTracker

@@ -5,7 +5,6 @@ from collections import Counter
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import replace
 from functools import partial
-from typing import NamedTuple
 
 import msgspec
 
@@ -60,7 +59,6 @@ from p2pfl.protocol.participant import (
     Trained,
     TrainRound,
 )
-from p2pfl.protocol.prepared import Prepared, ProtocolRules
 from p2pfl.protocol.rounds.context import RoundContext
 from p2pfl.protocol.rounds.pairwise.round import PairwiseRounds
 from p2pfl.protocol.rounds.secure import SecureSums, SimulatedMasks
@@ -69,10 +67,10 @@ from p2pfl.protocol.rounds.synchronous.overlap_round import with_displayed_round
 from p2pfl.protocol.rounds.synchronous.round import SynchronousRound
 from p2pfl.protocol.rounds.synchronous.waiting import DELAY_NOTICE_FRACTION
 from p2pfl.protocol.starting.joining import is_snapshot_recent
-from p2pfl.recipe.protocol_rules import build_protocol_rules, build_slice_sizes
 from p2pfl.simulation.event.deferred import DeferredWork
 from p2pfl.simulation.event.immediate import ImmediateWork
 from p2pfl.simulation.event.membership_oracle import MembershipOracle
+from p2pfl.simulation.event.round_rules import PacingFeatures, make_prepared
 from p2pfl.simulation.event.simulated_peer import SimulatedPeer
 from p2pfl.simulation.network.fair_sharing import FairSharing
 from p2pfl.simulation.network.limits import LOWER_BOUND_WARNING
@@ -88,17 +86,8 @@ def simulated_peer_ids(peers: int) -> list[PeerId]:
     return [f"peer{index:06d}" for index in range(peers)]
 
 
-def waits_for_slow_peers(rules: ProtocolRules, peers: int) -> bool:
-    """Return whether a simulation waits for all peers because it has a common model."""
-    # Simulated peers never hang, so only an explicit limit could end the wait for them.
-    return rules.common_model and rules.may_wait_for_progress(peers) and rules.max_wait_s >= ProtocolRules.max_wait_s
-
-
-class PacingFeatures(NamedTuple):
-    """The ways of waiting that earlier releases lack. A resumed simulation keeps those that it started with."""
-
-    announces_delays: bool = True
-    waits_for_progress: bool = True
+def _ignore(*arguments: object) -> None:
+    """Do nothing. This is the default of the callbacks."""
 
 
 class SimulatedPeerGroup:
@@ -154,7 +143,7 @@ class SimulatedPeerGroup:
         self._sample_counts = [len(part) if recipe.sample_weight_fn is not None else 0 for part in problem.parts]
         self._needs_overlap_average = recipe.overlap and recipe.secure and bool(recipe.churn)
         self._full_steps = [problem.steps(peer) for peer in range(problem.peers)]
-        self._prepared = _make_prepared(problem, work, self._topology, self._schedule, pacing)
+        self._prepared = make_prepared(problem, work, self._topology, self._schedule, pacing)
         self._sharing = FairSharing(clock)
         self._has_warned_about_steps = False
         self._schedules: dict[int, Schedule] = {}  # keyed by number of members
@@ -165,17 +154,18 @@ class SimulatedPeerGroup:
         self._peers_per_round: Counter[int] = Counter()  # number of peers that are in, or waiting for, each round
         self._last_arrival_s: dict[tuple[int, int], float] = {}  # arrival time of the latest message on each edge
         self._min_wait_s = min(recipe.min_deadline_s, recipe.max_wait_s)
-        self._min_wait_s *= DELAY_NOTICE_FRACTION if pacing.announces_delays else 1
+        if pacing.announces_delays:
+            self._min_wait_s *= DELAY_NOTICE_FRACTION
         schedule = problem.schedule
         self._offers_imply_status = recipe.algorithm == "alone" or (schedule.static and not schedule.at(0).directed)
         self._offers_imply_status &= not (self._prepared.rules.waits_for_all and recipe.secure)  # may withhold offers
         self.completed_rounds = round
-        self.on_event: Callable[[RunEvent, float], None] = lambda event, now: None
-        self.on_snapshot: Callable[[SimulatedPeer, ModelOffer, Vector | str], None] = lambda peer, offer, result: None
-        self.on_mixed: Callable[[int, Mix], None] = lambda peer, effect: None
-        self.on_sent: Callable[[int, ModelOffer], None] = lambda peer, offer: None
-        self.on_slice: Callable[[int, int, ModelOffer], None] = lambda sender, receiver, offer: None
-        self.warn: Callable[[str], None] = lambda text: None
+        self.on_event: Callable[[RunEvent, float], None] = _ignore
+        self.on_snapshot: Callable[[SimulatedPeer, ModelOffer, Vector | str], None] = _ignore
+        self.on_mixed: Callable[[int, Mix], None] = _ignore
+        self.on_sent: Callable[[int, ModelOffer], None] = _ignore
+        self.on_slice: Callable[[int, int, ModelOffer], None] = _ignore
+        self.warn: Callable[[str], None] = _ignore
 
     @property
     def members(self) -> list[SimulatedPeer]:
@@ -396,9 +386,8 @@ class SimulatedPeerGroup:
         local_share, sent = self._work.train(
             effect.round, peer.index, effect.vector, steps, effect.members_changed, effect.relayed
         )
-        full_model = (
-            FullModelShare(local_share) if effect.needs_full_model else None
-        )  # the model as neighbors reconstruct it from the difference
+        # The share is the model as the neighbors reconstruct it from the difference.
+        full_model = FullModelShare(local_share) if effect.needs_full_model else None
         trained = Trained(
             effect.round, local_share, steps, full_steps, None, steps * step_s, body=sent, whole=full_model
         )
@@ -534,34 +523,3 @@ class SimulatedPeerGroup:
         """Emit an event that round reports do not need, but only if all events were requested."""
         if self._emits_all_events:
             self.on_event(with_displayed_round(event, self._prepared.rules), self._clock.now)
-
-
-def _make_prepared(
-    problem: Problem,
-    work: DeferredWork | ImmediateWork,
-    topology: Callable[[int, int], Topology],
-    schedule: Callable[[int], Schedule],
-    pacing: PacingFeatures,
-) -> Prepared:
-    """Build the model description and round rules that all simulated peers have in common."""
-    recipe, layout = problem.recipe, work.shared.layout
-    rules = replace(build_protocol_rules(recipe.network), topology=topology, schedule=schedule, min_peers=1)
-    rules = replace(rules, warns_about_links=False, announces_delays=pacing.announces_delays)
-    if pacing.waits_for_progress and waits_for_slow_peers(rules, problem.peers):
-        rules = replace(rules, waits_for_all=True)
-    if not recipe.averages_models:
-        rules = replace(rules, incompatibility=lambda schedule: "")
-    return Prepared(
-        settings={},
-        fingerprint=recipe.network.fingerprint,
-        rules=rules,
-        layout=layout.digest,
-        tensors=layout.describe(),
-        bytes=layout.framed_bytes,
-        share_bytes=work.max_share_bytes,
-        full_share_bytes=work.full_model_bytes,
-        slice_bytes=None if recipe.attack else build_slice_sizes(recipe.network, layout),
-        data="",
-        vector=None,
-        init="",
-    )

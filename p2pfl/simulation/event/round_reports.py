@@ -160,18 +160,8 @@ class RoundReporter:
         finished = self._finished.pop(round, {})
         senders = [self._senders.pop(number, {}) for number in exchanges]
         peers = sorted(finished)
-        models = self.vectors if round == self._unfinished_round else self._work.models(last)
-        if len(peers) == len(self._index):
-            self.vectors = models
-        else:
-            self.vectors = self.vectors.clone()
-            self.vectors[peers] = models[peers]
-            models = models[peers]
-        diverged = [self._diverged_peers(number) for number in exchanges]
-        self.diverged = (
-            [item for excluded, _ in diverged for item in excluded],
-            [item for _, reverted in diverged for item in reverted],
-        )
+        models = self._update_vectors(round, last, peers)
+        self.diverged = self._diverged_peers(exchanges)
         losses, distances = self._work.losses(round), self._work.distances(last)
         average = models.mean(0, dtype=torch.float64)
         present = np.zeros(len(self._index), dtype=np.bool_)
@@ -186,11 +176,13 @@ class RoundReporter:
             received += last_traffic[2]
             sent += self._pop_bytes_sent(last)
 
-        def per_peer(get_value: Callable[[RoundFinished, float], float]) -> PeerFloats:
+        def per_peer(field: str) -> PeerFloats:
             values = np.full(len(present), np.nan)
-            values[peers] = [get_value(*finished[peer]) for peer in peers]
+            values[peers] = [getattr(finished[peer][0], field) for peer in peers]
             return values
 
+        finish_times = np.full(len(present), np.nan)
+        finish_times[peers] = [finished[peer][1] for peer in peers]
         scores = {}
         if evaluations:
             scores = evaluation_fields(len(present), evaluations, evaluate_mean(average.to(models.dtype)), average)
@@ -198,19 +190,19 @@ class RoundReporter:
         report = RoundReport(
             round=round,
             present=present,
-            steps=np.nan_to_num(per_peer(lambda event, _: event.steps)).astype(np.int64),
+            steps=np.nan_to_num(per_peer("steps")).astype(np.int64),
             train_loss=np.where(present, losses, np.nan),
-            neighbors=np.nan_to_num(per_peer(lambda event, _: event.neighbors)).astype(np.int64),
+            neighbors=np.nan_to_num(per_peer("neighbors")).astype(np.int64),
             neighbor_distance=np.where(present, distances, np.nan),
             arcs=links,
             share_bytes=sizes if len(np.unique(sizes)) > 1 else int([*sizes, *share_bytes][0]),
             bytes_sent=sent,
             bytes_received=received,
             wall_s=wall - self._last_report_time,
-            train_s=per_peer(lambda event, _: event.train_s),
-            wait_s=per_peer(lambda event, _: event.wait_s),
-            mix_s=per_peer(lambda event, _: event.mix_s),
-            simulated_time_s=per_peer(lambda _, finish_time: finish_time),
+            train_s=per_peer("train_s"),
+            wait_s=per_peer("wait_s"),
+            mix_s=per_peer("mix_s"),
+            simulated_time_s=finish_times,
             models=lambda: self.vectors,
             memory=self._trainer.state_dict,
             **model_fields(self._shared, models, average),
@@ -223,6 +215,16 @@ class RoundReporter:
             self._fill_in_metrics(finished, losses, distances, evaluations, report)
             self.flush_events()
         return report
+
+    def _update_vectors(self, round: int, last_exchange: int, peers: list[int]) -> torch.Tensor:
+        """Store the models of the peers that have finished a round in `vectors`, and return these models."""
+        models = self.vectors if round == self._unfinished_round else self._work.models(last_exchange)
+        if len(peers) == len(self._index):
+            self.vectors = models
+            return models
+        self.vectors = self.vectors.clone()
+        self.vectors[peers] = models[peers]
+        return models[peers]
 
     def _received_traffic(
         self, round: int, senders: Mapping[int, Sequence[tuple[PeerId, bool]]], peers: Sequence[int]
@@ -252,10 +254,16 @@ class RoundReporter:
             sent += share_counts * share_bytes + other_bytes
         return sent
 
-    def _diverged_peers(self, round: int) -> tuple[list[int], list[int]]:
-        results = self._work.diverged_mixes(round)
-        excluded = [self._index[peer] for result in results.values() for peer in result.excluded_peers]
-        return excluded, [peer for peer, result in results.items() if result.local_diverged]
+    def _diverged_peers(self, exchanges: Sequence[int]) -> tuple[list[int], list[int]]:
+        """Return the peers whose models a neighbor has excluded, and the peers that have reverted their own."""
+        excluded: list[int] = []
+        reverted = []
+        for exchange in exchanges:
+            for peer, result in self._work.diverged_mixes(exchange).items():
+                excluded += [self._index[other] for other in result.excluded_peers]
+                if result.local_diverged:
+                    reverted.append(peer)
+        return excluded, reverted
 
     def flush_events(self, end: bool = False) -> None:
         """Pass queued events to the sink, stopping at the first round result whose metrics are still pending.

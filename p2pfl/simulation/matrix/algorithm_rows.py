@@ -102,7 +102,8 @@ class AlgorithmRows(ModelRows):
         # The rows hold the exact local shares, then the shares as received (if compressed), then the forged Byzantine
         # shares.
         self._honest_row_count = peers if share_compressor is None else 2 * peers
-        self._vectors = zeros((self._honest_row_count + (peers if recipe.attack else 0), layout.size))
+        forged_row_count = peers if recipe.attack else 0
+        self._vectors = zeros((self._honest_row_count + forged_row_count, layout.size))
         self._local_shares = self._vectors[:peers]
         self._sent_shares = self._vectors[self._honest_row_count - peers : self._honest_row_count]
         metrics["share_bytes"][:] = layout.framed_bytes
@@ -110,7 +111,8 @@ class AlgorithmRows(ModelRows):
         if share_compressor is not None:
             if algorithm.own_as_sent:  # all peers know each other's initial models
                 self._checkpoint_arrays["replica"] = self._sent_shares.copy_(self._models)
-            first_round = begin.round if not begin.round or not begin.memory else None
+            has_saved_state = begin.round > 0 and bool(begin.memory)
+            first_round = None if has_saved_state else begin.round
             encoding = ShareCodec(share_compressor, algorithm.own_as_sent, recipe.seed)
             self._compression = CompressionRows(encoding, problem.seats, self._sent_shares, first_round, zeros)
             self._checkpoint_arrays |= {f"sender/{name}": rows for name, rows in self._compression.memory.items()}
@@ -125,7 +127,9 @@ class AlgorithmRows(ModelRows):
         self._is_noncontiguous = len(shared.spans) > 1
         if self._is_noncontiguous:
             self._models = zeros(self._models.shape).copy_(self._models)
-        self._trained_shared = zeros(self._models.shape) if self._is_noncontiguous else shared.extract(self.trained)
+            self._trained_shared = zeros(self._models.shape)
+        else:
+            self._trained_shared = shared.extract(self.trained)
         self._overlap: OverlapRows | None = None
         if recipe.overlap:
             self._overlap = OverlapRows(models, shared, self._steps, metrics, zeros)
@@ -145,9 +149,9 @@ class AlgorithmRows(ModelRows):
         self._attackers = mixing_setup.attackers
         self._losses = mixing_setup.losses
         # Sample counts by which each peer's push-sum state is scaled. See `push_sum`.
-        self._sample_counts = (
-            torch.from_numpy(problem.counts).to(models).unsqueeze(1) if recipe.method.multiplied else None
-        )
+        self._sample_counts: torch.Tensor | None = None
+        if recipe.method.multiplied:
+            self._sample_counts = torch.from_numpy(problem.counts).to(models).unsqueeze(1)
         self._restore(begin.memory)
 
     def _merge_with_private(self, peers: torch.Tensor, shared: torch.Tensor) -> torch.Tensor:

@@ -62,7 +62,8 @@ def make_neighbor_index(weights: csr_array, received_offset: int = 0) -> Neighbo
     indices = torch.full((nodes, int(counts.max())), -1)
     values = torch.zeros(indices.shape, dtype=torch.float64)
     cells = torch.from_numpy(rows), torch.from_numpy(positions)
-    indices[cells] = torch.from_numpy(weights.indices[order] + received_offset * (positions > 0))
+    offsets = np.where(positions > 0, received_offset, 0)  # a peer's own share comes first
+    indices[cells] = torch.from_numpy(weights.indices[order] + offsets)
     values[cells] = torch.from_numpy(weights.data[order])
     return NeighborIndex(indices, values)
 

@@ -51,57 +51,109 @@ class _Candidate:
         return links if len(links) >= _MOST_LINKS * len(self.fractions) else []
 
 
+class _MeasuredLinks:
+    """The downloads of a run by link.
+
+    Attributes:
+        durations: The median duration of each link's downloads, in seconds.
+    """
+
+    def __init__(self, run: Observations) -> None:
+        self.everyone = frozenset(range(len(run.names)))
+        self._downloads: defaultdict[_Link, list[Download]] = defaultdict(list)
+        for download in run.downloads:
+            self._downloads[download.sender, download.receiver].append(download)
+        self.durations: dict[_Link, float] = {}
+        for link, downloads in self._downloads.items():
+            self.durations[link] = median(each.end_s - each.start_s for each in downloads)
+
+    @property
+    def is_partial(self) -> bool:
+        """Whether some pair of peers has no download."""
+        return len(self.durations) < len(self.everyone) * (len(self.everyone) - 1)
+
+    def measurable(self, latency_s: float) -> set[_Link]:
+        """Return the links whose downloads take long enough to show a limit."""
+        min_duration_s = max(_MIN_DURATION_S, _MIN_LATENCIES * latency_s)
+        return {link for link, duration_s in self.durations.items() if duration_s > min_duration_s}
+
+    def examine(self, senders: _Peers, receivers: _Peers) -> _Candidate:
+        """Return the candidate that consists of all links from `senders` to `receivers`."""
+        carried = []
+        for (sender, receiver), downloads in self._downloads.items():
+            if sender in senders and receiver in receivers:
+                carried += downloads
+        return _examine(senders, receivers, sorted(carried, key=lambda each: each.start_s))
+
+    def shared_candidates(self) -> list[_Candidate]:
+        """Return the common medium and the lines of groups, as far as they are possible bottlenecks."""
+        candidates = []
+        for senders, receivers in dict.fromkeys(_group_sides(self.durations, self.everyone)):
+            candidate = self.examine(senders, receivers)
+            if candidate.explained:
+                candidates.append(candidate)
+        return candidates
+
+
 def estimate_network(run: Observations) -> NetworkFile:
     """Return the network file that describes a live run."""
-    everyone = frozenset(range(len(run.names)))
-    by_link: defaultdict[_Link, list[Download]] = defaultdict(list)
-    for download in run.downloads:
-        by_link[download.sender, download.receiver].append(download)
-    durations = {link: median(each.end_s - each.start_s for each in group) for link, group in by_link.items()}
-
-    def examine(senders: _Peers, receivers: _Peers) -> _Candidate:
-        downloads = [each for (i, j), group in by_link.items() if i in senders and j in receivers for each in group]
-        return _examine(senders, receivers, sorted(downloads, key=lambda each: each.start_s))
-
-    uplinks = [examine(frozenset({peer}), everyone) for peer in sorted(everyone)]
-    downlinks = [examine(everyone, frozenset({peer})) for peer in sorted(everyone)]
-    groups = (examine(*sides) for sides in dict.fromkeys(_group_sides(durations, everyone)))
-    shared = [candidate for candidate in groups if candidate.explained]
-    others = (*uplinks, *downlinks, *shared)
-    measurable = {link for link, s in durations.items() if s > max(_MIN_DURATION_S, _MIN_LATENCIES * run.latency_s)}
-    slow_links = [link for link in sorted(measurable) if all(c.fractions.get(link, 0) * _SPEED_GAP < 1 for c in others)]
-    shared += [examine(frozenset({sender}), frozenset({receiver})) for sender, receiver in slow_links]
-    explanations = Counter(link for candidate in (*uplinks, *downlinks, *shared) for link in candidate.explained)
-    is_partial = len(by_link) < len(everyone) * (len(everyone) - 1)
+    links = _MeasuredLinks(run)
+    everyone = links.everyone
+    uplinks = [links.examine(frozenset({peer}), everyone) for peer in sorted(everyone)]
+    downlinks = [links.examine(everyone, frozenset({peer})) for peer in sorted(everyone)]
+    shared = links.shared_candidates()
+    measurable = links.measurable(run.latency_s)
+    slow_links = _unexplained_links(measurable, [*uplinks, *downlinks, *shared])
+    for sender, receiver in slow_links:
+        shared.append(links.examine(frozenset({sender}), frozenset({receiver})))
     if len(slow_links) > 1:  # they may share a capacity that is not among the candidates
         measurable.difference_update(slow_links)
-    for uplink, downlink in zip(uplinks, downlinks, strict=True):
-        if uplink.explained and downlink.explained and 1 / _SPEED_GAP < uplink.rate / downlink.rate < _SPEED_GAP:
-            explanations.update(uplink.explained + downlink.explained)  # a half-duplex connection would look the same
+    explanations = _count_explanations(uplinks, downlinks, shared)
 
     def limit(candidate: _Candidate) -> Limit:
         mb_per_s = _rounded(candidate.rate / BYTES_PER_MB)
         is_reached = any(explanations[link] == 1 and link in measurable for link in candidate.explained)
-        return mb_per_s if (is_reached and not is_partial) or not mb_per_s else AtLeast(mb_per_s)
+        is_exact = is_reached and not links.is_partial
+        return mb_per_s if is_exact or not mb_per_s else AtLeast(mb_per_s)
 
-    peers = {
-        name: PeerEntry(limit(uplink), limit(downlink), _rounded(compute_s / steps), steps)
-        for name, uplink, downlink, compute_s, steps in zip(
-            run.names, uplinks, downlinks, run.compute_s, run.steps, strict=True
-        )
-    }
+    peers = {}
+    for index, name in enumerate(run.names):
+        step_s = _rounded(run.compute_s[index] / run.steps[index])
+        peers[name] = PeerEntry(limit(uplinks[index]), limit(downlinks[index]), step_s, run.steps[index])
     entries = {}
     for candidate in shared:
-        if not measurable.isdisjoint(candidate.fractions) or candidate.senders != everyone:
-            senders, receivers = (
-                tuple(run.names[i] for i in sorted(s)) for s in (candidate.senders, candidate.receivers)
-            )
-            name = "all peers" if senders == receivers else f"{_describe(senders)} to {_describe(receivers)}"
-            if name in entries:
-                name += "'"
-            entries[name] = SharedEntry(limit(candidate), (), senders, receivers)
+        if candidate.senders == everyone and measurable.isdisjoint(candidate.fractions):
+            continue
+        senders = tuple(run.names[index] for index in sorted(candidate.senders))
+        receivers = tuple(run.names[index] for index in sorted(candidate.receivers))
+        name = "all peers" if senders == receivers else f"{_describe(senders)} to {_describe(receivers)}"
+        if name in entries:
+            name += "'"
+        entries[name] = SharedEntry(limit(candidate), (), senders, receivers)
     model_mb = _rounded(run.model_bytes / BYTES_PER_MB)
-    return NetworkFile(round(run.latency_s, 5), model_mb, True, is_partial, peers, entries)
+    return NetworkFile(round(run.latency_s, 5), model_mb, True, links.is_partial, peers, entries)
+
+
+def _unexplained_links(links: set[_Link], candidates: Sequence[_Candidate]) -> list[_Link]:
+    """Return the links that are much slower than any of the candidates would make them."""
+    unexplained = []
+    for link in sorted(links):
+        if all(candidate.fractions.get(link, 0) * _SPEED_GAP < 1 for candidate in candidates):
+            unexplained.append(link)
+    return unexplained
+
+
+def _count_explanations(
+    uplinks: Sequence[_Candidate], downlinks: Sequence[_Candidate], shared: Sequence[_Candidate]
+) -> Counter[_Link]:
+    """Return the number of possible bottlenecks of each link."""
+    explanations: Counter[_Link] = Counter()
+    for candidate in (*uplinks, *downlinks, *shared):
+        explanations.update(candidate.explained)
+    for uplink, downlink in zip(uplinks, downlinks, strict=True):
+        if uplink.explained and downlink.explained and 1 / _SPEED_GAP < uplink.rate / downlink.rate < _SPEED_GAP:
+            explanations.update(uplink.explained + downlink.explained)  # a half-duplex connection would look the same
+    return explanations
 
 
 def _group_sides(durations: dict[_Link, float], everyone: _Peers) -> Iterator[tuple[_Peers, _Peers]]:

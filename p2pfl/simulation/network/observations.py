@@ -48,6 +48,31 @@ class Observations:
 
 def observe_run(events: Iterable[RunEvent]) -> Observations:
     """Return the observations in the events of all peers of a run, or raise `DataError` if they do not suffice."""
+    logs, names = _group_by_peer(events)
+    peers = _members(logs, names)
+    reports = [{e.round: e for e in logs[peer] if isinstance(e, RoundFinished)} for peer in peers]
+    rounds = _complete_rounds(reports)
+    received = _received_shares(logs, peers, rounds)
+    if not received or not all(event.seconds for _, _, event in received):
+        raise DataError(f"the run recorded no download times. {_REPEAT}")
+    offsets, latency_s = _align_clocks([logs[peer] for peer in peers], received)
+    downloads = []
+    for sender, receiver, event in received:
+        end_s, margin_s = event.time_s - offsets[receiver], min(latency_s, event.seconds / 4)
+        downloads.append(Download(sender, receiver, end_s - event.seconds + margin_s, end_s - margin_s, event.bytes))
+    steps = []
+    compute_s = []
+    for report in reports:
+        measured = [report[number] for number in rounds]
+        steps.append(max(1, round(median(event.steps for event in measured))))
+        compute_s.append(median(event.train_s + event.mix_s for event in measured))
+    model_bytes = median(event.model_bytes or event.bytes for _, _, event in received)
+    ordered_names = [names[peer] for peer in peers]
+    return Observations(ordered_names, len(rounds), downloads, latency_s, steps, compute_s, model_bytes)
+
+
+def _group_by_peer(events: Iterable[RunEvent]) -> tuple[Mapping[PeerId, Sequence[RunEvent]], dict[PeerId, str]]:
+    """Return each peer's events since its last start, and each peer's name."""
     logs: defaultdict[PeerId, list[RunEvent]] = defaultdict(list)
     names: dict[PeerId, str] = {}
     for event in events:
@@ -56,32 +81,20 @@ def observe_run(events: Iterable[RunEvent]) -> Observations:
         elif logs[event.peer] and isinstance(event, Started) and event.time_s < logs[event.peer][-1].time_s:
             logs[event.peer].clear()  # a restarted peer has a new clock
         logs[event.peer].append(event)
-    peers = _members(logs, names)
-    reports = [{e.round: e for e in logs[peer] if isinstance(e, RoundFinished)} for peer in peers]
-    rounds = _complete_rounds(reports)
+    return logs, names
+
+
+def _received_shares(
+    logs: Mapping[PeerId, Sequence[RunEvent]], peers: Sequence[PeerId], rounds: set[int]
+) -> list[tuple[int, int, ShareReceived]]:
+    """Return the sender's index, the receiver's index and the event of each download in the given rounds."""
     index = {peer: position for position, peer in enumerate(peers)}
-    received = [
-        (index[e.other], index[peer], e)
-        for peer in peers
-        for e in logs[peer]
-        if isinstance(e, ShareReceived) and e.round in rounds and e.other in index
-    ]
-    if not received or not all(event.seconds for _, _, event in received):
-        raise DataError(f"the run recorded no download times, which earlier releases do not do. {_REPEAT}")
-    offsets, latency_s = _align_clocks([logs[peer] for peer in peers], received)
-    downloads = []
-    for sender, receiver, event in received:
-        end_s, margin_s = event.time_s - offsets[receiver], min(latency_s, event.seconds / 4)
-        downloads.append(Download(sender, receiver, end_s - event.seconds + margin_s, end_s - margin_s, event.bytes))
-    return Observations(
-        [names[peer] for peer in peers],
-        len(rounds),
-        downloads,
-        latency_s,
-        [max(1, round(median(each[number].steps for number in rounds))) for each in reports],
-        [median(each[number].train_s + each[number].mix_s for number in rounds) for each in reports],
-        median(event.model_bytes or event.bytes for _, _, event in received),
-    )
+    received = []
+    for peer in peers:
+        for event in logs[peer]:
+            if isinstance(event, ShareReceived) and event.round in rounds and event.other in index:
+                received.append((index[event.other], index[peer], event))
+    return received
 
 
 def _members(logs: Mapping[PeerId, Sequence[RunEvent]], names: Mapping[PeerId, str]) -> list[PeerId]:

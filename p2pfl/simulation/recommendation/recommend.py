@@ -19,6 +19,7 @@ from p2pfl.data.heterogeneity import Heterogeneity, measure_heterogeneity
 from p2pfl.data.lazy_examples import stop_loader_workers
 from p2pfl.data.sources.frames import frame_as_file, with_frames_as_files
 from p2pfl.errors import RecipeError, UsageError
+from p2pfl.graphs.schedule import Schedule
 from p2pfl.learning.devices import explain_device_errors
 from p2pfl.learning.learner import DatasetLike, Loss
 from p2pfl.learning.models.named import Builder
@@ -291,15 +292,10 @@ def recommend(
         raise RecipeError("a recommendation requires at least 2 peers")
     base_recipe = msgspec.structs.replace(requested, topology="complete", algorithm="gossip", compressor="none")
     problem = resolve(base_recipe, model=model, train=samples, test=test, clients=clients, loss=loss)
-    fixed = "topology" in settings or requested.method.algorithm.topology  # some algorithms require a specific topology
-    names = topologies or ((requested.topology,) if fixed else ())
-    candidate_topologies = select_topologies(
-        lambda name: schedule_of(
-            msgspec.structs.replace(problem.recipe, topology=name), problem.data, problem.parts, problem.names
-        ),
-        problem.peers,
-        names,
-    )
+    is_topology_fixed = "topology" in settings or requested.method.algorithm.topology  # some algorithms require one
+    if is_topology_fixed and not topologies:
+        topologies = (requested.topology,)
+    candidate_topologies = _candidate_topologies(problem, topologies)
     costs = _build_cost_model(problem, candidate_topologies, bandwidth, latency)
     max_rounds = requested.rounds if seconds is None or "rounds" in settings else _MAX_ROUNDS
 
@@ -307,23 +303,24 @@ def recommend(
         return max_rounds if seconds is None else min(max_rounds, int(seconds / costs.round_s(choice)))
 
     skew = measure_heterogeneity(problem.parts, labels_of(problem.data))
-    algorithms = (requested.algorithm,) if "algorithm" in settings else _candidate_algorithms(skew)
+    algorithms = _candidate_algorithms(skew)
+    non_iid_algorithms: tuple[str, ...] = ()
+    if "algorithm" in settings:
+        algorithms = (requested.algorithm,)
+    elif _GRADIENT_TRACKING in algorithms:
+        non_iid_algorithms = ("d2",)
     compressors = (requested.compressor,) if "compressor" in settings else _COMPRESSORS
-    min_round_s = min(
-        costs.round_s(TrialConfig(candidate.name, algorithms[0], compressors[-1], requested.lr))
-        for candidate in candidate_topologies
-    )
-    if seconds is not None and min_round_s > seconds:
-        raise RecipeError(
-            f"a round takes at least {min_round_s:.2g} s at this bandwidth and latency, but the training time budget "
-            f"is only {seconds:g} s. Increase the value of 'seconds'."
-        )
+    if seconds is not None:
+        cheapest = [
+            TrialConfig(each.name, algorithms[0], compressors[-1], requested.lr) for each in candidate_topologies
+        ]
+        _check_time_budget(seconds, min(map(costs.round_s, cheapest)))
     limits = SearchSpace(
         topologies=candidate_topologies,
         algorithms=algorithms,
         compressors=compressors,
         learning_rates=(requested.lr,) if "lr" in settings else _candidate_learning_rates(requested.optimizer),
-        non_iid_algorithms=("d2",) if _GRADIENT_TRACKING in algorithms and "algorithm" not in settings else (),
+        non_iid_algorithms=non_iid_algorithms,
         rounds=rounds_for,
         tolerance=sacrifice,
         deadline=deadline,
@@ -336,17 +333,11 @@ def recommend(
     finally:
         stop_loader_workers(problem.data.train, problem.data.test)
     recommended = msgspec.structs.replace(apply_trial_config(problem, result.choice), rounds=rounds_for(result.choice))
-    is_reproducible = OWN not in (recommended.data, recommended.model, recommended.clients) and loss is None
+    commands: tuple[str, ...] = ()
+    if loss is None and OWN not in (recommended.data, recommended.model, recommended.clients):
+        commands = _suggested_commands(recommended)  # a command line cannot name Python objects
     measure: Measure = "accuracy" if problem.data.task == "classification" else "loss"
-    return _build_recommendation(
-        recommended,
-        skew,
-        measure,
-        result,
-        candidate_topologies,
-        costs,
-        _suggested_commands(recommended) if is_reproducible else (),
-    )
+    return _build_recommendation(recommended, skew, measure, result, candidate_topologies, costs, commands)
 
 
 def _check_positive(allow_zero: bool, **values: object) -> None:
@@ -360,6 +351,25 @@ def _check_positive(allow_zero: bool, **values: object) -> None:
         if not is_valid:
             expected = "non-negative" if allow_zero else "positive"
             raise UsageError(f"{name} must be a {expected} finite number, got {value!r}")
+
+
+def _check_time_budget(seconds: float, min_round_s: float) -> None:
+    """Raise `RecipeError` if not even the fastest round fits into the training time budget."""
+    if min_round_s > seconds:
+        raise RecipeError(
+            f"a round takes at least {min_round_s:.2g} s at this bandwidth and latency, but the training time budget "
+            f"is only {seconds:g} s. Increase the value of 'seconds'."
+        )
+
+
+def _candidate_topologies(problem: Problem, names: Sequence[str]) -> list[TopologyCandidate]:
+    """Return the named topologies, or a standard set if there are no names, built for the problem's peers."""
+
+    def build(name: str) -> Schedule:
+        recipe = msgspec.structs.replace(problem.recipe, topology=name)
+        return schedule_of(recipe, problem.data, problem.parts, problem.names)
+
+    return select_topologies(build, problem.peers, names)
 
 
 def _candidate_algorithms(skew: Heterogeneity) -> tuple[str, ...]:

@@ -166,6 +166,7 @@ class CustomMetricEvaluator:
         call_metric: Callable[[CustomMetric, ArgumentProviders, tuple[object, ...]], dict[str, float]],
         memories: FunctionMemories,
     ) -> CustomMetricValues:
+        """Measure the per-peer metrics of the `honest` peers, and the network metrics of the `present` peers."""
         per_peer: dict[str, PeerFloats] = {}
         network: dict[str, float] = {}
 
@@ -179,13 +180,7 @@ class CustomMetricEvaluator:
 
             return call_metric(metric, {**providers, "peer": lambda: peer, "memory": memory}, (round, peer))
 
-        common_providers: dict[str, Callable[[], Any]] = {
-            "round": lambda: round,
-            "rounds": lambda: self._problem.recipe.rounds,
-            "peers": lambda: self._problem.peers,
-            "seed": lambda: self._problem.recipe.seed,
-            "test": self._test_data,
-        }
+        common_providers = self._run_providers(round)
         validates = self._problem.validation is not None and not self._problem.recipe.stops_early
         with single_threaded():
             for peer in honest:
@@ -200,10 +195,8 @@ class CustomMetricEvaluator:
                     store(peer, self._validation_scores(vectors[peer]))
                 if self._output_metrics:
                     outputs, targets = self._test_outputs(vectors[peer])
-                    providers |= {
-                        name: partial(map_tensors, torch.clone, values)
-                        for name, values in (("outputs", outputs), ("targets", targets))
-                    }
+                    providers["outputs"] = partial(map_tensors, torch.clone, outputs)
+                    providers["targets"] = partial(map_tensors, torch.clone, targets)
                     for metric in self._output_metrics:
                         store(peer, measure(metric, providers, peer))
             if self._network_metrics:
@@ -215,10 +208,21 @@ class CustomMetricEvaluator:
                 }
                 for metric in self._network_metrics:
                     network |= measure(metric, providers)
-        for name in VALIDATION_COLUMNS if validates else ():
-            valid = per_peer[name][~np.isnan(per_peer[name])]
-            network[name] = float(valid.mean()) if len(valid) else np.nan
-        return CustomMetricValues(per_peer, {name: value for name, value in network.items() if value == value})
+        if validates:
+            for name in VALIDATION_COLUMNS:
+                valid = per_peer[name][~np.isnan(per_peer[name])]
+                network[name] = float(valid.mean()) if len(valid) else np.nan
+        return CustomMetricValues(per_peer, {name: value for name, value in network.items() if not np.isnan(value)})
+
+    def _run_providers(self, round: int) -> ArgumentProviders:
+        """Return the providers of the arguments that every kind of metric can ask for."""
+        return {
+            "round": lambda: round,
+            "rounds": lambda: self._problem.recipe.rounds,
+            "peers": lambda: self._problem.peers,
+            "seed": lambda: self._problem.recipe.seed,
+            "test": self._test_data,
+        }
 
     @cached_property
     def _base_model(self) -> nn.Module:

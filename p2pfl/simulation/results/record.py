@@ -2,7 +2,7 @@
 
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import replace
 from pathlib import Path
 
 import msgspec
@@ -36,6 +36,7 @@ from p2pfl.simulation.results.long_run import LongRunNotice
 from p2pfl.simulation.results.model_snapshots import ModelSnapshotWriter
 from p2pfl.simulation.results.optimality import OptimalityMonitor
 from p2pfl.simulation.results.own_tests import OwnTestEvaluator
+from p2pfl.simulation.results.progress import DisplayCallback, ProgressEstimator, SimulationProgress
 from p2pfl.simulation.results.train_objective import ObjectiveMonitor
 from p2pfl.simulation.setup.data_split import partition_class_counts
 from p2pfl.simulation.setup.engine_interface import (
@@ -83,45 +84,6 @@ _MIN_NOTED_RUN_S = 2.0  # a shorter run counts as this long, so that a few milli
 _MAX_CACHED_GRAPHS = 32  # whose lines of edges.csv are kept, which covers the period of most schedules
 _MIN_CHECKPOINT_INTERVAL_S = 10.0  # minimum time between checkpoints
 _CHECKPOINT_INTERVAL_FACTOR = 20.0  # minimum time between checkpoints, as a multiple of the time needed to write one
-
-
-@dataclass(frozen=True)
-class SimulationProgress:
-    """The progress of a simulation, as passed to progress displays.
-
-    Attributes:
-        run: The name of the baseline that is running (alone, pooled or fedavg), or "" for the main run.
-        round: The number of completed rounds.
-        rounds: The total number of rounds.
-        accuracy: The peers' mean test accuracy at the last evaluation, or None if there is none.
-        worst: The lowest test accuracy of any peer at the last evaluation, or None if there is none.
-        loss: The mean training loss of the last round.
-        consensus_distance: The mean squared distance between the peers' models and their average.
-        elapsed_s: The elapsed time in seconds.
-        left_s: The estimated remaining time in seconds.
-        test_loss: The peers' mean test loss at the last evaluation, or None before the first evaluation.
-    """
-
-    run: str
-    round: int
-    rounds: int
-    accuracy: float | None
-    worst: float | None
-    loss: float | None
-    consensus_distance: float | None
-    elapsed_s: float
-    left_s: float
-    test_loss: float | None = None
-
-
-@dataclass(frozen=True)
-class DisplayCallback:
-    """A progress callback that cannot influence the run, and may therefore receive small rounds a moment later."""
-
-    show: Callable[[SimulationProgress], None]
-
-    def __call__(self, progress: SimulationProgress) -> None:
-        self.show(progress)
 
 
 class SimulationRecorder:
@@ -175,7 +137,6 @@ class SimulationRecorder:
         self._stop_requested = False
         self._should_stop = stopped
         self._layout = layout
-        self._name = name
         self._progress = progress
         self._on_warning = warn
         self._writes_checkpoints = checkpointed and folder is not None
@@ -211,12 +172,10 @@ class SimulationRecorder:
         self._long_run = LongRunNotice(log, recipe.stops_early)
         self._tracking = None if tracker is None else TrackerThread(tracker, self.warn)
         self._start_time = time.monotonic()
-        self._first_round_s = 0.0  # duration of the first round
         self._last_save_time = self._start_time
         self._save_duration_s = self._diagnostics_s = 0.0
         self._contents_written = False
-        self._last_accuracy_row: dict[str, int | float | None] | None = None  # the latest row that has a test accuracy
-        self._last_test_loss: float | None = None  # the latest test loss
+        self._estimator = ProgressEstimator(name, recipe.rounds)
 
     def open(self, begin: int = 0, steps: npt.NDArray[np.int64] | None = None, events: int | None = None) -> None:
         """Create the run folder and its files, or reopen the files of a resumed run.
@@ -244,7 +203,7 @@ class SimulationRecorder:
         self.folder.mkdir(parents=True, exist_ok=True)
         truncate_simulation(self.folder, begin, events)
         self.extra = extra_columns(self.folder / METRICS_FILE)
-        self._header = read_header(self.folder / ROUNDS_FILE) or self.round_columns  # earlier releases had fewer
+        self._header = read_header(self.folder / ROUNDS_FILE) or self.round_columns  # a resumed file keeps its own
         if begin and problem.validation is not None:
             for row in checkpoints.read_rounds_before(self.folder, begin):
                 self._update_best_round(row)
@@ -314,7 +273,7 @@ class SimulationRecorder:
             self._tracking.log(report.round + 1, _tracker_metrics(self.rounds[-1], cells))
         self._note_long_run()
         if self._progress is not None:
-            self._progress(self._progress_after(len(self.rounds)))
+            self._progress(self._estimator.progress(self.rounds, len(self.rounds), self.first_round, self.elapsed_s))
 
     def _note_long_run(self) -> None:
         done = len(self.rounds)
@@ -356,7 +315,8 @@ class SimulationRecorder:
         self._note_long_run()
         if self._progress is not None:
             for round in span.rounds:
-                self._progress(self._progress_after(round + 1 - self.first_round))
+                done = round + 1 - self.first_round
+                self._progress(self._estimator.progress(self.rounds, done, self.first_round, self.elapsed_s))
 
     def _record_evaluations(self, span: RoundSpan) -> dict[str, npt.NDArray[np.float64]]:
         """Keep the report of a span's last evaluation, and return the span's columns of `Optimality`."""
@@ -541,37 +501,6 @@ class SimulationRecorder:
         for name, peer_counts in zip(self.problem.names, counts.tolist(), strict=True):
             for label, count in zip(labels, peer_counts, strict=True):
                 yield name, label, count
-
-    def _progress_after(self, recorded_rounds: int) -> SimulationProgress:
-        rounds = self.problem.recipe.rounds
-        latest = self.rounds[recorded_rounds - 1]
-        if latest["test_loss"] is not None:
-            self._last_test_loss = latest["test_loss"]
-        if latest["test_accuracy"] is not None:
-            self._last_accuracy_row = latest
-        evaluated = self._last_accuracy_row or latest
-        elapsed = self.elapsed_s
-        remaining_rounds = rounds - self.first_round - recorded_rounds
-        return SimulationProgress(
-            self._name,
-            self.first_round + recorded_rounds,
-            rounds,
-            evaluated["test_accuracy"],
-            evaluated["worst_accuracy"],
-            latest["train_loss"],
-            latest["consensus_distance"],
-            elapsed,
-            self._mean_round_s(elapsed) * remaining_rounds,
-            self._last_test_loss,
-        )
-
-    def _mean_round_s(self, elapsed: float) -> float:
-        """Return the mean duration of a round in seconds, excluding the first (warm-up) round once there are others."""
-        recorded_rounds = len(self.rounds)
-        if recorded_rounds == 1:
-            self._first_round_s = elapsed
-            return elapsed
-        return (elapsed - self._first_round_s) / (recorded_rounds - 1)
 
 
 def _tracker_metrics(network: Row, per_peer: Mapping[str, ColumnValues]) -> dict[str, float | None]:

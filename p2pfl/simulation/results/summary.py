@@ -79,7 +79,7 @@ def build_summary(
         "alone": main_score_entry(outcome.baselines.get("alone", {})),
         "pooled": main_score_entry(outcome.baselines.get("pooled", {})),
         "fedavg": main_score_entry(outcome.baselines.get("fedavg", {})),
-        "trivial": max(counts) / sum(counts) if (counts := class_counts(problem.data.test)) else None,
+        "trivial": _trivial_accuracy(problem),
         "trivial_loss": _trivial_loss(problem),
         "loss": score_entry(scores.test.get("loss")),
         "metrics": scores.metrics,
@@ -87,9 +87,8 @@ def build_summary(
         "best": None if record.best is None else record.best.summary,
         "consensus_distance": final.get("consensus_distance"),
         "relative_distance": final.get("relative_distance"),
-        "bytes_sent": previous.get("bytes_sent", 0) + sum(int(cells["bytes_sent"] or 0) for cells in record.rounds),
-        "bytes_received": previous.get("bytes_received", 0)
-        + sum(int(cells["bytes_received"] or 0) for cells in record.rounds),
+        "bytes_sent": _run_total("bytes_sent", record, previous),
+        "bytes_received": _run_total("bytes_received", record, previous),
         "failures": failures,
         "stopped": outcome.reason_code == "interrupted",
         "error": None,
@@ -110,7 +109,7 @@ def build_summary(
         "lowest": lowest,
         "lowest_unknown": lowest_unknown,
         "curvature": curvature,
-        "steps": previous.get("steps", 0) + sum(int(cells["steps"] or 0) for cells in record.rounds),
+        "steps": _run_total("steps", record, previous),
         "simulated_s": final.get("simulated_time_s"),
         "present": int(last.present.sum()) if last is not None else problem.peers,
         "warnings": list(dict.fromkeys([*previous.get("warnings", []), *record.warnings])),
@@ -126,6 +125,18 @@ def build_summary(
     if context.unused_settings:
         summary["unused_settings"] = context.unused_settings
     return summary
+
+
+def _run_total(column: str, record: SimulationRecorder, previous: Mapping[str, Any]) -> int:
+    """Return the sum of a column of rounds.csv, including the part of the run before it was resumed."""
+    earlier: int = previous.get(column, 0)
+    return earlier + sum(int(row[column] or 0) for row in record.rounds)
+
+
+def _trivial_accuracy(problem: Problem) -> float | None:
+    """Return the accuracy of always predicting the most frequent test class, or None if there are no classes."""
+    counts = class_counts(problem.data.test)
+    return max(counts) / sum(counts) if counts else None
 
 
 def build_failure_summary(record: SimulationRecorder, context: RunContext, outcome: Outcome) -> SimulationSummary:

@@ -44,7 +44,7 @@ from p2pfl.telemetry.run_folder.folder import RunFolder
 from p2pfl.types import Setting
 
 if TYPE_CHECKING:
-    from p2pfl.simulation.results.record import SimulationProgress
+    from p2pfl.simulation.results.progress import SimulationProgress
     from p2pfl.simulation.results.simulated_run import SimulatedRun
 
 Row: TypeAlias = dict[str, Any]  # a job's result as JSON: folder, error, summary, and any reason_code and warnings

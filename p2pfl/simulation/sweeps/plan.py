@@ -144,40 +144,92 @@ def build_plan(
         base = without_default_seed(base)
     unload_modified_files()
     plugins.forget_components()
-    start, common = (base, overrides) if isinstance(base, Sweep) else (Sweep({}), {**(base or {}), **overrides})
-    common = {key: value for key, value in common.items() if value is not None and key not in grid}
-    common = with_frames_as_files(common)
+    if isinstance(base, Sweep):
+        start = base
+    else:
+        start = Sweep({})
+        overrides = {**(base or {}), **overrides}
+    common, grid = _normalize_data_arguments(overrides, grid)
+    everything = {**start.base, **start.grid, **common, **grid}
+    has_names = "clients" in everything or "column" in str(everything.get("split"))
+    save = partial(_save_topology, out=out, has_names=has_names)
+
+    fixed = {key: value for key, value in common.items() if is_object(key, value)}
+    settings = {key: value for key, value in common.items() if key not in fixed}
+    if "topology" in settings:
+        settings["topology"] = save(settings["topology"])
+    if not isinstance(base, Sweep):
+        start = Sweep(register_custom_functions(settings))
+        settings = {}
+
+    labeled, plain = _split_axes(grid, save)
+    sweep = start.with_overrides(settings, plain)
+    axes = _ordered_axes(sweep, fixed, labeled, grid)
+    check_grid_size(axes)
+    baselines = _baseline_names(sweep.references if references is None else references)
+    return Plan(replace(sweep, references=baselines), fixed, axes)
+
+
+def _normalize_data_arguments(
+    overrides: Mapping[str, Any], grid: Mapping[str, Any]
+) -> tuple[dict[str, Any], Mapping[str, Any]]:
+    """Return the arguments that all runs have in common and the grid, with the data named by `data` where possible."""
+    given = {key: value for key, value in overrides.items() if value is not None and key not in grid}
+    common = with_frames_as_files(given)
     if "data" in grid:
-        datasets = grid["data"]
-        is_list = isinstance(datasets, list | tuple)
-        grid = {**grid, "data": [*map(frame_as_file, datasets)] if is_list else frame_as_file(datasets)}
+        grid = {**grid, "data": _map_axis(frame_as_file, grid["data"])}
     watch([value for key, value in [*common.items(), *grid.items()] if key not in ("engine", "track")])
     if isinstance(common.get("train"), str | Path) and "data" in grid:
         raise UsageError(f"train is {common['train']}, but the grid varies data. Specify only one of them.")
     common, train = with_named_data(common, common.get("train"), common.get("test"))
     if train is None:
         common.pop("train", None)
-    fixed = {key: value for key, value in common.items() if is_object(key, value)}
-    everything = {**start.base, **start.grid, **common, **grid}
-    save = partial(
-        _save_topology, out=out, has_names="clients" in everything or "column" in str(everything.get("split"))
-    )
-    settings = {key: save(value) if key == "topology" else value for key, value in common.items() if key not in fixed}
-    if not isinstance(base, Sweep):
-        start, settings = Sweep(register_custom_functions(settings)), {}
-    labeled = {key: axis for key, values in grid.items() if (axis := _labeled_axis(key, values, save))}
-    plain = {key: values for key, values in grid.items() if key not in labeled}
+    return common, grid
+
+
+def _map_axis(function: Callable[[Any], Any], values: Any) -> Any:
+    """Apply a function to each value of a grid's axis, which is a list or a single value."""
+    if isinstance(values, list | tuple):
+        return [function(value) for value in values]
+    return function(values)
+
+
+def _split_axes(
+    grid: Mapping[str, Any], save: Callable[[Any], Any]
+) -> tuple[dict[str, Mapping[Any, Any]], dict[str, Any]]:
+    """Return the axes whose values have labels, and the axes of plain settings. `save` stores a graph in a file."""
+    labeled: dict[str, Mapping[Any, Any]] = {}
+    plain = {}
+    for key, values in grid.items():
+        axis = _labeled_axis(key, values, save)
+        if axis:
+            labeled[key] = axis
+        else:
+            plain[key] = values
     if "topology" in plain:
-        graphs = plain["topology"]
-        plain["topology"] = [*map(save, graphs)] if isinstance(graphs, list | tuple) else save(graphs)
-    sweep = start.with_overrides(settings, plain)
-    axes = {key: {value: value for value in values} for key, values in sweep.grid.items() if key not in fixed} | labeled
-    axes = {key: axes[key] for key in (*(key for key in axes if key not in grid), *grid)}
-    check_grid_size(axes)
-    baselines = sweep.references if references is None else tuple(references)
-    if unknown := [name for name in baselines if name not in BASELINE_NAMES]:
-        raise UsageError(f"unknown baseline {unknown[0]!r} in references. Choose from: {', '.join(BASELINE_NAMES)}.")
-    return Plan(replace(sweep, references=tuple(dict.fromkeys(baselines))), fixed, axes)
+        plain["topology"] = _map_axis(save, plain["topology"])
+    return labeled, plain
+
+
+def _ordered_axes(
+    sweep: Sweep, fixed: Mapping[str, Any], labeled: Mapping[str, Mapping[Any, Any]], grid: Mapping[str, Any]
+) -> dict[str, Mapping[Any, Any]]:
+    """Return the values of each axis by their labels: first the axes of the sweep's file, then those of `grid`."""
+    axes: dict[str, Mapping[Any, Any]] = {}
+    for key, values in sweep.grid.items():
+        if key not in fixed:
+            axes[key] = {value: value for value in values}
+    axes.update(labeled)
+    file_keys = [key for key in axes if key not in grid]
+    return {key: axes[key] for key in (*file_keys, *grid)}
+
+
+def _baseline_names(references: Sequence[str]) -> tuple[str, ...]:
+    """Return the distinct names of the baselines, or raise `UsageError` if one is unknown."""
+    for name in references:
+        if name not in BASELINE_NAMES:
+            raise UsageError(f"unknown baseline {name!r} in references. Choose from: {', '.join(BASELINE_NAMES)}.")
+    return tuple(dict.fromkeys(references))
 
 
 def _labeled_axis(key: str, values: Any, save_topology: Callable[[Any], Any]) -> dict[str, Any]:

@@ -228,39 +228,61 @@ class ResultsTable:
     def _frame(
         self, rows: Sequence[tuple[Mapping[str, Any], str]], axes: Sequence[str], ended: Mapping[Path, _Ended]
     ) -> "pd.DataFrame":
+        """Return the table of results, with a line for each of `rows`, which are a run's settings and its folder."""
         import pandas as pd
 
-        summaries = [{**ended[Path(folder)].summary, "final": ended[Path(folder)].final} for _, folder in rows]
-        references = dict.fromkeys(
-            (*self._references, *(name for each in summaries for name in each.get("references", ())))
-        )
-        paths = {**_METRIC_COLUMNS, **(_OWN_TEST_COLUMNS if any("own_test" in each for each in summaries) else {})}
-        if any(each.get("tuned") for each in summaries):
-            paths |= {FINAL_COLUMNS[name]: ("final", score) for name, score in _FINAL_SCORES.items() if name in paths}
-        paths = {name: path for name, path in {**paths, **_baseline_columns(references)}.items() if name not in axes}
-        for name in dict.fromkeys(name for summary in summaries for name in summary.get("metrics") or {}):
-            paths[f"metric_{name}" if name in (*axes, *paths, *_STATUS_COLUMNS) else name] = "metrics", name
-        for name in _OPTIONAL_COLUMNS:
-            if any(each["final"].get(name) is not None for each in summaries):
-                paths.setdefault(name, ("final", name))
-        for summary in summaries:
-            summary[_DEVICE_COLUMN] = training_device(summary)
-        if any(summary[_DEVICE_COLUMN] not in (None, "cpu") for summary in summaries):
-            paths[_DEVICE_COLUMN] = (_DEVICE_COLUMN,)
-        paths |= {name: (name,) for name in ("stopped", "ended_early")}
-        lines = [
-            [
-                *map(settings.get, axes),
-                *(_get_nested(summary, path) for path in paths.values()),
-                ended[Path(folder)].record.error,
-                folder,
-            ]
-            for (settings, folder), summary in zip(rows, summaries, strict=True)
-        ]
+        summaries = []
+        for _, folder in rows:
+            run = ended[Path(folder)]
+            summaries.append({**run.summary, "final": run.final, _DEVICE_COLUMN: training_device(run.summary)})
+        paths = self._standard_columns(summaries, axes)
+        _add_optional_columns(paths, summaries, axes)
+        lines = []
+        for (settings, folder), summary in zip(rows, summaries, strict=True):
+            axis_values = [settings.get(axis) for axis in axes]
+            results = [_get_nested(summary, path) for path in paths.values()]
+            lines.append([*axis_values, *results, ended[Path(folder)].record.error, folder])
         frame = pd.DataFrame(lines, columns=[*axes, *paths, "error", "folder"])
         integer_columns = [name for name in _INTEGER_COLUMNS if name not in axes]
         frame[integer_columns] = frame[integer_columns].astype("Int64")  # nullable integers
         return frame
+
+    def _standard_columns(
+        self, summaries: Sequence[Mapping[str, Any]], axes: Sequence[str]
+    ) -> dict[str, tuple[str, ...]]:
+        """Return the columns of the scores and baselines, each with the path of its value in a summary."""
+        paths = dict(_METRIC_COLUMNS)
+        if any("own_test" in summary for summary in summaries):
+            paths.update(_OWN_TEST_COLUMNS)
+        if any(summary.get("tuned") for summary in summaries):
+            for name, score in _FINAL_SCORES.items():
+                if name in paths:
+                    paths[FINAL_COLUMNS[name]] = ("final", score)
+        references = list(self._references)
+        for summary in summaries:
+            references += summary.get("references", ())
+        paths.update(_baseline_columns(dict.fromkeys(references)))
+        return {name: path for name, path in paths.items() if name not in axes}
+
+
+def _add_optional_columns(
+    paths: dict[str, tuple[str, ...]], summaries: Sequence[Mapping[str, Any]], axes: Sequence[str]
+) -> None:
+    """Add the columns of further metrics and of the device if any run has them, and then the status columns."""
+    metric_names: list[str] = []
+    for summary in summaries:
+        metric_names += summary.get("metrics") or {}
+    for name in dict.fromkeys(metric_names):
+        is_taken = name in (*axes, *paths, *_STATUS_COLUMNS)
+        column = f"metric_{name}" if is_taken else name
+        paths[column] = ("metrics", name)
+    for name in _OPTIONAL_COLUMNS:
+        if any(summary["final"].get(name) is not None for summary in summaries):
+            paths.setdefault(name, ("final", name))
+    if any(summary[_DEVICE_COLUMN] not in (None, "cpu") for summary in summaries):
+        paths[_DEVICE_COLUMN] = (_DEVICE_COLUMN,)
+    paths["stopped"] = ("stopped",)
+    paths["ended_early"] = ("ended_early",)
 
 
 def _stamps(ended: Mapping[Path, _Ended]) -> dict[Path, tuple[int, bool]]:
