@@ -453,7 +453,7 @@ def to_json(event: RunEvent) -> bytes:
 
 
 def from_json(line: bytes) -> RunEvent:
-    """Decode an event from a line of JSON written by this or an earlier release. Raises msgspec.DecodeError."""
+    """Decode an event from a line of JSON. Raises msgspec.DecodeError."""
     try:
         return _decoder.decode(line)
     except msgspec.ValidationError as error:  # msgspec rejects infinities, but the standard library accepts them

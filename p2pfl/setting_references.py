@@ -1,7 +1,7 @@
 """Renders the settings that a message refers to as flags, keyword arguments or TOML keys.
 
 A message refers to a setting in one notation, that of the command line: `--min-peers 3`. Messages are nested, stored
-and sent to other peers, also by earlier releases, so the notation must survive as plain text. Where a message reaches
+and sent to other peers, so the notation must survive as plain text. Where a message reaches
 the user, `Interface.render` reads each reference as a `SettingReference`, and writes it as that user would type it.
 
 The word after a flag is its value, unless it is a function word such as "or" or "to", or the flag follows an article,

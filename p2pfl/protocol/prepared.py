@@ -67,7 +67,7 @@ class ProtocolRules:
         is_robust: Whether the recipe expects dishonest peers, and therefore uses a robust aggregation rule.
         warns_about_links: Whether to warn if the topology needs many connections, which cost nothing in a simulation.
         waits_for_all: Whether rounds have no deadline, and no peer takes fewer steps for the others.
-        announces_delays: Whether a waiting peer tells its neighbors. Off only in simulations of earlier releases.
+        announces_delays: Whether a waiting peer tells its neighbors. See `migrations.simulations`.
         uses_complete: Returns whether the given members replace the topology of a round by the complete graph.
     """
 
@@ -171,7 +171,7 @@ class Prepared:
     effective_settings: Settings | None = (
         None  # the settings with all defaults filled in, used if this peer starts a run
     )
-    ledger: HashChainSuffix | None = None  # privacy ledger of earlier releases, if releases are tracked
+    ledger: HashChainSuffix | None = None  # privacy ledger of the data released so far, if that is tracked
     averaging: PeerAverager | None = None  # used by the driver; None if models are shared unchanged
     share_bytes: int = 0  # size of a share on the wire, or the maximum if it varies; 0 if a share is the model
     full_share_bytes: int = 0  # size of a full share, if other shares are differences

@@ -35,7 +35,7 @@ class ReportedStatus(msgspec.Struct, frozen=True, kw_only=True):
     state: _ShortString = ""
     attacks: _ShortString = ""
     isolated: bool = False
-    version: _ShortString = ""  # p2pfl version, not reported by releases up to 0.1.0
+    version: _ShortString = ""  # of p2pfl
     links: tuple[ReportedLink, ...] = ()
 
 

@@ -439,7 +439,7 @@ class LearnerSetup:
                     "a new run without --resume, in a new --out folder."
                 )
             model.apply_schema(agreed_schema or saved, recipe.class_names, decided=True, privacy=recipe.privacy)
-        else:  # in release 0.1.0 each peer scaled its data independently, so such a model keeps doing that
+        else:  # a checkpoint without a schema was trained on data that each peer scaled by itself
             model.disable_schema()
 
     def _load_initial_state(

@@ -39,7 +39,7 @@ _OWN_ADDRESS_FIX = "pass the address of another machine with --peer"
 
 @dataclass(frozen=True)
 class MemberStatus:
-    """What a member reports about its own connections. Earlier releases report only the name."""
+    """What a member reports about its own connections."""
 
     name: str = ""
     id: str = ""

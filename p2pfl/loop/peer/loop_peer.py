@@ -129,7 +129,7 @@ class LoopPeer:
         options = {key: value for key, value in options.items() if value is not None}
         options |= {"dataset": name_of(str(frame_as_file(options["dataset"])))} if "dataset" in options else {}
         weighting = options.get("weighting", "")
-        if weighting == "adaptive":  # the loops agree on it, because earlier releases would refuse it in a recipe
+        if weighting == "adaptive":  # no value of the recipe's setting; the loops agree on it through their notices
             del options["weighting"]
         check_options(options)
         FLAG.check(share_init=options.get("share_init"))
@@ -301,8 +301,8 @@ class LoopPeer:
                 is NaN. A site with several ranks has the mean of their weights.
 
         Raises:
-            UsageError: If an argument is invalid, the sites' calls do not match, all weights are 0, a member has an
-                earlier release, this site has joined late, or the block has ended.
+            UsageError: If an argument is invalid, the sites' calls do not match, all weights are 0, this site has
+                joined late, or the block has ended.
             NetworkError: If no majority of the run's first members takes part, or the peer has left the run.
             BudgetError: If the release gate refuses the value.
         """

@@ -35,7 +35,7 @@ from p2pfl.telemetry.run_folder.endings import EndReason
 from p2pfl.vectors.wire import round_to_dtypes
 
 _SILENT_WAIT_S = 3.0  # a longer wait for the result is reported
-_NOTICE_WAIT_S = 15.0  # a longer wait for notices is reported. A member that has sent none runs an earlier release.
+_NOTICE_WAIT_S = 15.0  # a longer wait for notices is reported
 _READING_WAIT_S = 2.0
 _LEAVE_S = 10.0  # time allowed for notifying the other peers
 

@@ -340,7 +340,8 @@ class HttpTransport:
             if self._service is not None and self._service.on_found is not None:
                 await self.paths.connect_to_forwarder(address)
         self._raise_if_other_mode(address)
-        if (credentials := self.credentials.for_other_mode()) is not None:  # earlier releases have no forwarder links
+        credentials = self.credentials.for_other_mode()
+        if credentials is not None:  # without a forwarder link, only a request with the other mode's key shows it
             try:
                 await fetch_status(address, self._limits.connect_s, credentials, self.interface)
             except Unreachable:

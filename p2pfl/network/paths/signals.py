@@ -1,7 +1,7 @@
 """Defines the signals with which transports arrange connections, below the protocol.
 
 A signal is a JSON object in a WebSocket text frame. Signals are only sent if the dialer's request has the header
-`SIGNALS_HEADER`, because earlier releases reject text frames.
+`SIGNALS_HEADER`, so that any other dialer can still read why its protocol version is refused.
 """
 
 from typing import Annotated, TypeAlias
@@ -91,7 +91,7 @@ def encode_signal(signal: Signal) -> str:
 
 
 def decode_signal(text: str) -> Signal | None:
-    """Decode a signal, or return None if it is invalid or only known to a later release."""
+    """Decode a signal, or return None if it is invalid or unknown."""
     try:
         return _decoder.decode(text)
     except msgspec.DecodeError, RecursionError:

@@ -204,11 +204,10 @@ class ModelReady(msgspec.Struct, frozen=True, tag=3):
         kept_proof: The same for the tensors of the sender's module that it can neither send nor draw again, or empty.
         frozen: Digest of the frozen parameters that belong to `init` or to the sender's checkpoint, or empty.
         buffers: Digest of the buffers of frozen layers that belong to `init` or to the sender's checkpoint, or empty.
-        votes: Whether the sender's release can vote on a common model.
-        common_model: The value of that setting if the sender's user chose it. Earlier releases would reject it in
-            `Hello`.
+        votes: Whether the sender has the extension that votes on a common model.
+        common_model: The value of that setting if the sender's user chose it.
         awaits: The number of members that must be present before the sender's resumed run starts, or 0. It applies
-            if an earlier release has stored the run or starts it.
+            if the stored run has no agreed state.
         run: The ID of the run that the sender resumes, or empty.
         predecessor: The ID of the finished run that the sender's run continues, or empty.
         has_ended: Whether the sender has recorded the end of `run`.

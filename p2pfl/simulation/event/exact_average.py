@@ -12,7 +12,7 @@ from p2pfl.averaging.algorithms.fedprox import add_proximal_step, proximal_shrin
 from p2pfl.averaging.compression.compressor import Compressor
 from p2pfl.averaging.compression.named import make_compressor
 from p2pfl.averaging.shares.shared_tensors import SharedTensors, select_shared_tensors
-from p2pfl.errors import UsageError
+from p2pfl.migrations.simulations import check_global_model
 from p2pfl.simulation.event.deferred import PeerTrainer, check_finite
 from p2pfl.simulation.event.round_reports import evaluation_fields, model_fields
 from p2pfl.simulation.event.tasks import TrainingTask
@@ -40,8 +40,6 @@ from p2pfl.simulation.setup.problem import Problem
 from p2pfl.simulation.state.resuming import ReplayPosition, read_replay_position
 from p2pfl.vectors.layout import ModelLayout, Vector, module_to_vector
 
-_ROUNDING_ERROR = 1e-6  # by which the matrix engine's copies of a global model may differ
-
 
 def make_round_timer(problem: Problem, network: NetworkModel, layout: ModelLayout) -> RoundTimer:
     """Return the timer of the recipe's baseline. As between peers, a compressed update is timed at its largest size."""
@@ -56,14 +54,6 @@ def _select_shared(problem: Problem, layout: ModelLayout) -> tuple[SharedTensors
     recipe = problem.recipe
     shared = select_shared_tensors(layout, recipe.share, recipe.buffers)
     return shared, make_compressor(recipe.compressor, shared.layout)
-
-
-def _check_have_global_model(models: torch.Tensor) -> None:
-    if not torch.allclose(models, models[0], atol=_ROUNDING_ERROR):
-        raise UsageError(
-            "this run cannot be resumed, because an earlier release ran it as gossip, and its peers have no global "
-            "model. Start a new run."
-        )
 
 
 class ExactAverageRun:
@@ -87,7 +77,7 @@ class ExactAverageRun:
         self._models = module_to_vector(problem.build(), trainer.layout).repeat(problem.peers, 1)
         if begin.vectors is not None:
             self._models.copy_(begin.vectors)
-            _check_have_global_model(self._shared.extract(self._models))
+            check_global_model(self._shared.extract(self._models))
         self._round = begin.round
         position = read_replay_position(begin.memory, recipe.rounds)
         self._now = begin.simulated_s if position is None else position.time_s

@@ -20,7 +20,7 @@ def waits_for_slow_peers(rules: ProtocolRules, peers: int) -> bool:
 
 
 class PacingFeatures(NamedTuple):
-    """The ways of waiting that earlier releases lack. A resumed simulation keeps those that it started with."""
+    """The ways in which peers wait. A checkpoint stores them, because resuming replays the run from its start."""
 
     announces_delays: bool = True
     waits_for_progress: bool = True

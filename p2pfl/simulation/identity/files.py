@@ -59,7 +59,7 @@ class FileHasher:
     def hash_named_by_constant(self, text: str) -> str:
         """Return "", because a file that a string in the code names does not count: a run records what it opens.
 
-        A subclass overrides this to reproduce the hashes of an earlier release, which counted such files.
+        Subclasses override this to find such files, as `needed` does for the files that a run takes to another machine.
         """
         return ""
 

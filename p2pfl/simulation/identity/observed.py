@@ -22,7 +22,7 @@ class ObservedInputs(msgspec.Struct, frozen=True):
         data_files: The entries of `files` that were read to load the samples.
         model_call: How the run called the user's model function, if it has one.
         model: The hash of the model that this call has built.
-        is_released: Whether an earlier release made the run, and no sweep has requested it since.
+        is_released: Whether `migrations.sweeps` has inferred these inputs, and has yet to complete them.
     """
 
     data: dict[str, str] = {}

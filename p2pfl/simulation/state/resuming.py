@@ -16,6 +16,7 @@ import torch
 from msgspec.json import decode, encode
 
 from p2pfl.events import RoundFinished
+from p2pfl.migrations.simulations import complete_replay_position
 from p2pfl.simulation.setup.engine_interface import StateTensors
 from p2pfl.simulation.state.learner_state import LEARNER_STATE_PREFIX
 from p2pfl.vectors.layout import Vector
@@ -40,8 +41,8 @@ class ReplayPosition(NamedTuple):
     event_count: float  # number of simulated events processed since the start
     time_s: float  # virtual time in seconds
     rounds: float  # the recipe's number of rounds, which affects peer pairing and the final rounds
-    announces_delays: float = 0.0  # 0 if an earlier release started the run, whose peers then behave as they did there
-    waits_for_progress: float = 0.0  # likewise
+    announces_delays: float = 1.0  # see `PacingFeatures`
+    waits_for_progress: float = 1.0
 
     def checkpoint_state(self) -> StateTensors:
         """Return this replay position as named tensors for a checkpoint."""
@@ -50,8 +51,14 @@ class ReplayPosition(NamedTuple):
 
 def read_replay_position(memory: StateTensors, rounds: int) -> ReplayPosition | None:
     """Return the saved replay position, or None if there is none or it was saved for a different number of rounds."""
-    position = ReplayPosition(*memory[_CLOCK_KEY].tolist()) if _CLOCK_KEY in memory else None
+    position = _stored_position(memory)
     return position if position is not None and position.rounds == rounds else None
+
+
+def _stored_position(memory: StateTensors) -> ReplayPosition | None:
+    if _CLOCK_KEY not in memory:
+        return None
+    return ReplayPosition(*complete_replay_position(memory[_CLOCK_KEY].tolist()))
 
 
 def algorithm_state(memory: StateTensors) -> StateTensors:
@@ -63,11 +70,9 @@ def algorithm_state(memory: StateTensors) -> StateTensors:
 
 def churn_resume_error(memory: StateTensors, round: int) -> str:
     """Return the error message for a run with churn that cannot be resumed because it cannot be replayed."""
-    if _CLOCK_KEY in memory:
-        reason = (
-            "it was started with a different number of rounds "
-            f"({ReplayPosition(*memory[_CLOCK_KEY].tolist()).rounds:g})"
-        )
+    position = _stored_position(memory)
+    if position is not None:
+        reason = f"it was started with a different number of rounds ({position.rounds:g})"
     else:
         reason = "its checkpoint does not include the messages that were in flight"
     return (

@@ -1,0 +1,40 @@
+"""Reads the checkpoints of simulations that earlier releases have started."""
+
+from collections.abc import Sequence
+from typing import TYPE_CHECKING
+
+from p2pfl.errors import UsageError
+
+if TYPE_CHECKING:
+    import torch
+
+_REPLAY_POSITION_LENGTH = 5
+_ROUNDING_ERROR = 1e-6  # by which the matrix engine's copies of a global model may differ
+
+
+def complete_replay_position(stored: Sequence[float]) -> list[float]:
+    """Return all values of a `ReplayPosition`. A way of waiting that the run's release lacked stays switched off."""
+    missing = _REPLAY_POSITION_LENGTH - len(stored)
+    return [*stored, *[0.0] * missing]
+
+
+def stored_share(stored: str, requested: str, has_same_layout: bool) -> str:
+    """Return the `share` setting with which a simulation was started.
+
+    In release 0.1.0, an empty value shared all parameters, including frozen ones. That is now written as "*".
+
+    Args:
+        has_same_layout: Whether the checkpoint has the layout that the requested value gives.
+    """
+    if not stored and requested == "*" and has_same_layout:
+        return "*"
+    return stored
+
+
+def check_global_model(models: "torch.Tensor") -> None:
+    """Raise `UsageError` if the stored models [peers, size] of an exact average differ, because it ran as gossip."""
+    if not models.allclose(models[0], atol=_ROUNDING_ERROR):
+        raise UsageError(
+            "this run cannot be resumed, because an earlier release ran it as gossip, and its peers have no global "
+            "model. Start a new run."
+        )
