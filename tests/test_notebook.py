@@ -39,7 +39,7 @@ def test_first_steps_notebook_shows_gain_from_joint_training(nbformat, tmp_path:
     outputs = [output for cell in run(nbformat, notebook, tmp_path).cells for output in cell.get("outputs", ())]
     assert {output.output_type for output in outputs} == {"display_data", "execute_result"}  # no warnings
     assert all("text/html" in output.data for output in outputs)
-    charts = [output.data for output in outputs if "<svg" in output.data["text/html"]]
+    charts = [output.data for output in outputs if "image/svg+xml" in output.data["text/html"]]
     assert len(charts) == 3
     alone, together, simulated = (
         [float(value) for value in re.findall(r"([\d.]+) %", chart["text/plain"])] for chart in charts

@@ -9,10 +9,8 @@ from types import TracebackType
 from typing import Any, Protocol, Self
 
 from p2pfl.printable import escape_html, printable_lines
-from p2pfl.telemetry.line_chart import format_last_values, line_chart
 
-_CHART_INTERVAL_S = 0.25  # minimum time between chart updates
-_TEXT_INTERVAL_S = 2.0  # minimum time between text lines
+_INTERVAL_S = 2.0  # minimum time between updates; drawing a chart interrupts training for about 50 ms
 _MAX_NOTES = 3  # maximum number of notes displayed
 
 DisplayCallback = Callable[[str, str], None]  # receives (HTML, plain text) and replaces the previous output
@@ -21,13 +19,21 @@ DisplayCallback = Callable[[str, str], None]  # receives (HTML, plain text) and 
 class ProgressDisplay:
     """A live display of a run's training curves. `add` must not be called concurrently."""
 
-    def __init__(self, show: DisplayCallback, rounds: int = 0, *, interval_s: float = _CHART_INTERVAL_S) -> None:
+    def __init__(
+        self, show: DisplayCallback, rounds: int = 0, *, interval_s: float = _INTERVAL_S, has_chart: bool = False
+    ) -> None:
         """Create an empty display.
 
         Args:
             rounds: The total number of rounds, or 0 if unknown.
             interval_s: The minimum time between two calls to `show`, except for the final call.
+            has_chart: Whether the HTML includes a chart.
         """
+        self._draw_chart: Callable[..., str] | None = None
+        if has_chart:  # importing Matplotlib during the run would delay a peer's heartbeats
+            from p2pfl.telemetry.line_chart import line_chart
+
+            self._draw_chart = line_chart
         self.rounds = rounds
         self.loss_name = "loss"  # name of the metric plotted if there is no accuracy
         self.names: Sequence[str] = ()  # order of the curves whose names are known in advance
@@ -35,6 +41,7 @@ class ProgressDisplay:
         self._interval_s = interval_s
         self._start_time = time.monotonic()
         self._last_draw_time = -math.inf
+        self._chart = ""
         self._waiting_message = ""
         self._notes: list[str] = []
         self._accuracies: dict[str, list[tuple[int, float]]] = {}
@@ -58,7 +65,7 @@ class ProgressDisplay:
     def add_note(self, text: str) -> None:
         """Display a note below the curves. Only the most recent notes are kept."""
         self._notes = [*(note for note in self._notes if note != text), text][-_MAX_NOTES:]
-        self._draw("")
+        self._draw("", keeps_chart=True)  # notes can be too frequent to draw a chart for each
 
     def __enter__(self) -> Self:
         return self
@@ -77,24 +84,39 @@ class ProgressDisplay:
     def _finished_rounds(self) -> int:
         return max((curve[-1][0] for curve in (*self._accuracies.values(), *self._losses.values())), default=0)
 
-    def _draw(self, outcome: str) -> None:
-        percent = bool(self._accuracies)
-        all_curves = self._accuracies or self._losses
-        curves = {name: all_curves[name] for name in dict.fromkeys((*self.names, *all_curves)) if name in all_curves}
+    def _draw(self, outcome: str, *, keeps_chart: bool = False) -> None:
+        title = text = self._describe_state(outcome)
+        if curves := self._labeled_curves():
+            metric = "accuracy" if self._accuracies else self.loss_name
+            title = f"{metric.capitalize()}, {title}"
+            text += f"; {metric}: {', '.join(curves)}"
+            if self._draw_chart is not None and not keeps_chart:
+                percent = bool(self._accuracies)
+                self._chart = self._draw_chart(curves, rounds=self.rounds, percent=percent, description=text)
+        notes = "".join(f"<div>{escape_html(note)}</div>" for note in self._notes)
+        self._show(f"<div>{escape_html(title)}</div>{self._chart}{notes}", "\n".join([text, *self._notes]))
+        if not keeps_chart:
+            self._last_draw_time = time.monotonic()
+
+    def _describe_state(self, outcome: str) -> str:
+        """Return a line such as "round 3 of 3, 12 s: done"."""
         done = self._finished_rounds
-        state = f"round {done}" + (f" of {self.rounds}" if self.rounds else "")
+        state = f"round {done} of {self.rounds}" if self.rounds else f"round {done}"
         if self._waiting_message and not done:
             state = self._waiting_message
         state += f", {time.monotonic() - self._start_time:.0f} s"
-        if outcome:
-            state += f": {outcome}"
-        metric = "accuracy" if percent else self.loss_name
-        text = f"{state}; {metric}: {format_last_values(curves, percent)}" if curves else state
-        chart = line_chart(curves, rounds=self.rounds, percent=percent, description=text) if curves else ""
-        notes = "".join(f"<div>{escape_html(note)}</div>" for note in self._notes)
-        title = f"{metric.capitalize()}, {state}" if curves else state
-        self._show(f"<div>{escape_html(title)}</div>{chart}{notes}", "\n".join([text, *self._notes]))
-        self._last_draw_time = time.monotonic()
+        return f"{state}: {outcome}" if outcome else state
+
+    def _labeled_curves(self) -> dict[str, list[tuple[int, float]]]:
+        """Return the accuracy curves, or else the loss curves, by labels such as "ann 91.0 %" with their last value."""
+        curves = self._accuracies or self._losses
+        labeled = {}
+        for name in dict.fromkeys((*self.names, *curves)):
+            if name in curves:
+                _, value = curves[name][-1]
+                label = f"{name} {100 * value:.1f} %" if self._accuracies else f"{name} {value:.3g}"
+                labeled[label] = curves[name]
+        return labeled
 
 
 def create_progress_display(enabled: bool | None, rounds: int = 0) -> ProgressDisplay | None:
@@ -111,8 +133,8 @@ def create_progress_display(enabled: bool | None, rounds: int = 0) -> ProgressDi
     if not enabled:
         return None
     if shell is None:
-        return ProgressDisplay(_print_text, rounds, interval_s=_TEXT_INTERVAL_S)
-    return ProgressDisplay(_NotebookOutput(shell), rounds)
+        return ProgressDisplay(_print_text, rounds)
+    return ProgressDisplay(_NotebookOutput(shell), rounds, has_chart=True)
 
 
 class _Publisher(Protocol):

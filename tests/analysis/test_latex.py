@@ -19,9 +19,9 @@ from tests.support.messages import mentions
         ("3.1e-24", r"$3.1 \times 10^{-24}$"),
         ("-2e+07", r"$-2 \times 10^{7}$"),
         ("1e-05", "$10^{-5}$"),
-        ("2.26e-14 ± 2.0e-15", r"$(2.26 \pm 0.20) \times 10^{-14}$"),
-        ("2.26e-14 ± 2.0e-19", r"$2.26 \times 10^{-14} \pm 2.0 \times 10^{-19}$"),
-        ("-17.05 … -9.07", "$[-17.05, -9.07]$"),
+        ("2.26e-14 ± 2.0e-15", r"$2.26 \times 10^{-14}$ $\pm$ $2.0 \times 10^{-15}$"),
+        ("-17.05 … -9.07", r"$-17.05$ \ldots{} $-9.07$"),
+        ("< .001", r"\textless{} .001"),
         ("75.6 ± 7.7", r"75.6 $\pm$ 7.7"),
         ("0.12", "0.12"),
         ("–", "--"),
@@ -40,45 +40,27 @@ def test_cells_are_escaped_and_numbers_use_math_mode(text, latex):
 def test_table_uses_booktabs_rules_and_right_aligns_numbers():
     table = pd.DataFrame({"topology": ["ring"], "points": ["-1.50"], "p, Holm": ["–"]})
     assert to_latex(table, "Two of them", "tab:x").splitlines() == [
-        r"% needs \usepackage{booktabs}",
-        r"\begin{table}",
+        r"% needs \usepackage{booktabs,graphicx}",
+        r"\begin{table*}",
         r"\centering",
         r"\caption{Two of them}",
         r"\label{tab:x}",
+        r"\resizebox{\ifdim\width>\linewidth\linewidth\else\width\fi}{!}{%",
         r"\begin{tabular}{lr}",
         r"\toprule",
         r"topology & points \\",
         r"\midrule",
         r"ring & $-1.50$ \\",
         r"\bottomrule",
-        r"\end{tabular}",
-        r"\end{table}",
+        r"\end{tabular}}",
+        r"\end{table*}",
     ]
 
 
-def test_table_wider_than_column_spans_page():
-    table = pd.DataFrame({"topology": ["one-peer-exponential"] * 2, "measured": ["1.234 ± 0.012"] * 2})
-    assert to_latex(table).splitlines()[1] == r"\begin{table}"
-    lines = to_latex(table.assign(seeds="in all rounds of every seed")).splitlines()
-    assert (lines[1], lines[-1]) == (r"\begin{table*}", r"\end{table*}")
-
-
-def test_heading_is_wrapped_to_fit_table_in_column():
-    table = pd.DataFrame({"topology": ["one-peer-exponential"], "measured in the last round": ["1"], "seeds": ["3"]})
-    lines = to_latex(table).splitlines()
+def test_cell_is_not_an_option_of_the_preceding_line_break():
+    lines = to_latex(pd.DataFrame({"[age]": ["*", "[0, 5)"]}), compact=True).splitlines()
     assert lines[1] == r"\begin{table}"
-    assert lines[5:7] == [r" & measured in &  \\", r"topology & the last round & seeds \\"]
-
-
-def test_overflowing_columns_move_to_second_table_with_row_labels():
-    metrics = {f"figure {index}": ["1.234 ± 0.012"] for index in range(8)}
-    text = to_latex(pd.DataFrame({"topology": ["ring"], "alpha": ["0.1"], **metrics}), names=2)
-    headers = [line for line in text.splitlines() if line.startswith("topology")]
-    assert headers == [
-        r"topology & alpha & figure 0 & figure 1 & figure 2 & figure 3 & figure 4 \\",
-        r"topology & alpha & figure 5 & figure 6 & figure 7 \\",
-    ]
-    assert text.count(r"\begin{table*}") == 1
+    assert [line for line in lines if line.endswith(r"\\")] == [r"{}[age] \\", r"{}* \\", r"{}[0, 5) \\"]
 
 
 def test_constant_columns_are_replaced_by_note():

@@ -92,13 +92,11 @@ def test_study_figures_have_no_layout_problems(width: float) -> None:
     } == {}
 
 
-def test_broken_axis_shows_only_ticks_that_fit() -> None:
-    with style.width(120):
-        figure, (panel,) = style.panels(1)
-    panel.plot([0.1, 0.5], [1, 2])
-    ticks.set_log_scale(panel.xaxis, axis_break=(0.1, 0.5))
-    figure.canvas.draw()
-    assert [label.get_text() for label in panel.get_xticklabels()] == ["0", "0.4", "0.5"]
+def test_noise_floor_of_zero_is_drawn_at_a_tick() -> None:
+    (panel,) = figures.plot_against_noise_floor({"complete": (0.0, 0.0, 0.9), "ring": (0.5, 1.0, 0.8)}).axes
+    assert [line.get_xdata()[0] for line in panel.get_lines()] == [0, 0.5]
+    assert panel.get_xlim()[0] < 0
+    assert 0 in panel.get_xticks()
 
 
 @pytest.mark.exhaustive
@@ -182,13 +180,15 @@ def test_legend_groups_long_names_to_fit_more_columns() -> None:
     assert len(lefts) == 2
 
 
-def test_evenly_spaced_ticks_have_equal_decimals() -> None:
-    with style.width(85):
+@pytest.mark.parametrize("limits", [(0.8, 1.3), (0.6, 9.0)])
+def test_narrow_log_axis_has_several_labels_that_do_not_overlap(limits: tuple[float, float]) -> None:
+    with style.width(50):
         figure, (panel,) = style.panels(1)
-    panel.plot([1, 2], [9.85, 10.35])
-    ticks.set_log_scale(panel.yaxis)
-    figure.canvas.draw()
-    assert [label.get_text() for label in panel.get_yticklabels()] == ["10.0", "10.2"]
+    panel.plot(limits, [1, 2])
+    ticks.set_log_scale(panel.xaxis)
+    assert layout_problems(figure) == []
+    assert sum(limits[0] <= tick <= limits[1] for tick in panel.get_xticks()) >= 2
+    assert not any(label.get_text() for label in panel.get_xticklabels(minor=True))
 
 
 @pytest.mark.slow

@@ -1,6 +1,7 @@
 """Tests for the progress display: a live chart in notebooks, and optional lines of text elsewhere."""
 
 import asyncio
+import base64
 import re
 import signal
 import sys
@@ -29,7 +30,7 @@ def cell(monkeypatch: pytest.MonkeyPatch) -> list[dict]:
         outputs.append({**data, **transient, "update": update})
 
     shell = SimpleNamespace(kernel=object(), display_pub=SimpleNamespace(publish=publish))
-    monkeypatch.setitem(sys.modules, "IPython", SimpleNamespace(get_ipython=lambda: shell))
+    monkeypatch.setitem(sys.modules, "IPython", SimpleNamespace(get_ipython=lambda: shell, version_info=(9, 0)))
     return outputs
 
 
@@ -160,37 +161,22 @@ def test_finite_losses_are_plotted_if_accuracy_is_missing() -> None:
     assert outputs[-1].endswith("s: stopped; loss: ann 0.5")
 
 
-def points(svg: str) -> list[list[tuple[float, float]]]:
-    """Return the vertices of each curve."""
-    lines = re.findall(r'<polyline points="([^"]*)"', svg)
-    return [[tuple(map(float, point.split(","))) for point in line.split()] for line in lines]
-
-
-def test_chart_is_valid_svg_with_labeled_curves() -> None:
-    curves = {"ann": [(1, 0.5), (2, 0.9)], "bob": [(1, 0.5), (2, 0.9)], "a name that is much too long": [(1, 0.6)]}
-    svg = line_chart(curves, rounds=4, percent=True, description='round 2, "ann" first')
-    root = ElementTree.fromstring(svg)
-    assert root.get("aria-label") == 'round 2, "ann" first'
-    label_positions = {text.text: float(text.get("y")) for text in root.iter("text")}
-    assert {"50 %", "100 %", "1", "4", "round", "ann 90.0 %", "bob 90.0 %", "a name that is much t… 60.0 %"} <= set(
-        label_positions
-    )
-    assert label_positions["bob 90.0 %"] - label_positions["ann 90.0 %"] == pytest.approx(
-        16
-    )  # labels of equal curves do not overlap
-    ann, bob, _ = points(svg)
-    assert ann == bob
-    assert ann[1][1] < ann[0][1]  # SVG's y axis points down
+def test_chart_is_an_svg_image_whose_legend_is_text() -> None:
+    curves = {"<b>$x^$ 李": [(1, 0.5), (2, 0.9)], "bob": [(1, 0.6)]}
+    html = line_chart(curves, rounds=4, percent=True, description='round 2, "ann" first')
+    assert 'alt="round 2, &quot;ann&quot; first"' in html
+    assert "&lt;b&gt;$x^$ 李" in html
+    svg = base64.b64decode(re.search(r'base64,([^"]+)', html)[1])
+    assert ElementTree.fromstring(svg).tag.endswith("svg")
+    assert b"90.0 %" in svg
 
 
 def test_eight_curves_have_distinct_styles() -> None:
-    svg = line_chart({f"peer {number}": [(1, 0.5)] for number in range(8)}, rounds=2, percent=True, description="")
-    styles = re.findall(r'<polyline [^>]*stroke="(#\w+)"[^>]*stroke-dasharray="([^"]*)"', svg)
+    html = line_chart({f"peer {number}": [(1, 0.5)] for number in range(8)}, rounds=2, percent=True, description="")
+    styles = re.findall(r'color:(#\w+)">(.)<', html)
     assert len(set(styles)) == len(styles) == 8
 
 
-def test_long_curve_is_downsampled_and_keeps_last_point() -> None:
-    curve = [(round, 1 / round) for round in range(1, 10_001)]
-    (vertices,) = points(line_chart({"ann": curve}, rounds=0, percent=False, description=""))
-    assert 100 < len(vertices) <= 302
-    assert vertices[-1][0] == 430  # the right edge
+def test_chart_of_a_long_run_stays_small() -> None:
+    curve = list(enumerate(torch.rand(100_000, generator=torch.Generator().manual_seed(0)).tolist(), start=1))
+    assert len(line_chart({"ann": curve}, rounds=0, percent=False, description="")) < 50_000

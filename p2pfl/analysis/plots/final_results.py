@@ -16,6 +16,7 @@ from p2pfl.errors import DataError
 from p2pfl.telemetry.run_folder.quantities import QUANTITIES
 
 _MAX_LABEL_FRACTION = 0.4  # maximum width of the tick labels, as a fraction of the figure width
+_Points = dict[str, tuple[float, float]]  # (x, y) by label
 
 
 @with_style
@@ -76,47 +77,60 @@ def plot_against_noise_floor(
     Raises:
         DataError: If no topology has both a prediction and a measurement.
     """
-    largest = max((p[1] for p in points.values() if np.isfinite(p[1])), default=0.0)
-    with_distance = {
-        label: p for label, p in points.items() if p[0] > 0 and np.isfinite(p[0]) and p[1] > ROUNDING * largest
-    }
-    with_accuracy = {label: p for label, p in points.items() if p[0] >= 0 and np.isfinite((p[0], p[2])).all()}
-    candidates = [
-        (panel_points, value_index)
-        for panel_points, value_index in ((with_distance, 1), (with_accuracy, 2))
-        if panel_points
-    ]
-    panel_data = [
-        (panel_points, value_index) for panel_points, value_index in candidates if len(panel_points) > 1
-    ] or candidates  # prefer panels with several points
-    if not panel_data:
+    distances, accuracies = _plottable_points(points)
+    min_points = 2 if max(len(distances), len(accuracies)) > 1 else 1  # prefer panels with several points
+    contents = [values for values in (distances, accuracies) if len(values) >= min_points]
+    if not contents:
         raise DataError(
             "cannot plot the prediction because no topology has both a noise floor and a measured consensus distance "
             "or accuracy"
         )
-    fig, axes = panels(len(panel_data))
+    fig, axes = panels(len(contents))
     lines = line_styles(points) if lines is None else lines
     handles = {}
-    for panel, (panel_points, value_index) in zip(axes, panel_data, strict=True):
-        floors = [p[0] for p in panel_points.values() if p[0] > 0] or [1.0]
-        zero_position = min(floors) / max(5.0, (max(floors) / min(floors)) ** 0.25)
-        for label, point in panel_points.items():
-            y = point[value_index] * (100 if value_index == 2 else 1)
+    for panel, values in zip(axes, contents, strict=True):
+        for label, (floor, value) in values.items():
             marker_style = {**lines[label], "linestyle": "none", "markersize": 5}
-            handles[label] = panel.plot(point[0] or zero_position, y, label=label, **marker_style)[0]
-        ticks.set_log_scale(
-            panel.xaxis, (zero_position, min(floors)) if any(p[0] == 0 for p in panel_points.values()) else None
-        )
-        panel.set_xlabel("predicted noise floor")
-        name_vertical(panel, QUANTITIES["consensus_distance_settled" if value_index == 1 else "accuracy"].axis_label)
-        if value_index == 1:
+            (handles[label],) = panel.plot(floor, value, label=label, **marker_style)
+        floors, measured = zip(*values.values(), strict=True)
+        format_noise_floor_axis(panel, floors)
+        if values is distances:
+            name_vertical(panel, QUANTITIES["consensus_distance_settled"].axis_label)
+            _draw_proportional_fit(panel, floors, measured)
             ticks.set_log_scale(panel.yaxis)
-            _draw_proportional_fit(panel, [p[0] for p in panel_points.values()], [p[1] for p in panel_points.values()])
         else:
+            name_vertical(panel, QUANTITIES["accuracy"].axis_label)
             ticks.set_linear_ticks(panel.yaxis)
     legend_labels = [label for label in points if label in handles]
     legend_below(fig, [handles[label] for label in legend_labels], legend_labels)
     return fig
+
+
+def format_noise_floor_axis(panel: Axes, floors: Sequence[float]) -> None:
+    """Label the x-axis of plotted noise floors, and make it logarithmic. It also shows 0 if a floor is 0."""
+    panel.set_xlabel("predicted noise floor")
+    positive = [floor for floor in floors if floor > 0]
+    if not positive:
+        panel.set_xticks([0])
+    elif 0 in floors:
+        ticks.set_log_scale_from_zero(panel.xaxis, min(positive))
+    else:
+        ticks.set_log_scale(panel.xaxis)
+
+
+def _plottable_points(points: Mapping[str, tuple[float, float, float]]) -> tuple[_Points, _Points]:
+    """Return the (noise floor, consensus distance) and the (noise floor, accuracy in percent) that can be plotted."""
+    largest_distance = max((distance for _, distance, _ in points.values() if np.isfinite(distance)), default=0.0)
+    distances: _Points = {}
+    accuracies: _Points = {}
+    for label, (floor, distance, accuracy) in points.items():
+        if not np.isfinite(floor):
+            continue
+        if floor > 0 and distance > ROUNDING * largest_distance:
+            distances[label] = floor, distance
+        if floor >= 0 and np.isfinite(accuracy):
+            accuracies[label] = floor, 100 * accuracy
+    return distances, accuracies
 
 
 def _draw_proportional_fit(panel: Axes, x: Sequence[float], y: Sequence[float]) -> None:

@@ -59,53 +59,61 @@ def _figures_for_setting(
     fixed_settings: Mapping[str, object],
     lines: Mapping[str, Mapping[str, Any]] | None,
 ) -> list[CaptionedFigure]:
+    """Plot the results against the setting at `position` in `study.labels`, in several figures if the lines are many.
+
+    Args:
+        fixed_settings: The values by which `groups` were selected for a figure of their own.
+    """
     names = study.labels
+    varying = _other_varying_positions(study, position, groups)
     by_line: dict[str, list[RunGroup]] = {}
-    other_indices = [index for index in range(1 + len(study.within)) if index != position]
-    varying = [index for index in other_indices if len({str(_setting_values(group)[index]) for group in groups}) > 1]
     for group in groups:
         label_parts = [value_label(study, names[index], _setting_values(group)[index]) for index in varying]
         by_line.setdefault(", ".join(label_parts), []).append(group)
     if len(by_line) > _MAX_LINES and len(varying) > 1:
         last = varying[-1]
+        by_value: dict[object, list[RunGroup]] = {}
+        for group in groups:
+            by_value.setdefault(_setting_values(group)[last], []).append(group)
         figures = []
-        for value in dict.fromkeys(_setting_values(group)[last] for group in groups):
-            subset = [group for group in groups if _setting_values(group)[last] == value]
-            figures += _figures_for_setting(
-                study, position, numbers, subset, {**fixed_settings, names[last]: value}, lines
-            )
+        for value, subset in by_value.items():
+            fixed = {**fixed_settings, names[last]: value}
+            figures += _figures_for_setting(study, position, numbers, subset, fixed, lines)
         return figures
     column = study.ranking_metric
     setting = names[position]
-    final_stats = {
-        name: _final_metric_stats(line_groups, position, numbers, column) for name, line_groups in by_line.items()
-    }
-    distance_stats = {
-        name: _final_metric_stats(line_groups, position, numbers, "consensus_distance")
-        for name, line_groups in by_line.items()
-    }
+    final_stats = {}
+    distance_stats = {}
+    for name, line_groups in by_line.items():
+        final_stats[name] = _final_metric_stats(line_groups, position, numbers, column)
+        distance_stats[name] = _final_metric_stats(line_groups, position, numbers, "consensus_distance")
     if not any(final_stats.values()):
         return []
     styles = line_styles(final_stats)
     if varying == [0] and lines is not None:  # use the same styles as the study's other figures
         styles = {name: dict(lines[line_groups[0].label]) for name, line_groups in by_line.items()}
-    error_bar_note = ""
+    suffix = "".join(f"-{name}-{value}" for name, value in fixed_settings.items()).replace(", ", "-")
+    figure = plot_metric_vs_setting(numbers, final_stats, column, distance_stats, styles)
+    return [CaptionedFigure(f"over-{setting}{suffix}", _caption(study, setting, groups, fixed_settings), figure)]
+
+
+def _other_varying_positions(study: "Study", position: int, groups: Sequence["RunGroup"]) -> list[int]:
+    """Return the positions in `study.labels` of the other settings whose values differ between the groups."""
+    varying = []
+    for index in range(1 + len(study.within)):
+        values = {str(_setting_values(group)[index]) for group in groups}
+        if index != position and len(values) > 1:
+            varying.append(index)
+    return varying
+
+
+def _caption(study: "Study", setting: str, groups: Sequence["RunGroup"], fixed_settings: Mapping[str, object]) -> str:
+    fixed = "".join(f", {name} = {study.display(value)}" for name, value in fixed_settings.items())
+    sentences = [f"Final {study.quantity.axis_label} and consensus distance versus {setting}{fixed}."]
     if any(len(group.runs) > 1 or group.failed for group in groups):
         sizes = describe_sample_sizes(groups)
-        error_bar_note = f" Error bars show one standard deviation s over {sizes} ({ON_LOGARITHMIC_AXES})."
-    caption_suffix = "".join(f", {name} = {study.display(value)}" for name, value in fixed_settings.items())
-    caption = (
-        f"Final {study.quantity.axis_label} and consensus distance versus {setting}{caption_suffix}.{error_bar_note}"
-    )
-    caption = " ".join([caption, *study.describe_absent()])
-    suffix = "".join(f"-{name}-{value}" for name, value in fixed_settings.items()).replace(", ", "-")
-    return [
-        CaptionedFigure(
-            f"over-{setting}{suffix}",
-            caption,
-            plot_metric_vs_setting(numbers, final_stats, column, distance_stats, styles),
-        )
-    ]
+        sentences.append(f"Error bars show one standard deviation s over {sizes} ({ON_LOGARITHMIC_AXES}).")
+    return " ".join([*sentences, *study.describe_absent()])
 
 
 @with_style
@@ -188,7 +196,7 @@ def _label_x_axis(panel: Axes, numbers: NumericSetting, positions: Mapping[float
     for number in sorted(scaled, reverse=math.inf in scaled):  # infinity is always labeled
         if not labeled or abs(scaled[number] - scaled[labeled[-1]]) >= _MIN_TICK_SPACING * span:
             labeled.append(number)
-    texts = {positions[n]: numbers.infinity_label if math.isinf(n) else ticks.format_tick(n) for n in labeled}
+    texts = {positions[n]: numbers.infinity_label if math.isinf(n) else f"{n:.10g}" for n in labeled}
     panel.xaxis.set_major_locator(FixedLocator(list(texts)))
     panel.xaxis.set_major_formatter(FuncFormatter(lambda x, _: texts.get(x, "")))
     panel.xaxis.set_minor_locator(NullLocator())

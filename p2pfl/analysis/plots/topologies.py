@@ -16,6 +16,7 @@ from matplotlib.patches import Circle
 from scipy.sparse import csr_array
 
 from p2pfl.analysis.plots import ticks
+from p2pfl.analysis.plots.final_results import format_noise_floor_axis
 from p2pfl.analysis.plots.labels import legend_below, name_columns, shortened, title, width_of
 from p2pfl.analysis.plots.network_drawing import SEQUENTIAL_COLORMAP, draw_network
 from p2pfl.analysis.plots.style import COLORS, COLUMN, PAGE, figure, panels, with_style
@@ -35,6 +36,11 @@ _ZERO_TOLERANCE = 1e-12  # a smaller noise floor is rounding error and counts as
 _MAX_NAMED_NODES = 12  # larger mixing matrices show node indices instead of names
 _MAX_NAME_INCHES = 0.8  # longer node names are shortened
 _MATRIX_WIDTH_FRACTION = 0.7  # fraction of the figure width taken by a mixing matrix and its row labels
+_NOISE_FLOOR_MARKERS: Mapping[str, Mapping[str, Any]] = {  # by the method that has computed the floor
+    "formula": {"fmt": "s", "mfc": "black", "label": "noise floor (closed form)"},
+    "exact": {"fmt": "s", "mfc": "white", "label": "noise floor (solved exactly)"},
+    "monte carlo": {"fmt": "D", "mfc": "white", "label": "noise floor (Monte Carlo)"},
+}
 _SAMPLED_ROUNDS = 40  # rounds in the mean matrix of a topology that is resampled every round
 
 
@@ -154,56 +160,59 @@ def plot_topology_comparison(predictions: Sequence[Prediction], bytes_per_round:
         predictions: The predictions in order of increasing noise floor, as returned by `prediction.predict`.
         bytes_per_round: The bytes that the entire network sends per round, for each topology.
     """
-    fig, axes = panels(3, 0.9 + 0.2 * len(predictions), share_y=True)
-    rows = np.arange(len(predictions))
-    results = [prediction.noise_floor for prediction in predictions]
-    floors = np.array([np.nan if entry is None else entry.value for entry in results])
-    is_positive = floors > _ZERO_TOLERANCE
-    zero_position = floors[is_positive].min(initial=1.0) / 3  # axis position that represents a floor of 0
-    for method, marker, method_label in (
-        ("formula", "s", "noise floor (closed form)"),
-        ("exact", "s", "noise floor (solved exactly)"),
-        ("monte carlo", "D", "noise floor (Monte Carlo)"),
-    ):
-        method_rows = [row for row in rows if (entry := results[row]) is not None and entry.how == method]
-        if method_rows:
-            errors = [
-                2 * (entry.standard_error if (entry := results[row]) and is_positive[row] else 0) for row in method_rows
-            ]
-            marker_style: dict[str, Any] = {
-                "fmt": marker,
-                "color": "black",
-                "mfc": "white" if method != "formula" else "black",
-            }
-            x_values = np.where(is_positive, floors, zero_position)[method_rows]
-            axes[0].errorbar(x_values, method_rows, xerr=errors, label=method_label, capsize=2, **marker_style)
-    if is_positive.any():
-        ticks.set_log_scale(
-            axes[0].xaxis, (zero_position, floors[is_positive].min()) if (floors <= _ZERO_TOLERANCE).any() else None
-        )
-    axes[0].set_xlabel("predicted noise floor")
-    for gamma, marker, color in ((0.9, "o", COLORS[0]), (0.99, "^", COLORS[1])):
-        neighbors = [prediction.effective_neighbors(gamma) for prediction in predictions]
-        values = [np.nan if entry is None else entry.value for entry in neighbors]
-        axes[1].plot(values, rows, marker, color=color, label=f"effective neighbors (γ = {gamma})")
-    axes[1].set_xlabel("effective neighbors")
-    axes[1].set_xlim(left=0)
-    megabytes = np.array(bytes_per_round) / 1e6
-    bars = axes[2].barh(rows, megabytes, color=COLORS[2], height=0.6)
-    axes[2].bar_label(
-        bars, [f"{size:.3g}" if size < 1000 else f"{size:.0f}" for size in megabytes], padding=2, fontsize=7
-    )
-    axes[2].set_xlim(0, 1.25 * megabytes.max())  # leave room for the bar labels
-    axes[2].set_xlabel("total sent per round (MB)")
+    fig, (left, middle, right) = panels(3, 0.9 + 0.2 * len(predictions), share_y=True)
+    _draw_noise_floors(left, predictions)
+    _draw_effective_neighbors(middle, predictions)
+    _draw_traffic(right, bytes_per_round)
     max_label_width = fig.get_figwidth() * _MAX_LABEL_FRACTION
-    axes[0].set_yticks(rows, [shortened(entry.schedule.name, max_label_width) for entry in predictions])
-    axes[0].set_ylim(len(rows) - 0.4, -0.6)
-    for panel in axes[1:]:
-        ticks.set_linear_ticks(panel.xaxis)
-    keys = [panel.get_legend_handles_labels() for panel in axes[:2]]
-    handles = [key[0] if isinstance(key, Container) else key for results, _ in keys for key in results]
-    legend_below(fig, handles, [label for _, labels in keys for label in labels])
+    names = [shortened(prediction.schedule.name, max_label_width) for prediction in predictions]
+    left.set_yticks(range(len(names)), names)
+    left.set_ylim(len(names) - 0.4, -0.6)
+    floor_handles, floor_labels = left.get_legend_handles_labels()
+    floor_markers = [handle[0] if isinstance(handle, Container) else handle for handle in floor_handles]  # no bars
+    neighbor_markers, neighbor_labels = middle.get_legend_handles_labels()
+    legend_below(fig, floor_markers + neighbor_markers, floor_labels + neighbor_labels)
     return fig
+
+
+def _draw_noise_floors(panel: Axes, predictions: Sequence[Prediction]) -> None:
+    """Draw each topology's noise floor in its row, with a bar of two standard errors."""
+    all_floors: list[float] = []
+    for method, marker_style in _NOISE_FLOOR_MARKERS.items():
+        points = []
+        for row, prediction in enumerate(predictions):
+            estimate = prediction.noise_floor
+            if estimate is None or estimate.how != method:
+                continue
+            if estimate.value <= _ZERO_TOLERANCE:
+                points.append((0.0, row, 0.0))
+            else:
+                points.append((estimate.value, row, 2 * estimate.standard_error))
+        if points:
+            floors, rows, errors = zip(*points, strict=True)
+            panel.errorbar(floors, rows, xerr=errors, color="black", capsize=2, **marker_style)
+            all_floors += floors
+    format_noise_floor_axis(panel, all_floors)
+
+
+def _draw_effective_neighbors(panel: Axes, predictions: Sequence[Prediction]) -> None:
+    for gamma, marker, color in ((0.9, "o", COLORS[0]), (0.99, "^", COLORS[1])):
+        estimates = [prediction.effective_neighbors(gamma) for prediction in predictions]
+        values = [np.nan if estimate is None else estimate.value for estimate in estimates]
+        panel.plot(values, range(len(values)), marker, color=color, label=f"effective neighbors (γ = {gamma})")
+    panel.set_xlabel("effective neighbors")
+    panel.set_xlim(left=0)
+    ticks.set_linear_ticks(panel.xaxis)
+
+
+def _draw_traffic(panel: Axes, bytes_per_round: Sequence[float]) -> None:
+    megabytes = np.array(bytes_per_round) / 1e6
+    bars = panel.barh(range(len(megabytes)), megabytes, color=COLORS[2], height=0.6)
+    labels = [f"{size:.3g}" if size < 1000 else f"{size:.0f}" for size in megabytes]
+    panel.bar_label(bars, labels, padding=2, fontsize=7)
+    panel.set_xlim(0, 1.25 * megabytes.max())  # leave room for the bar labels
+    panel.set_xlabel("total sent per round (MB)")
+    ticks.set_linear_ticks(panel.xaxis)
 
 
 def _draw_matrix(fig: Figure | SubFigure, axes: Axes, matrix: csr_array) -> None:
@@ -225,9 +234,7 @@ def _draw_matrix(fig: Figure | SubFigure, axes: Axes, matrix: csr_array) -> None
     for axis in (axes.xaxis, axes.yaxis):
         ticks.set_linear_ticks(axis, integer=True)
     colorbar_label = "weight" if step == 1 else f"weight (maximum per {step} × {step} block)"
-    ticks.set_value_ticks(
-        fig.colorbar(image, ax=axes, label=colorbar_label, shrink=0.8).ax.yaxis, entries.data[nonzero]
-    )
+    ticks.set_linear_ticks(fig.colorbar(image, ax=axes, label=colorbar_label, shrink=0.8).ax.yaxis)
 
 
 def _draw_eigenvalues(axes: Axes, values: Eigenvalues | None) -> None:

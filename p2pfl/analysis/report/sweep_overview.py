@@ -175,46 +175,62 @@ class SweepOverview:
     @property
     def notes(self) -> str:
         """The sentences that explain the table's columns, its test and the family of the correction."""
-        unit = self._unit
-        compared = self.study.compared
-        tests = [c.test for c in self._family]
+        notes = [*self._notes_on_means(), *self._notes_on_adaptation(), *self._notes_on_tests()]
+        if (target := self.reachable_target) is not None:
+            notes.append(
+                f"Rounds to the target accuracy of {100 * target:g} %: median over all {self._unit}s, with ∞ for a "
+                f"miss; in parentheses, the {self._unit}s that reached it"
+            )
+        if self.study.best:
+            notes.append(self.study.best.notes[0])
+        return " ".join(f"{note}." for note in notes)
+
+    def _notes_on_means(self) -> list[str]:
+        """Return the notes on which runs the means and standard deviations cover."""
         if self.study.has_repetitions:
             notes = ["Mean ± standard deviation over seeds", REPETITIONS_NOTE]
         elif any(len(group.runs) > 1 for group in self._cells):
-            notes = [f"Mean ± standard deviation over {unit}s"]
+            notes = [f"Mean ± standard deviation over {self._unit}s"]
         else:
-            notes = [f"No result has more than one {unit}"]
+            notes = [f"No result has more than one {self._unit}"]
         results = self.table["runs"]
-        lost = [group.failed + len(group.runs) for group in self._cells] - results
+        started = [group.failed + len(group.runs) for group in self._cells]
+        lost = started - results
         if lost.any() or any(group.missing for group in self._cells):
             notes.append("a/b: only a of b runs have a result, and means and tests cover those")
         if ((lost > 0) & (results > 0)).any():
             notes.append("That can favor a row with a failed run, so it counts as best only if every row has one")
+        return notes
+
+    def _notes_on_adaptation(self) -> list[str]:
+        """Return a note if the results are those of fine-tuned or personalized models."""
         summaries = [run.summary for group in self._cells for run in group.runs.values()]
         if any(summary.get("tuned") for summary in summaries):
-            notes.append("The results are measured after fine-tuning, and the curves before it")
-        elif self.study.on_own_data and any(summary.get("personalization") for summary in summaries):
-            notes.append("The results are measured after personalization, and the curves before it")
-        scope = f" with the same {' and '.join(self.study.within)}" if self.study.within else ""
-        if size := sum(test.t_p is not None for test in tests):
-            pairing = self.study.pairing + (" (Nadeau-Bengio correction)" if self._has_folds else "")
+            return ["The results are measured after fine-tuning, and the curves before it"]
+        if self.study.on_own_data and any(summary.get("personalization") for summary in summaries):
+            return ["The results are measured after personalization, and the curves before it"]
+        return []
+
+    def _notes_on_tests(self) -> list[str]:
+        """Return the notes that explain the column of p-values."""
+        study = self.study
+        notes = []
+        test_count = sum(comparison.test.t_p is not None for comparison in self._family)
+        if test_count:
+            scope = f" with the same {' and '.join(study.within)}" if study.within else ""
+            pairing = f"{study.pairing} (Nadeau-Bengio correction)" if self._has_folds else study.pairing
             notes.append(
-                f"p: two-sided t-test, {pairing}, against the {self.study.best_adjective} {compared}{scope}. "
-                f"Holm's correction covers every pair of rows{scope} ({pluralize(size, 'test')})"
+                f"p: two-sided t-test, {pairing}, against the {study.best_adjective} {study.compared}{scope}. "
+                f"Holm's correction covers every pair of rows{scope} ({pluralize(test_count, 'test')})"
             )
         rows = zip(self._cells, self.table.to_dict("records"), strict=True)
         compared_rows = [(group, row) for group, row in rows if group.key not in self._best_keys]
         if any(self._has_unpaired_runs(group, row) for group, row in compared_rows):
             notes.append("The number of pairs follows p if the reference lacks some of a row's runs")
-        has_p_values = self.study.can_rank and self._has_several_seeds
+        has_p_values = study.can_rank and self._has_several_seeds
         if has_p_values and any(row["runs"] and math.isnan(row["holm_p"]) for _, row in compared_rows):
             notes.append("A dash for p: no test, because there are fewer than two pairs or all differences are equal")
-        if (target := self.reachable_target) is not None:
-            notes.append(
-                f"Rounds to the target accuracy of {100 * target:g} %: median over all {unit}s, with ∞ for a miss; in "
-                f"parentheses, the {unit}s that reached it"
-            )
-        return " ".join(f"{note}." for note in (*notes, *(self.study.best.notes[:1] if self.study.best else ())))
+        return notes
 
     @property
     def caption(self) -> str:
@@ -223,14 +239,13 @@ class SweepOverview:
 
     def to_latex(self, width: float | None = None) -> str:
         """Return the table as LaTeX for a space that is `width` mm wide, by default one column of a two-column page."""
-        table, heading = self.formatted.drop(columns=list(self.study.within)), self.study.quantity.heading_with_unit
-        scope = " of each section" if self.study.within else ""
+        heading = self.study.quantity.heading_with_unit
+        scope = f" for each {' and '.join(self.study.within)}" if self.study.within else ""
         bold_note = f" The {self.study.best_adjective} mean{scope} is bold." if self._best_keys else ""
         return to_latex(
-            table,
+            self.formatted,
             self.caption + bold_note,
             f"tab:{self.name}",
-            sections=[self._panel_title(group.within) for group in self._cells] if self.study.within else (),
             bold=[(row, heading) for row, group in enumerate(self._cells) if group.key in self._best_keys],
             compact=width is None or width <= _MAX_COMPACT_WIDTH_MM,
         )
@@ -239,32 +254,44 @@ class SweepOverview:
         """Plot the learning curves of all groups. Use `with plots.width(...)` to set the width of the figure."""
         study = self.study
         metric = study.ranking_metric
-        styles = groups.group_line_styles(self.study)
-        panels = []
-        for look in list(styles.values())[1::2]:
-            look["markerfacecolor"] = "white"  # separates overlapping lines in grayscale
-        for within, cells in study.cells.items():
-            labeled = {groups.legend_label(study, group, with_size=True): group for group in cells}
-            means, stds = {}, {}
-            for label, group in labeled.items():
-                if group.ended_with(metric):
-                    means[label], stds[label] = _curve_or_final_value(group, metric)
-            lines = {label: styles[g.label] if g.runs else {"linestyle": "none"} for label, g in labeled.items()}
-            baselines = study.block_baselines(within) if metric == "accuracy" else {}
-            panels.append(curves.CurvePanel(self._panel_title(within), means, stds, baselines, lines))
+        styles = groups.group_line_styles(study)
+        for style in list(styles.values())[1::2]:
+            style["markerfacecolor"] = "white"  # separates overlapping lines in grayscale
+        panels = [self._curve_panel(within, styles) for within in study.cells]
         per_row = len({within[-1:] for within in study.cells})
         cost, axis = ("simulated_s", "simulated time") if all_have_duration(study.runs) else ("rounds", "rounds")
-        caption = f"Mean {study.quantity.name.removeprefix('mean ')} versus {axis}, by {self._settings}."
-        caption += f" Lines show the mean over {describe_sample_sizes(self._cells)}."
-        if any(group.ended_with(metric) and not _has_curve(group, metric) for group in self._cells):
-            caption += " A single point is a final value that has no curve."
-        if any(len(group.runs) > 1 for group in self._cells):
-            logarithmic = "" if study.quantity.is_percent else f" s ({curves.ON_LOGARITHMIC_AXES})"
-            caption += f" Bands show one standard deviation{logarithmic}."
-        caption = " ".join([caption, *self.describe_caveats()])
         target = self.reachable_target if metric == "accuracy" else None
         figure = curves.plot_panels(panels, metric, per_row, target, cost)
-        return add_note(CaptionedFigure(self.name, caption, figure), study.missing_records_note)
+        return add_note(CaptionedFigure(self.name, self._plot_caption(axis), figure), study.missing_records_note)
+
+    def _curve_panel(self, within: tuple[Any, ...], styles: Mapping[str, Mapping[str, Any]]) -> curves.CurvePanel:
+        """Return the curves of one block. A group without a result appears only in the legend."""
+        study = self.study
+        metric = study.ranking_metric
+        means = {}
+        stds = {}
+        lines: dict[str, Mapping[str, Any]] = {}
+        for group in study.cells[within]:
+            label = groups.legend_label(study, group, with_size=True)
+            lines[label] = styles[group.label] if group.runs else {"linestyle": "none"}
+            if group.ended_with(metric):
+                means[label], stds[label] = _curve_or_final_value(group, metric)
+        baselines = study.block_baselines(within) if metric == "accuracy" else {}
+        return curves.CurvePanel(self._panel_title(within), means, stds, baselines, lines)
+
+    def _plot_caption(self, x_axis: str) -> str:
+        quantity = self.study.quantity
+        metric = self.study.ranking_metric
+        sentences = [
+            f"Mean {quantity.name.removeprefix('mean ')} versus {x_axis}, by {self._settings}.",
+            f"Lines show the mean over {describe_sample_sizes(self._cells)}.",
+        ]
+        if any(group.ended_with(metric) and not _has_curve(group, metric) for group in self._cells):
+            sentences.append("A single point is a final value that has no curve.")
+        if any(len(group.runs) > 1 for group in self._cells):
+            logarithmic = "" if quantity.is_percent else f" s ({curves.ON_LOGARITHMIC_AXES})"
+            sentences.append(f"Bands show one standard deviation{logarithmic}.")
+        return " ".join([*sentences, *self.describe_caveats()])
 
     @cached_property
     def _cells(self) -> Sequence[RunGroup]:

@@ -110,8 +110,7 @@ def compare_runs(
                     + caveats
                 )
                 brief, constant_note = tables.drop_constant_columns(for_display(table, study.names), comparison.labels)
-                key_columns = sum(label in brief for label in comparison.labels)
-                text = tables.to_latex(brief, caption + constant_note, f"tab:{name}", key_columns)
+                text = tables.to_latex(brief, caption + constant_note, f"tab:{name}")
                 output.written.append(tables.write(output.folder / f"{name}.tex", text))
     exported = {each.name.replace("-", "_"): _export_overview(output, each, csv, latex) for each in overviews}
     return {
