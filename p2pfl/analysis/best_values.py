@@ -3,15 +3,17 @@
 import math
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass
+from itertools import chain
 from typing import Any
 
 import numpy as np
 
 from p2pfl.analysis.group import RunGroup, eligible_groups
+from p2pfl.analysis.grouping import Grouping
 from p2pfl.analysis.loading.interface import Measured
-from p2pfl.analysis.ranking import explain_no_ranking
+from p2pfl.analysis.ranking import explain_no_ranking, ranking_of
 from p2pfl.analysis.settings.numeric_settings import parse_numeric_setting
-from p2pfl.telemetry.run_folder.quantities import Quantity, is_quadratic, quantity_of
+from p2pfl.telemetry.run_folder.quantities import QUANTITIES, Quantity, is_quadratic, quantity_of
 
 _TEST_SCORES = (
     "accuracy",
@@ -55,6 +57,31 @@ class BestValueSelection:
         if not self.at_edge:
             return (summary,)
         return summary, f"The best {self.setting} may lie outside the range of values tried: {'; '.join(self.at_edge)}"
+
+
+def select_best_values(
+    grouping: Grouping, setting: str, metric: str, on_own_data: bool
+) -> tuple[list[RunGroup], BestValueSelection] | None:
+    """Return each label's group at its best value of a setting, and the record of that selection.
+
+    Returns None if no metric can tell which value is best. `metric` and `on_own_data` are the arguments of `study`.
+    """
+    candidates = grouping.candidates()
+    tried = list(chain.from_iterable(candidates))
+    by, quantity = ranking_of(tried, metric, on_own_data)
+    if not metric:
+        by = selection_metric(candidates, by)
+        quantity = QUANTITIES[by]
+    if any(explain_no_ranking(rivals, by) for rivals in candidates):
+        return None
+    selected = [select_best_group(rivals, by, quantity) for rivals in candidates]
+    boundary_notes = []
+    for group in selected:
+        runs = grouping.runs[group.key]
+        if note := describe_boundary_value(setting, group, [*runs.finished, *runs.failed]):
+            boundary_notes.append(note)
+    finished_runs = [run for group in tried for run in group.runs.values()]
+    return selected, BestValueSelection(setting, by, tuple(boundary_notes), selects_on_test_data(by, finished_runs))
 
 
 def selects_on_test_data(metric: str, runs: Collection[Measured]) -> bool:

@@ -162,9 +162,9 @@ def _setting_columns(found: RunSearchResult) -> list[dict[str, Any]]:
     """Return each run's seed and its values of the settings that vary, also among the runs without a result."""
     runs: Sequence[Measured] = [*found.runs, *found.failed, *found.missing]
     requests = requested_settings(runs, found.roster)
-    for run in runs:
-        if not run.recipe.averages_models and not requests[id(run)]:  # label every baseline as if a grid listed it
-            requests[id(run)] = {"algorithm": run.recipe.algorithm}
+    for index, run in enumerate(runs):
+        if not run.recipe.averages_models and not requests[index]:  # label every baseline as if a grid listed it
+            requests[index] = {"algorithm": run.recipe.algorithm}
     settings = label_settings(runs, requests, roles={"algorithm"})
     short_names = display_names(runs, settings)
     for run, entry in zip(runs, settings, strict=True):

@@ -1,44 +1,37 @@
 """Groups runs that differ only in their seeds, and compares the groups with each other and with theory."""
 
 import math
-from collections import Counter
-from collections.abc import Hashable, Iterable, Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import cached_property
-from itertools import combinations
+from itertools import chain, combinations
 from typing import Any
 
 from p2pfl.analysis import measures
 from p2pfl.analysis.baselines import IRRELEVANT_TO_BASELINES, Baselines, find_baselines, have_same_settings
 from p2pfl.analysis.best_values import (
     BestValueSelection,
-    describe_boundary_value,
-    select_best_group,
-    selection_metric,
-    selects_on_test_data,
+    select_best_values,
 )
 from p2pfl.analysis.group import GroupKey, eligible_groups, nan_mean
 from p2pfl.analysis.group import RunGroup as RunGroup
+from p2pfl.analysis.grouping import group_runs, separate_references
 from p2pfl.analysis.loading.find import RunSearchResult
 from p2pfl.analysis.loading.find import find_runs as find_runs
-from p2pfl.analysis.loading.interface import Measured, repetition_of
+from p2pfl.analysis.loading.interface import Measured
 from p2pfl.analysis.missing_records import CSV_COLUMN, describe_missing_records, list_missing_records
 from p2pfl.analysis.partitions import have_same_partitions
 from p2pfl.analysis.ranking import explain_no_ranking, group_score, ranking_of
-from p2pfl.analysis.repetitions import add_repetition, observations, run_name
-from p2pfl.analysis.settings.methods import METHOD, find_bundle, method_label
+from p2pfl.analysis.repetitions import observations, run_name
+from p2pfl.analysis.settings.methods import METHOD
 from p2pfl.analysis.settings.numeric_settings import parse_numeric_setting
 from p2pfl.analysis.settings.swept_baselines import (
-    blocks_of,
-    implied_settings,
     name_baseline_as_algorithm,
-    shared_panels,
 )
-from p2pfl.analysis.settings.varying import arrange_runs, display_names, requested_settings
 from p2pfl.analysis.statistics import Paired, RankCorrelation, holm, paired, spearman
 from p2pfl.errors import DataError
 from p2pfl.printable import format_names, pluralize, printable
-from p2pfl.telemetry.run_folder.quantities import LOCAL_LOSS, QUANTITIES, Quantity
+from p2pfl.telemetry.run_folder.quantities import LOCAL_LOSS, Quantity
 from p2pfl.telemetry.run_folder.roster import Roster
 
 _TIE_NOTE = "a difference at the level of rounding is a tie, and is not tested"
@@ -437,100 +430,46 @@ def study(
     if on_own_data and not any(run.summary.get("own_test") for run in runs):
         raise DataError("the runs' clients have no test data of their own. Remove on_own_data.")
     found = found or RunSearchResult([], [])
-    given_runs, given_failed = runs, failed
-    requests = requested_settings([*runs, *failed, *found.missing], found.roster)
-
-    def is_reference(run: Measured) -> bool:
-        return not run.recipe.averages_models and not requests[id(run)]
-
-    reference_runs = tuple(run for run in runs if not run.recipe.averages_models)
-    if not all(map(is_reference, runs)):
-        runs = [run for run in runs if not is_reference(run)]
-        failed = [run for run in failed if not is_reference(run)]
-    elif any(requests.values()):
-        raise DataError(" ".join(["only baselines have finished.", *found.roster.describe(with_error=True)]))
-    else:
-        reference_runs = ()  # all runs are baselines, so compare them with each other
-    members = [*runs, *failed, *found.missing]
     best, color, panel = (name.replace("-", "_") for name in (best, color, panel))
-    settings, compared, within = arrange_runs(members, requests, best, "auto" if color == METHOD else color, panel)
-    names = display_names(members, settings)
-    others = [entry for run, entry in zip(members, settings, strict=True) if run.recipe.averages_models]
-    shared = shared_panels(others, compared, within, panel) if len(others) < len(members) else {}
-    methods = {}
-    if bundle := find_bundle(settings, compared, [name for name in within if name != panel and name not in shared]):
-        compared = METHOD
-        within = tuple(name for name in within if name not in bundle)
-        implied = implied_settings(bundle, others, has_baselines=len(others) < len(members))
-        for entry in settings:
-            method = {name: entry[name] for name in bundle}
-            entry[METHOD] = method_label(name_baseline_as_algorithm(implied | method), names)
-            methods[entry[METHOD]] = method
-    runs_by_key: dict[GroupKey, dict[Any, dict[Hashable, Measured]]] = {}
-    failures: dict[GroupKey, Counter[Any]] = {}  # by the value of `best`
-    missing: dict[GroupKey, Counter[Any]] = {}
-    placed_baselines = set()
-    for position, (run, entry) in enumerate(zip(members, settings, strict=True)):
-        if requests[id(run)] and not run.recipe.averages_models:  # a grid may repeat a baseline for each topology
-            if (copy := (run.recipe.algorithm, repetition_of(run), *entry.values())) in placed_baselines:
-                continue
-            placed_baselines.add(copy)
-        value = entry[best] if best else None
-        for block in blocks_of(entry, within, {} if run.recipe.averages_models else shared):
-            key = block, str(entry[compared])
-            if position < len(runs):
-                add_repetition(runs_by_key.setdefault(key, {}).setdefault(value, {}), run)
-            else:
-                counts = failures if position < len(runs) + len(failed) else missing
-                counts.setdefault(key, Counter())[value] += 1
-    none: Counter[Any] = Counter()
-    candidates = {
-        key: [
-            RunGroup(key[1], key[0], entry, failures.get(key, none)[value], value, missing.get(key, none)[value])
-            for value, entry in by_value.items()
-        ]
-        for key, by_value in runs_by_key.items()
-    }
-    groups = tried = [group for alternatives in candidates.values() for group in alternatives]
-    selection = None
-    if best:
-        by, quantity = ranking_of(groups, metric, on_own_data)
-        if not metric:
-            by = selection_metric(candidates.values(), by)
-            quantity = QUANTITIES[by]
-        if any(explain_no_ranking(alternatives, by) for alternatives in candidates.values()):
-            return study(
-                given_runs, given_failed, color=color, panel=panel, on_own_data=on_own_data, found=found, metric=metric
-            )
-        groups = [select_best_group(alternatives, by, quantity) for alternatives in candidates.values()]
-        boundary_notes = [
-            describe_boundary_value(best, entry, [*runs_by_key[entry.key], *failures.get(entry.key, ())])
-            for entry in groups
-        ]
-        selection = BestValueSelection(best, by, tuple(filter(None, boundary_notes)), selects_on_test_data(by, runs))
-    ranking, quantity = ranking_of(groups, metric, on_own_data)
-    ranks = {id(group): 0.0 if ranking == LOCAL_LOSS else -group_score(group, ranking, quantity) for group in groups}
-    numbers = parse_numeric_setting(compared, [group.label for group in groups])
-    order = numbers.by_value if numbers is not None else {}
-    groups.sort(
-        key=lambda entry: (_block_sort_key(entry.within), order.get(entry.label, ranks[id(entry)]), entry.label)
-    )
-    failed_groups = tuple((key[1], key[0], counts.total()) for key, counts in failures.items() if key not in candidates)
+    members, reference_runs = separate_references(runs, failed, found)
+    grouping = group_runs(members, best, color, panel)
+
+    selected = select_best_values(grouping, best, metric, on_own_data) if best else None
+    if best and selected is None:  # no metric can select a value, so the setting is treated like any other
+        grouping = group_runs(members, "", color, panel)
+    all_groups = list(chain.from_iterable(grouping.candidates()))
+    groups, selection = selected or (all_groups, None)
+
     return Study(
-        compared,
-        within,
-        tuple(groups),
-        reference_runs,
-        failed_groups,
-        selection,
-        tuple(tried) if best else (),
-        names,
-        methods,
-        on_own_data,
-        {key: counts.total() for key, counts in missing.items() if key not in candidates},
-        found.roster,
-        metric,
+        compared=grouping.compared,
+        within=grouping.within,
+        groups=_sort_groups(groups, grouping.compared, metric, on_own_data),
+        reference_runs=reference_runs,
+        lost=grouping.lost(),
+        best=selection,
+        tried=tuple(all_groups) if selection else (),
+        names=grouping.names,
+        methods=grouping.methods,
+        on_own_data=on_own_data,
+        missing=grouping.missing(),
+        roster=found.roster,
+        metric=metric,
     )
+
+
+def _sort_groups(groups: Sequence[RunGroup], compared: str, metric: str, on_own_data: bool) -> tuple[RunGroup, ...]:
+    """Sort groups by block, and then by the value of a numeric setting or else from best to worst."""
+    ranking, quantity = ranking_of(groups, metric, on_own_data)
+    numbers = parse_numeric_setting(compared, [group.label for group in groups])
+
+    def position_in_block(group: RunGroup) -> float:
+        if numbers is not None and group.label in numbers.by_value:
+            return numbers.by_value[group.label]
+        if ranking == LOCAL_LOSS:  # it does not tell which group is better
+            return 0.0
+        return -group_score(group, ranking, quantity)
+
+    return tuple(sorted(groups, key=lambda g: (_block_sort_key(g.within), position_in_block(g), g.label)))
 
 
 def _block_sort_key(values: tuple[Any, ...]) -> tuple[tuple[int, float, str], ...]:

@@ -188,43 +188,72 @@ def comparison_table(study: "Study", target: float | None = None) -> "pd.DataFra
     """
     import pandas as pd
 
-    rows = []
-    any_failed = bool(study.lost) or any(group.failed for group in study.groups)
-    any_missing = bool(study.missing) or any(group.missing for group in study.groups)
-    any_on_lan = any(map(is_on_lan, study.runs))
-    for group in study.groups:
-        run_metrics = [
-            _table_metrics(run, group.curves[key], group.finals[key], target) for key, run in group.runs.items()
-        ]
-        if any_on_lan and target is not None and is_simulated(group.first):  # it would be the simulator's speed
-            run_metrics = [metrics | {"to_wall_s": math.nan} for metrics in run_metrics]
-        row: dict[str, Any] = {study.compared: group.label, **dict(zip(study.within, group.within, strict=True))}
-        if study.best is not None:
-            row[study.best.setting] = group.at
-        fold_count = len({run.recipe.fold for run in group.runs.values()})
-        row |= {"seeds": group.seed_count, "folds": fold_count if fold_count > 1 else math.nan}
-        if study.has_repetitions:
-            row["runs"] = len(group.runs)
-        row["failed"] = group.failed if any_failed else math.nan
-        if target is not None:
-            row["reached"] = sum(not math.isnan(metrics["to_rounds"]) for metrics in run_metrics)
-        row |= {"noise_floor": group.noise_floor, "spectral_gap": group.spectral_gap}
-        counts = {f"{name}_n": len(values) for name, values in study.baseline_values(group).items()}
-        for name in run_metrics[0]:
-            values = [metrics.get(name, math.nan) for metrics in run_metrics]
-            counts[f"{name}_n"] = sum(not math.isnan(value) for value in values)
-            stats = mean_std(group.observations(values)) if counts[f"{name}_n"] else None
-            row[name] = stats.mean if stats else math.nan
-            row[f"{name}_std"] = stats.std if stats and stats.std is not None else math.nan
-        row |= dict.fromkeys(measures.REFERENCES, math.nan) | study.group_baselines(group) | counts
-        row |= study.settings_of(group) | _custom_metric_columns(study, group)
-        rows.append(row | {"missing": group.missing if any_missing else math.nan} | study.missing_records_cell(group))
+    rows = [_comparison_row(study, group, target) for group in study.groups]
     for group in study.empty_groups:
-        row = dict.fromkeys(rows[0], math.nan) | {study.compared: group.label} | study.settings_of(group)
-        row |= {"seeds": 0, "failed": group.failed if any_failed else math.nan}
-        rows.append(row | {"missing": group.missing if any_missing else math.nan})
+        row: dict[str, Any] = dict.fromkeys(rows[0], math.nan)
+        row[study.compared] = group.label
+        row |= study.settings_of(group)
+        row |= {"seeds": 0, "failed": group.failed, "missing": group.missing}
+        rows.append(row)
     table = pd.DataFrame(rows)
+    for name in ("failed", "missing"):
+        if not table[name].any():
+            table[name] = math.nan
     return table[sorted(table.columns, key=lambda name: name.startswith(_LAST_COLUMNS))]
+
+
+def _comparison_row(study: "Study", group: "RunGroup", target: float | None) -> dict[str, Any]:
+    """Return the row of `comparison_table` for a group that has finished runs. The keys are in column order."""
+    run_metrics = _metrics_of_runs(study, group, target)
+    row: dict[str, Any] = {study.compared: group.label}
+    row.update(zip(study.within, group.within, strict=True))
+    if study.best is not None:
+        row[study.best.setting] = group.at
+    row["seeds"] = group.seed_count
+    fold_count = len({run.recipe.fold for run in group.runs.values()})
+    row["folds"] = fold_count if fold_count > 1 else math.nan
+    if study.has_repetitions:
+        row["runs"] = len(group.runs)
+    row["failed"] = group.failed
+    if target is not None:
+        row["reached"] = _count_measured(run_metrics["to_rounds"])
+    row["noise_floor"] = group.noise_floor
+    row["spectral_gap"] = group.spectral_gap
+    for name, values in run_metrics.items():
+        row[name], row[f"{name}_std"] = _mean_and_std(group, values)
+    row |= dict.fromkeys(measures.REFERENCES, math.nan)
+    row |= study.group_baselines(group)
+    for name, values in study.baseline_values(group).items():
+        row[f"{name}_n"] = len(values)
+    for name, values in run_metrics.items():
+        row[f"{name}_n"] = _count_measured(values)
+    row |= study.settings_of(group)
+    row |= _custom_metric_columns(study, group)
+    row["missing"] = group.missing
+    return row | study.missing_records_cell(group)
+
+
+def _metrics_of_runs(study: "Study", group: "RunGroup", target: float | None) -> dict[str, list[float]]:
+    """Return the final value of each metric for each run of a group, with NaN for a value that a run lacks."""
+    by_run = [_table_metrics(run, group.curves[key], group.finals[key], target) for key, run in group.runs.items()]
+    by_name = {}
+    for name in by_run[0]:
+        by_name[name] = [metrics.get(name, math.nan) for metrics in by_run]
+    if is_simulated(group.first) and any(map(is_on_lan, study.runs)):
+        by_name["to_wall_s"] = [math.nan] * len(by_run)  # beside live runs, the simulator's speed would mislead
+    return by_name
+
+
+def _count_measured(values: Sequence[float]) -> int:
+    return sum(not math.isnan(value) for value in values)
+
+
+def _mean_and_std(group: "RunGroup", values: Sequence[float]) -> tuple[float, float]:
+    """Return the mean and the standard deviation over seeds, given one value per run. Either is NaN if undefined."""
+    if not _count_measured(values):
+        return math.nan, math.nan
+    stats = mean_std(group.observations(values))
+    return stats.mean, _none_to_nan(stats.std)
 
 
 def _custom_metric_columns(study: "Study", group: "RunGroup") -> dict[str, float]:

@@ -81,7 +81,8 @@ def _best_permutation(proportions: Floats, sources: list[Ints], balance: float, 
     matrix = _combine(sources, _best_weights(proportions, sources, balance))
     gradient = matrix @ proportions @ proportions.T + balance * matrix
     gradient += 1e-6 * rng.random(matrix.shape)  # random choices among equal ones keep the spectral gap large
-    gradient += 4 * (_combine(sources, np.ones(len(sources))) > 0)  # the other terms are smaller
+    is_existing_edge = _combine(sources, np.ones(len(sources))) > 0
+    gradient[is_existing_edge] += 4  # the other terms are smaller
     best: Ints = linear_sum_assignment(gradient)[1]
     return best
 

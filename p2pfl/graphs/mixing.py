@@ -147,7 +147,8 @@ def assemble_csr(topology: Topology, diagonal: Floats, values: Floats) -> "csr_a
     num_before_diagonal = np.bincount(receivers[senders < receivers], minlength=nodes)
     row_starts = np.concatenate([[0], np.cumsum(topology.degrees + 1)])
     diagonal_indices = row_starts[:-1] + num_before_diagonal
-    link_indices = np.arange(len(links)) + receivers + (senders > receivers)
+    link_indices = np.arange(len(links)) + receivers  # each earlier row has one diagonal entry
+    link_indices[senders > receivers] += 1  # these follow the diagonal entry of their own row
     data, columns = np.empty(row_starts[-1]), np.empty(row_starts[-1], dtype=np.int64)
     data[diagonal_indices], columns[diagonal_indices] = diagonal, np.arange(nodes)
     data[link_indices], columns[link_indices] = values, senders

@@ -36,27 +36,9 @@ def make_networkx_graph(
 
 def read_networkx_graph(graph: "nx.Graph", name: str, weight: str | None) -> tuple[list[Any], GraphEdges]:
     """Return the sorted nodes and the edges and weights of a networkx graph. See `Topology.from_networkx`."""
-    labels = list(graph.nodes)
-    try:
-        ordered = sorted(labels, key=seat_order if all(isinstance(label, str) for label in labels) else None)
-    except TypeError as error:
-        raise TopologyError(
-            f"the node labels of graph {name!r} cannot be sorted. Relabel the nodes with integers."
-        ) from error
+    ordered = _sorted_nodes(graph, name)
+    _check_edges(graph, name)
     index_by_label = {label: position for position, label in enumerate(ordered)}
-    # Validate here so that errors show the graph's node labels. `Topology` only has node indices.
-    duplicates = [pair for pair, count in Counter(list(graph.edges())).items() if count > 1]
-    if duplicates:
-        raise TopologyError(
-            f"graph {name!r} has parallel edges between nodes {duplicates[0][0]} and {duplicates[0][1]}. Keep only "
-            "one of them."
-        )
-    loops = [i for i, j in graph.edges() if i == j]
-    if loops:
-        raise TopologyError(
-            f"graph {name!r} has a self-loop at node {loops[0]}. Remove it, because each node's own model is included "
-            "automatically."
-        )
     edges = np.array([(index_by_label[i], index_by_label[j]) for i, j in graph.edges()], dtype=np.int64).reshape(-1, 2)
     directed = graph.is_directed()
     unweighted = GraphEdges(edges, directed, None, False)
@@ -69,9 +51,9 @@ def read_networkx_graph(graph: "nx.Graph", name: str, weight: str | None) -> tup
     values = np.array(numbers, dtype=np.float64)
     if not directed:
         edges, values = np.concatenate([edges, edges[:, ::-1]]), np.concatenate([values, values])
-    invalid = find_invalid_weight(len(labels), edges[:, 1], values)
+    invalid = find_invalid_weight(len(ordered), edges[:, 1], values)
     if invalid is None:
-        return ordered, edges_from_weights(len(labels), edges[:, 1], edges[:, 0], values)
+        return ordered, edges_from_weights(len(ordered), edges[:, 1], edges[:, 0], values)
     edge_index, reason = invalid
     problem = (
         f"{_describe_edge(edges[edge_index].tolist(), ordered, raw_weights[edge_index % len(raw_weights)])}, but "
@@ -89,6 +71,33 @@ def read_networkx_graph(graph: "nx.Graph", name: str, weight: str | None) -> tup
         stacklevel=3,
     )
     return ordered, unweighted
+
+
+def _sorted_nodes(graph: "nx.Graph", name: str) -> list[Any]:
+    """Return the node labels in order. Strings are sorted like seats."""
+    labels = list(graph.nodes)
+    try:
+        return sorted(labels, key=seat_order if all(isinstance(label, str) for label in labels) else None)
+    except TypeError as error:
+        raise TopologyError(
+            f"the node labels of graph {name!r} cannot be sorted. Relabel the nodes with integers."
+        ) from error
+
+
+def _check_edges(graph: "nx.Graph", name: str) -> None:
+    """Reject parallel edges and self-loops here, where the error can show node labels instead of indices."""
+    duplicates = [pair for pair, count in Counter(list(graph.edges())).items() if count > 1]
+    if duplicates:
+        raise TopologyError(
+            f"graph {name!r} has parallel edges between nodes {duplicates[0][0]} and {duplicates[0][1]}. Keep only "
+            "one of them."
+        )
+    loops = [i for i, j in graph.edges() if i == j]
+    if loops:
+        raise TopologyError(
+            f"graph {name!r} has a self-loop at node {loops[0]}. Remove it, because each node's own model is included "
+            "automatically."
+        )
 
 
 def _describe_edge(pair: Sequence[int], labels: Sequence[Any], value: object) -> str:

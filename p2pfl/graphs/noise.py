@@ -105,13 +105,11 @@ def rounds_to_simulate(nodes: int, contraction: float) -> int | None:
     if contraction >= 1:
         return None
     min_rounds = math.ceil(_NUM_CORRELATION_TIMES * max(contraction, 0.0) / (1 - contraction))
-    return (
-        default_rounds
-        if min_rounds <= default_rounds
-        else min_rounds
-        if min_rounds * (nodes + _ROUND_OVERHEAD_NODES) <= _MAX_NODE_ROUNDS
-        else None
-    )
+    if min_rounds <= default_rounds:
+        return default_rounds
+    if min_rounds * (nodes + _ROUND_OVERHEAD_NODES) <= _MAX_NODE_ROUNDS:
+        return min_rounds
+    return None
 
 
 def simulate_noise(
@@ -141,26 +139,18 @@ def simulate_noise(
     generator = np.random.default_rng((seed, nodes))
     period_matrices = [mixing_csr(schedule.at(t)) for t in range(schedule.period or 0)]
     decays = (1.0, *gammas)
-    # Start near the stationary state by assuming that each round contracts all directions equally.
-    first_matrix = period_matrices[0] if period_matrices else mixing_csr(schedule.at(0))
-    # A single round of a period may barely mix, and is not representative of the other rounds.
-    max_contraction = 0.99 if period_matrices else 1 - 1e-6
-    contractions = [
-        min(_variance_after_mixing(first_matrix)[0] / max(nodes - 1, 1), max_contraction) * decay for decay in decays
-    ]
     channels = math.ceil(_NOISE_VALUES_PER_ROUND / nodes)
+
+    def matrix_at(round_index: int) -> csr_array:
+        if period_matrices:
+            return period_matrices[round_index % len(period_matrices)]
+        return mixing_csr(schedule.at(round_index))
+
     noise = generator.standard_normal((nodes, channels))
-    states = [
-        _subtract_mean(noise) * math.sqrt(c / decay / (1 - c)) for c, decay in zip(contractions, decays, strict=True)
-    ]
+    states = _initial_states(matrix_at(0), noise, decays, is_periodic=bool(period_matrices))
     variances = np.empty((len(decays), rounds))
     for t in range(-burn_in, rounds):
-        round_index = t + burn_in
-        matrix = (
-            period_matrices[round_index % len(period_matrices)]
-            if period_matrices
-            else mixing_csr(schedule.at(round_index))
-        )
+        matrix = matrix_at(t + burn_in)
         deviation_variance, mean_variance = _variance_after_mixing(matrix)
         new_noise = matrix @ generator.standard_normal((nodes, channels))
         for index, decay in enumerate(decays):
@@ -171,14 +161,27 @@ def simulate_noise(
                 variances[index, t] = ((mixed_state - drift) ** 2).mean() + deviation_variance / nodes
                 if decay < 1:  # add the variance of the mean, which accumulates over 1 / (1 − γ) rounds
                     variances[index, t] += (mean_variance / nodes + (drift**2).mean()) / (1 - decay)
-    floor = _mean_and_standard_error(variances[0])
-    node_variances = [
-        (gamma, _mean_and_standard_error(variances[index])) for index, gamma in enumerate(gammas, start=1)
-    ]
-    return NoiseEstimates(
-        Estimate(floor[0], "monte carlo", floor[1]),
-        {g: Estimate(1 / (1 - g) / v, "monte carlo", 1 / (1 - g) / v**2 * error) for g, (v, error) in node_variances},
-    )
+    floor, floor_error = _mean_and_standard_error(variances[0])
+    neighbors = {}
+    for gamma, node_variances in zip(gammas, variances[1:], strict=True):
+        variance, error = _mean_and_standard_error(node_variances)
+        variance_alone = 1 / (1 - gamma)
+        neighbors[gamma] = Estimate(variance_alone / variance, "monte carlo", variance_alone / variance**2 * error)
+    return NoiseEstimates(Estimate(floor, "monte carlo", floor_error), neighbors)
+
+
+def _initial_states(first_matrix: csr_array, noise: Dense, decays: Sequence[float], is_periodic: bool) -> list[Dense]:
+    """Scale noise to about the stationary state of each decay, as if each round contracted all directions equally."""
+    nodes = len(noise)
+    deviation_variance, _ = _variance_after_mixing(first_matrix)
+    # A single round of a period may barely mix, and is not representative of the other rounds.
+    max_contraction = 0.99 if is_periodic else 1 - 1e-6
+    mixing_contraction = min(deviation_variance / max(nodes - 1, 1), max_contraction)
+    states = []
+    for decay in decays:
+        contraction = mixing_contraction * decay
+        states.append(_subtract_mean(noise) * math.sqrt(contraction / decay / (1 - contraction)))
+    return states
 
 
 def _default_rounds(nodes: int) -> int:

@@ -2,8 +2,8 @@
 
 import operator
 from collections.abc import Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
-from functools import cache
 from pathlib import Path
 from typing import Any
 
@@ -24,6 +24,14 @@ class _StandIn(Run):
     summary = property(lambda self: self.entries)
 
 
+@dataclass(frozen=True)
+class _Template:
+    """A run that has a summary, and the settings that its sweep has requested."""
+
+    request: Mapping[str, Any]
+    run: Run
+
+
 def build_stand_ins(entries: Sequence[RosterEntry], roster: Roster, recorded: Mapping[Path, Run]) -> list[Run]:
     """Return a run for each entry whose requested settings are known.
 
@@ -32,38 +40,69 @@ def build_stand_ins(entries: Sequence[RosterEntry], roster: Roster, recorded: Ma
     Args:
         recorded: The runs that have a summary, by folder.
     """
-    examples = [(each.settings, recorded[each.folder]) for each in roster.entries if each.folder in recorded]
-    examples = [(settings, run) for settings, run in examples if settings]
-    if not entries or not examples:
+    templates = [
+        _Template(entry.settings, recorded[entry.folder])
+        for entry in roster.entries
+        if entry.settings and entry.folder in recorded
+    ]
+    if not entries or not templates:
         return []
-    varied = [key for key in roster.varied if key in Recipe.__struct_fields__]
-    resolved = {(key, str(settings.get(key))): run for settings, run in examples for key in varied}
-    compared = [key for key in varied if not is_repetition_setting(key)]
-    by_method = {tuple(str(example[0].get(key)) for key in compared): example for example in examples}
-
-    @cache
-    def find_closest(method: tuple[str, ...]) -> tuple[Mapping[str, Any], Run]:
-        return by_method[max(by_method, key=lambda other: sum(map(operator.eq, method, other, strict=False)))]
-
+    builder = _StandInBuilder(templates, [key for key in roster.varied if key in Recipe.__struct_fields__])
     stand_ins: list[Run] = []
     for entry in entries:
-        requested = {key: entry.settings[key] for key in varied if key in entry.settings}
-        closest_settings, closest = find_closest(tuple(str(requested.get(key)) for key in compared))
-        changes = {key: value for key, value in requested.items() if str(closest_settings.get(key)) != str(value)}
-        alike = {key: resolved[key, str(value)] for key, value in changes.items() if (key, str(value)) in resolved}
-        settings = changes | {key: getattr(run.recipe, key) for key, run in alike.items()}
-        settings |= {key: getattr(closest.recipe, key) for key in entry.labels if key in changes.keys() - alike.keys()}
-        try:
-            recipe = msgspec.convert(msgspec.structs.asdict(closest.recipe) | settings, Recipe, strict=False)
-        except msgspec.ValidationError:  # the roster still names the run
-            continue
-        same_topology = alike.get("topology") if "topology" in changes else closest
+        with suppress(msgspec.ValidationError):  # the roster still names the run
+            stand_ins.append(builder.build(entry))
+    return stand_ins
+
+
+class _StandInBuilder:
+    """Builds each stand-in from the most similar run that has a summary."""
+
+    def __init__(self, templates: Sequence[_Template], varied: Sequence[str]) -> None:
+        self._varied = varied
+        self._compared = [key for key in varied if not is_repetition_setting(key)]
+        self._by_method = {self._method_of(template.request): template for template in templates}
+        self._closest: dict[tuple[str, ...], _Template] = {}  # a cache for `_most_similar`
+        self._run_by_request: dict[tuple[str, str], Run] = {}  # by a setting's name and requested value
+        for template in templates:
+            for key in varied:
+                self._run_by_request[key, str(template.request.get(key))] = template.run
+
+    def build(self, entry: RosterEntry) -> _StandIn:
+        """Return the stand-in for an entry, or raise `msgspec.ValidationError` if its settings are no valid recipe."""
+        template = self._most_similar(entry.settings)
+        settings = msgspec.structs.asdict(template.run.recipe)
+        peers = template.run.summary.get("peers")
+        topology = template.run.summary.get("topology", "")
+        for key in self._varied:
+            if key not in entry.settings or str(entry.settings[key]) == str(template.request.get(key)):
+                continue
+            same_request = self._run_by_request.get((key, str(entry.settings[key])))
+            if same_request is not None:
+                settings[key] = getattr(same_request.recipe, key)
+            elif key not in entry.labels:  # the label of an object in memory is no value of a setting
+                settings[key] = entry.settings[key]
+            if key == "peers":
+                peers = None
+            elif key == "topology":
+                topology = same_request.summary.get("topology", "") if same_request else ""
+        recipe = msgspec.convert(settings, Recipe, strict=False)
         summary = {
             "error": entry.error,
-            "peers": recipe.peers if "peers" in changes else closest.summary.get("peers", recipe.peers),
-            "topology": same_topology.summary.get("topology", "") if same_topology else "",
+            "peers": recipe.peers if peers is None else peers,
+            "topology": topology,
             "identity": dict(entry.identity),
             "labels": dict(entry.labels),
         }
-        stand_ins.append(_StandIn(entry.folder, recipe, summary))
-    return stand_ins
+        return _StandIn(entry.folder, recipe, summary)
+
+    def _method_of(self, request: Mapping[str, Any]) -> tuple[str, ...]:
+        """Return the requested values of the settings that vary, without the seeds."""
+        return tuple(str(request.get(key)) for key in self._compared)
+
+    def _most_similar(self, request: Mapping[str, Any]) -> _Template:
+        method = self._method_of(request)
+        if method not in self._closest:
+            closest = max(self._by_method, key=lambda other: sum(map(operator.eq, method, other, strict=True)))
+            self._closest[method] = self._by_method[closest]
+        return self._closest[method]

@@ -2,6 +2,7 @@
 
 import re
 from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
 import numpy as np
@@ -44,108 +45,161 @@ def legend_label(study: Study, group: RunGroup, with_size: bool = False) -> str:
     return f"{label} ({', '.join(details)})" if details else label
 
 
+@dataclass(frozen=True)
+class _Block:
+    """What the figures of one block have in common. The mappings are keyed by legend label.
+
+    Attributes:
+        costs: The x-axes of the curves.
+        cost_note: The caption text that explains the x-axes.
+        suffix: The end of the file names.
+        caption_suffix: The caption text that names the block.
+        bands: The caption text that explains the bands.
+    """
+
+    groups: Mapping[str, RunGroup]
+    runs: Sequence[Measured]
+    means: Mapping[str, "pd.DataFrame"]
+    stds: Mapping[str, "pd.DataFrame"]
+    lines: Mapping[str, Mapping[str, Any]]
+    baselines: Mapping[str, float]
+    costs: Sequence[str]
+    cost_note: str
+    suffix: str
+    caption_suffix: str
+    bands: str
+
+    def has_measured(self, column: str) -> bool:
+        """Return whether any group has a curve of a metric."""
+        return any(mean[column].notna().any() for mean in self.means.values())
+
+
 def plot_block(study: Study, groups: Sequence[RunGroup], description: str) -> list[CaptionedFigure]:
     """Plot all comparison figures for one block of a study (groups that differ only in the compared setting).
 
     Args:
         description: The description of the block, such as "alpha = 0.1". Empty if the study has only one block.
     """
-    suffix = f"-{slugify(description)}" if description else ""
-    caption_suffix = f" ({study.describe(groups[0].within, for_display=True)})" if description else ""
-    groups_by_label = {legend_label(study, group): group for group in groups}
-    means = {label: group.mean for label, group in groups_by_label.items()}
-    stds = {label: group.std for label, group in groups_by_label.items()}
-    block_runs = [run for group in groups for run in group.runs.values()]
-    costs, cost_note = x_axes.choose_x_axes(list(means.values()), block_runs)
-    line_styles = group_line_styles(study)
-    lines = {label: line_styles[group.label] for label, group in groups_by_label.items()}
-    sizes = describe_sample_sizes(groups)
-    band_note = f" Bands show one standard deviation s over {sizes} ({curves.ON_LOGARITHMIC_AXES})."
-    bands = band_note if any(len(group.runs) > 1 for group in groups) else ""
-    figures: list[CaptionedFigure] = []
-    references = study.block_baselines(groups[0].within)
-    if any(mean["accuracy"].notna().any() for mean in means.values()):
-        figures.append(
-            CaptionedFigure(
-                f"accuracy{suffix}",
-                "Test accuracy, averaged over peers, versus "
-                f"{x_axes.describe_x_axes(costs)}{caption_suffix}.{cost_note}{bands}",
-                curves.plot_curves(means, "accuracy", costs, stds, references, lines),
-            )
-        )
+    block = _prepare_block(study, groups, description)
+    figures = []
+    if block.has_measured("accuracy"):
+        figures.append(_plot_test_score(block, "accuracy"))
         if study.ranking_metric == "accuracy" or not study.metric:  # otherwise, only the overview ranks
-            values = {label: _final_accuracy_stats(group) for label, group in groups_by_label.items()}
-            figures.append(
-                CaptionedFigure(
-                    f"ranking{suffix}",
-                    f"Final test accuracy for each {study.compared}{caption_suffix}: the mean over peers and the worst "
-                    f"peer. {' '.join(study.describe_absent())}".rstrip(),
-                    final_results.plot_ranking(
-                        {label: value for label, value in values.items() if value[0] == value[0]}, references, lines
-                    ),
-                )
-            )
-    elif any(mean["test_loss"].notna().any() for mean in means.values()):
-        caption = (
-            f"Test loss, averaged over peers, versus {x_axes.describe_x_axes(costs)}{caption_suffix}.{cost_note}{bands}"
-        )
-        figures.append(
-            CaptionedFigure(f"loss{suffix}", caption, curves.plot_curves(means, "test_loss", costs, stds, lines=lines))
-        )
-    if any(mean["train_loss"].notna().any() for mean in means.values()):
-        name, note = ("training-loss", "") if figures else ("loss", " The runs have no test scores.")
-        caption = f"Local training loss, averaged over peers{caption_suffix}. {LOCAL_LOSS_NOTE}{note}{cost_note}{bands}"
-        figure = curves.plot_curves(means, "train_loss", costs, stds, lines=lines)
-        figures.append(CaptionedFigure(f"{name}{suffix}", caption, figure))
-    figures += custom_metrics.plot_own_accuracy(means, stds, lines, (suffix, caption_suffix, bands))
-    figures += suboptimality.plot_suboptimality(
-        means, costs=costs, suffix=suffix, caption_suffix=caption_suffix, bands=bands, stds=stds, lines=lines
-    )
-    figures += _plot_distances(means, stds, lines, block_runs, (suffix, caption_suffix, bands))
-    runs = {label: group.runs.values() for label, group in groups_by_label.items()}
-    figures += custom_metrics.plot_custom_metrics(
-        runs, means, costs=costs, bands=bands, suffix=suffix, caption_suffix=caption_suffix, lines=lines
-    )
+            figures.append(_plot_ranking(study, block))
+    elif block.has_measured("test_loss"):
+        figures.append(_plot_test_score(block, "test_loss"))
+    if block.has_measured("train_loss"):
+        figures.append(_plot_training_loss(block, has_test_scores=bool(figures)))
+    texts = (block.suffix, block.caption_suffix, block.bands)
+    figures += custom_metrics.plot_own_accuracy(block.means, block.stds, block.lines, texts)
+    options: dict[str, Any] = {
+        "costs": block.costs,
+        "suffix": block.suffix,
+        "caption_suffix": block.caption_suffix,
+        "bands": block.bands,
+        "lines": block.lines,
+    }
+    figures += suboptimality.plot_suboptimality(block.means, stds=block.stds, **options)
+    figures += _plot_distances(block)
+    runs = {label: group.runs.values() for label, group in block.groups.items()}
+    figures += custom_metrics.plot_custom_metrics(runs, block.means, **options)
     if study.compared == "topology":
-        points = {
-            label: (
-                group.noise_floor,
-                nan_mean(group.steady_distances),
-                _final_accuracy_stats(group)[0],
-            )
-            for label, group in groups_by_label.items()
-        }
-        try:
-            figure = final_results.plot_against_noise_floor(points, lines)
-        except DataError:  # no topology in this block has a noise floor
-            return figures
-        caption = f"Measured results versus the noise floor predicted before training{caption_suffix}."
-        if any(floor > 0 and distance > 0 for floor, distance, _ in points.values()):
-            caption += (
-                " The topologies would lie on the gray line if local training caused the same model drift per round on "
-                "all of them."
-            )
-        figures.append(CaptionedFigure(f"prediction{suffix}", caption, figure))
+        figures += _plot_prediction(block)
     return figures
 
 
-def _plot_distances(
-    means: Mapping[str, "pd.DataFrame"],
-    stds: Mapping[str, "pd.DataFrame"],
-    lines: Mapping[str, Mapping[str, Any]],
-    runs: Sequence[Measured],
-    texts: tuple[str, str, str],
-) -> list[CaptionedFigure]:
+def _prepare_block(study: Study, groups: Sequence[RunGroup], description: str) -> _Block:
+    within = groups[0].within
+    by_label = {legend_label(study, group): group for group in groups}
+    runs = [run for group in groups for run in group.runs.values()]
+    means = {label: group.mean for label, group in by_label.items()}
+    costs, cost_note = x_axes.choose_x_axes(list(means.values()), runs)
+    line_styles = group_line_styles(study)
+    bands = ""
+    if any(len(group.runs) > 1 for group in groups):
+        sizes = describe_sample_sizes(groups)
+        bands = f" Bands show one standard deviation s over {sizes} ({curves.ON_LOGARITHMIC_AXES})."
+    return _Block(
+        groups=by_label,
+        runs=runs,
+        means=means,
+        stds={label: group.std for label, group in by_label.items()},
+        lines={label: line_styles[group.label] for label, group in by_label.items()},
+        baselines=study.block_baselines(within),
+        costs=costs,
+        cost_note=cost_note,
+        suffix=f"-{slugify(description)}" if description else "",
+        caption_suffix=f" ({study.describe(within, for_display=True)})" if description else "",
+        bands=bands,
+    )
+
+
+def _plot_test_score(block: _Block, column: str) -> CaptionedFigure:
+    """Plot the curves of "accuracy", with the baselines, or of "test_loss"."""
+    name = column.removeprefix("test_")
+    baselines = block.baselines if column == "accuracy" else None
+    caption = (
+        f"Test {name}, averaged over peers, versus {x_axes.describe_x_axes(block.costs)}{block.caption_suffix}."
+        f"{block.cost_note}{block.bands}"
+    )
+    figure = curves.plot_curves(block.means, column, block.costs, block.stds, baselines, block.lines)
+    return CaptionedFigure(f"{name}{block.suffix}", caption, figure)
+
+
+def _plot_ranking(study: Study, block: _Block) -> CaptionedFigure:
+    """Plot the final accuracy of each group that has one."""
+    accuracies = {}
+    for label, group in block.groups.items():
+        mean, std, worst = _final_accuracy_stats(group)
+        if not np.isnan(mean):
+            accuracies[label] = mean, std, worst
+    caption = (
+        f"Final test accuracy for each {study.compared}{block.caption_suffix}: the mean over peers and the worst peer."
+    )
+    figure = final_results.plot_ranking(accuracies, block.baselines, block.lines)
+    return CaptionedFigure(f"ranking{block.suffix}", " ".join([caption, *study.describe_absent()]), figure)
+
+
+def _plot_training_loss(block: _Block, has_test_scores: bool) -> CaptionedFigure:
+    """Plot the curves of the local training loss. Without test scores, this is the block's figure "loss"."""
+    name = "training-loss"
+    caption = f"Local training loss, averaged over peers{block.caption_suffix}. {LOCAL_LOSS_NOTE}"
+    if not has_test_scores:
+        name = "loss"
+        caption += " The runs have no test scores."
+    figure = curves.plot_curves(block.means, "train_loss", block.costs, block.stds, lines=block.lines)
+    return CaptionedFigure(f"{name}{block.suffix}", f"{caption}{block.cost_note}{block.bands}", figure)
+
+
+def _plot_prediction(block: _Block) -> list[CaptionedFigure]:
+    """Plot the results against the predicted noise floors, or return no figure if no topology has one."""
+    points = {}
+    for label, group in block.groups.items():
+        accuracy, _, _ = _final_accuracy_stats(group)
+        points[label] = group.noise_floor, nan_mean(group.steady_distances), accuracy
+    try:
+        figure = final_results.plot_against_noise_floor(points, block.lines)
+    except DataError:
+        return []
+    caption = f"Measured results versus the noise floor predicted before training{block.caption_suffix}."
+    if any(floor > 0 and distance > 0 for floor, distance, _ in points.values()):
+        caption += (
+            " The topologies would lie on the gray line if local training caused the same model drift per round on "
+            "all of them."
+        )
+    return [CaptionedFigure(f"prediction{block.suffix}", caption, figure)]
+
+
+def _plot_distances(block: _Block) -> list[CaptionedFigure]:
     """Plot the consensus distance of several groups, or return no figure if all models are identical.
 
     Live runs measure the consensus distance at most at the end, so their neighbor distance is plotted instead.
-
-    Args:
-        texts: The file name suffix, the caption text for the block, and the caption text for the bands.
     """
-    suffix, caption_suffix, bands = texts
+    means = block.means
     differing = curves.apart(means)
-    is_unknown = all(map(is_on_lan, runs)) and any((mean["neighbor_distance"] > 0).any() for mean in means.values())
+    is_unknown = all(map(is_on_lan, block.runs)) and any(
+        (mean["neighbor_distance"] > 0).any() for mean in means.values()
+    )
     if not is_unknown and not any((mean["consensus_distance"] > 0).any() for mean in differing.values()):
         return []
     column = "consensus_distance"
@@ -157,11 +211,10 @@ def _plot_distances(
         differing = dict(means)
     elif identical := [label for label, mean in means.items() if label not in differing and mean[column].notna().any()]:
         omitted_note = f" Not shown because all models are identical: {', '.join(identical)}."
-    costs, cost_note = x_axes.choose_x_axes(list(differing.values()), runs)
-    figure = curves.plot_curves(means, column, costs, stds, lines=lines)
-    return [
-        CaptionedFigure(f"consensus{suffix}", f"{caption}{caption_suffix}.{omitted_note}{cost_note}{bands}", figure)
-    ]
+    costs, cost_note = x_axes.choose_x_axes(list(differing.values()), block.runs)
+    caption += f"{block.caption_suffix}.{omitted_note}{cost_note}{block.bands}"
+    figure = curves.plot_curves(means, column, costs, block.stds, lines=block.lines)
+    return [CaptionedFigure(f"consensus{block.suffix}", caption, figure)]
 
 
 def slugify(text: str) -> str:

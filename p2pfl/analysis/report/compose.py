@@ -201,32 +201,10 @@ def of_study(
         first: The sections with which the report starts, such as the overview of a sweep.
         answer: The lines above those sections, from `SweepOverview.answer`.
     """
-    labels = study.labels
     absent = study.describe_absent()
-    rounds = " or ".join(map(str, sorted({group.first.recipe.rounds for group in study.groups})))
-    length = f"{rounds} rounds"
-    if all_have_duration(study.runs):
-        durations = sorted({run.recipe.duration_s for run in study.runs})
-        length = f"{' or '.join(f'{seconds:g}' for seconds in durations)} s of simulated time"
-    sizes = describe_sample_sizes(study.groups)
-    lead = f"{len(folders)} runs: {_describe_task(study.groups[0].first)}, {length}. Means over {sizes}."
-    has_accuracy = study.has_accuracy
-    target_note = f"{tables.describe_target(target)}." if target is not None and has_accuracy else ""
-    time_note = shared_machines_note(study.runs)
-    text = [line for line in (target_note, *absent, *reference_lines(study), *study_notes(study), time_note) if line]
-    summary_tables = [
-        for_display(
-            tables.format_comparison(table, labels, tables.main_columns(study)),
-            study.names,
-        )
-    ]
-    if target is not None and has_accuracy:
-        summary_tables.append(for_display(tables.format_comparison(table, labels, tables.TO_TARGET), study.names))
-    parts = [*first, ReportSection("Results", text=text, tables=summary_tables)]
-    parts += [
-        ReportSection(f"Plots: {description}" if description else "Plots", figures=block_figures)
-        for description, block_figures in blocks.items()
-    ]
+    parts = [*first, _results_section(study, table, target)]
+    for description, block_figures in blocks.items():
+        parts.append(ReportSection(f"Plots: {description}" if description else "Plots", figures=block_figures))
     if len(tests):
         explanation = (
             f"Each group is compared with the group that has the {study.best_adjective} mean {study.quantity.name} "
@@ -246,24 +224,50 @@ def of_study(
             "of the topologies."
         )
         parts.append(ReportSection("Predicted versus measured ranking", text=[explanation, *absent], tables=[ranks]))
-    parts.append(
-        ReportSection(
-            "All metrics", absent, [for_display(tables.format_comparison(table, labels), study.names)], collapsed=True
-        )
-    )
+    all_metrics = for_display(tables.format_comparison(table, study.labels), study.names)
+    parts.append(ReportSection("All metrics", absent, [all_metrics], collapsed=True))
     seed_note = f"These figures show the first seed of each {study.compared}."
     networks = [captioned for block_figures in figures.of_groups(study).values() for captioned in block_figures]
     parts.append(
         ReportSection("Networks, mixing matrices, spectra and data", [seed_note], figures=networks, collapsed=True)
     )
     parts.append(ReportSection("Definitions of the metrics", terms=GLOSSARY, collapsed=True))
-    varying = {*study.labels, *study.settings_of(study.groups[0]), "seed", "data_seed", "init_seed", "topology_seed"}
-    settings = _settings_with_help(study.groups[0].first)
-    common_settings = {key: value for key, value in settings.items() if key.partition(" ")[0] not in varying}
-    parts.append(ReportSection("Settings common to all runs", terms=common_settings, collapsed=True))
+    parts.append(ReportSection("Settings common to all runs", terms=_common_settings(study), collapsed=True))
     parts.append(ReportSection("Runs", text=list(folders), collapsed=True))
     sections = [part for part in parts if _has_content(part)]
+    task = _describe_task(study.groups[0].first)
+    lead = f"{len(folders)} runs: {task}, {_describe_length(study)}. Means over {describe_sample_sizes(study.groups)}."
     return render_page(title(study), lead, sections, _FOOTER, interactive, answer)
+
+
+def _results_section(study: Study, table: "pd.DataFrame", target: float | None) -> ReportSection:
+    """Return the section with the main metrics of all groups, and their costs to reach a target accuracy."""
+    lines = []
+    column_sets = [tables.main_columns(study)]
+    if target is not None and study.has_accuracy:
+        lines.append(f"{tables.describe_target(target)}.")
+        column_sets.append(tables.TO_TARGET)
+    lines += [*study.describe_absent(), *reference_lines(study), *study_notes(study), shared_machines_note(study.runs)]
+    shown = [
+        for_display(tables.format_comparison(table, study.labels, columns), study.names) for columns in column_sets
+    ]
+    return ReportSection("Results", text=[line for line in lines if line], tables=shown)
+
+
+def _describe_length(study: Study) -> str:
+    """Return how long the runs of a study are, such as "50 or 100 rounds"."""
+    if all_have_duration(study.runs):
+        durations = sorted({run.recipe.duration_s for run in study.runs})
+        return " or ".join(f"{seconds:g}" for seconds in durations) + " s of simulated time"
+    rounds = sorted({group.first.recipe.rounds for group in study.groups})
+    return " or ".join(map(str, rounds)) + " rounds"
+
+
+def _common_settings(study: Study) -> dict[str, str]:
+    """Return the entries of `_settings_with_help` that are the same in all runs."""
+    varying = {*study.labels, *study.settings_of(study.groups[0]), "seed", "data_seed", "init_seed", "topology_seed"}
+    settings = _settings_with_help(study.groups[0].first)
+    return {key: value for key, value in settings.items() if key.partition(" ")[0] not in varying}
 
 
 def _describe_task(run: "Measured") -> str:

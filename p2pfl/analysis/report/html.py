@@ -1,7 +1,7 @@
 """Renders a report as a single self-contained HTML file with embedded figures and tables."""
 
 import base64
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import partial
 from html import escape
@@ -179,20 +179,26 @@ def _render_figure(captioned: CaptionedFigure, svg: bytes) -> str:
 
 
 def _render_table(table: "pd.DataFrame") -> str:
-    is_text = [not all(is_number(str(value)) for value in table[column]) for column in table.columns]
-    is_long = [any(len(str(value)) > _MAX_UNWRAPPED_CHARS for value in table[column]) for column in table.columns]
-    class_attributes = [
-        f' class="{"text" if left else ""}{" long" if wide else ""}"' if left or wide else ""
-        for left, wide in zip(is_text, is_long, strict=True)
-    ]
-    head = "".join(
-        f'<th scope="col"{class_attribute}>{escape(str(column))}</th>'
-        for column, class_attribute in zip(table.columns, class_attributes, strict=True)
-    )
-    rows = "\n".join(
-        "<tr>"
-        + "".join(f"<td{k}>{escape(typeset_numbers(str(v)))}</td>" for v, k in zip(row, class_attributes, strict=True))
-        + "</tr>"
-        for row in table.itertuples(index=False)
-    )
-    return f'<div class="scrolls"><table>\n<thead><tr>{head}</tr></thead>\n<tbody>\n{rows}\n</tbody>\n</table></div>'
+    attributes = [_class_attribute(column) for _, column in table.items()]
+    head = ""
+    for heading, attribute in zip(table.columns, attributes, strict=True):
+        head += f'<th scope="col"{attribute}>{escape(str(heading))}</th>'
+    rows = []
+    for row in table.itertuples(index=False):
+        cells = ""
+        for value, attribute in zip(row, attributes, strict=True):
+            cells += f"<td{attribute}>{escape(typeset_numbers(str(value)))}</td>"
+        rows.append(f"<tr>{cells}</tr>")
+    body = "\n".join(rows)
+    return f'<div class="scrolls"><table>\n<thead><tr>{head}</tr></thead>\n<tbody>\n{body}\n</tbody>\n</table></div>'
+
+
+def _class_attribute(column: Iterable[object]) -> str:
+    """Return the HTML attribute that left-aligns a column of text and wraps long cells, or "" for short numbers."""
+    cells = [str(value) for value in column]
+    classes = []
+    if not all(map(is_number, cells)):
+        classes.append("text")
+    if any(len(cell) > _MAX_UNWRAPPED_CHARS for cell in cells):
+        classes.append("long")
+    return f' class="{" ".join(classes)}"' if classes else ""

@@ -43,29 +43,31 @@ def varying_settings(settings: Sequence[Mapping[str, Any]]) -> list[str]:
     return [key for key in settings[0] if len({repr(entry[key]) for entry in settings}) > 1]
 
 
-def requested_settings(runs: Sequence[Measured], roster: Roster) -> dict[int, Mapping[str, Any]]:
-    """Return the settings that a sweep's grid has requested for each run, by the run's `id`. Other runs have none."""
+def requested_settings(runs: Sequence[Measured], roster: Roster) -> list[Mapping[str, Any]]:
+    """Return the settings that a sweep's grid has requested for each run. Other runs have none."""
     listed = {entry.folder: entry.settings for entry in roster.entries}
-    requests: dict[int, Mapping[str, Any]] = {}
+    requests: list[Mapping[str, Any]] = []
     for run in runs:
         folder = getattr(run, "folder", None)
-        if folder is None or folder in listed:
-            requests[id(run)] = {} if folder is None else listed[folder]
+        if folder is None:
+            requests.append({})
+        elif folder in listed:
+            requests.append(listed[folder])
         else:
             record = read_record(folder)
-            requests[id(run)] = record.settings if record else {}
+            requests.append(record.settings if record else {})
     return requests
 
 
 def label_settings(
-    runs: Sequence[Measured], requests: Mapping[int, Mapping[str, Any]], roles: Collection[str]
+    runs: Sequence[Measured], requests: Sequence[Mapping[str, Any]], roles: Collection[str]
 ) -> list[dict[str, Any]]:
     """Return the settings by which each run is grouped. `roles` is the argument of `label_baselines`."""
     settings = [comparable_settings(run) for run in runs]
     seeds = [repetition_of(run) for run in runs]
     baselines, others = [], []
-    for run, entry in zip(runs, settings, strict=True):
-        if requests[id(run)] and not run.recipe.averages_models:
+    for run, entry, request in zip(runs, settings, requests, strict=True):
+        if request and not run.recipe.averages_models:
             entry["algorithm"] = run.recipe.algorithm
             baselines.append(entry)
         else:
@@ -76,12 +78,12 @@ def label_settings(
     _ignore_algorithm_topologies(others)
     label_inputs(runs, seeds, settings)
     label_baselines(baselines, others, roles)
-    _separate_requests(settings, seeds, [requests[id(run)] for run in runs])
+    _separate_requests(settings, seeds, requests)
     return settings
 
 
 def arrange_runs(
-    runs: Sequence[Measured], requests: Mapping[int, Mapping[str, Any]], best: str, color: str, panel: str
+    runs: Sequence[Measured], requests: Sequence[Mapping[str, Any]], best: str, color: str, panel: str
 ) -> tuple[list[dict[str, Any]], str, tuple[str, ...]]:
     """Return the result of `label_settings`, followed by those of `assign_roles`.
 

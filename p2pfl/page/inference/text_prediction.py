@@ -69,30 +69,37 @@ def suggest_words(predictors: Mapping[str, WordPredictor], vocabulary: Sequence[
             suggested at that position.
     """
     tokens = text.split()
-    last_words = split_words(tokens[-1]) if tokens and not _WORD_END.search(text) else []
-    prefix = last_words[0] if len(last_words) == 1 and not _is_complete_word(last_words[0], vocabulary) else ""
+    prefix = _incomplete_word(text, vocabulary)
     if prefix:
         del tokens[-1]
     start = max(0, len(tokens) - _HISTORY_WORDS)
-    texts = [" ".join(tokens[:position]) for position in range(start, len(tokens) + 1)]
-    predictions = {name: predictor(texts, _NUM_SUGGESTIONS) for name, predictor in predictors.items()}
-    history = [
-        {
-            "word": printable(words[0]),
-            "guessed": {name: suggestions[position] for name, suggestions in predictions.items()},
-        }
-        for position, token in enumerate(tokens[start:])
-        if (words := split_words(token))
-    ]
-    next_words = {name: suggestions[-1] for name, suggestions in predictions.items()}
-    if prefix:
-        next_words = {
-            name: [
-                word for word in predictor(texts[-1:], len(vocabulary))[0] if word.startswith(prefix) and word != prefix
-            ][:_NUM_SUGGESTIONS]
-            for name, predictor in predictors.items()
-        }
+    contexts = [" ".join(tokens[:position]) for position in range(start, len(tokens) + 1)]
+    predictions = {name: predictor(contexts, _NUM_SUGGESTIONS) for name, predictor in predictors.items()}
+    history = []
+    for position, token in enumerate(tokens[start:]):
+        if words := split_words(token):
+            guessed = {name: suggestions[position] for name, suggestions in predictions.items()}
+            history.append({"word": printable(words[0]), "guessed": guessed})
+    next_words = {}
+    for name, predictor in predictors.items():
+        if prefix:
+            ranked_words = predictor(contexts[-1:], len(vocabulary))[0]
+            completions = [word for word in ranked_words if word.startswith(prefix) and word != prefix]
+            next_words[name] = completions[:_NUM_SUGGESTIONS]
+        else:
+            next_words[name] = predictions[name][-1]
     return {"next": next_words, "begun": prefix if any(next_words.values()) else "", "before": history}
+
+
+def _incomplete_word(text: str, vocabulary: Sequence[str]) -> str:
+    """Return the word that the user is still typing at the end of a text, or "" if there is none."""
+    tokens = text.split()
+    if not tokens or _WORD_END.search(text):
+        return ""
+    words = split_words(tokens[-1])
+    if len(words) != 1 or _is_complete_word(words[0], vocabulary):
+        return ""
+    return words[0]
 
 
 def _is_complete_word(word: str, vocabulary: Sequence[str]) -> bool:

@@ -142,32 +142,41 @@ class StatusReader:
         durations = [to_finite_float(row.get("wall_time_s")) or 0.0 for row in rows[-50:]]
         self._round_s = max(durations, default=0.0)
         rounds = planned_rounds(_to_count(settings.get("rounds")), _to_count(settings.get("stop_after")))
-        elapsed_s = to_finite_float(summary.get("wall_s")) if self._has_ended else None
-        left_s = (
-            sum(durations) / len(durations) * (rounds - done) if durations and rounds and not self._has_ended else None
-        )
+        left_s = None
+        if durations and rounds and not self._has_ended:
+            left_s = sum(durations) / len(durations) * (rounds - done)
         kind, title, names = self._identify(simulated, settings, summary)
         recipe_stamp = self._stamps[RECIPE_FILE]
-        outcome = load_outcome(self.folder, summary, settings) if self._has_ended and summary else None
-        accuracy = _mean([_latest_value(rows, row, "test_accuracy") for row in peer_rows])
-        loss = _mean([_latest_value(rows, row, "test_loss") for row in peer_rows])
-        return RunStatus(
+        status = RunStatus(
             kind=kind,
             title=title,
             names=names,
             state=final_state or "running",
-            round=_to_count(summary.get("rounds")) if self._has_ended and summary else done,
+            round=done,
             rounds=rounds,
-            accuracy=accuracy if outcome is None else outcome.mean("accuracy"),
-            loss=loss if outcome is None else outcome.mean("loss"),
+            accuracy=_mean([_latest_value(rows, row, "test_accuracy") for row in peer_rows]),
+            loss=_mean([_latest_value(rows, row, "test_loss") for row in peer_rows]),
             began=recipe_stamp[1] / 1e9 if recipe_stamp else written,
             written=written,
-            elapsed_s=elapsed_s,
             left_s=left_s,
             settings=settings,
             summary=summary,
-            outcome=outcome,
             trouble=recipe_warning or summary_warning,
+        )
+        if self._has_ended and summary:
+            return self._with_final_results(status)
+        return status
+
+    def _with_final_results(self, status: RunStatus) -> RunStatus:
+        """Replace the progress of a run that has ended by the results in its summary."""
+        outcome = load_outcome(self.folder, status.summary, status.settings)
+        return msgspec.structs.replace(
+            status,
+            round=_to_count(status.summary.get("rounds")),
+            accuracy=outcome.mean("accuracy"),
+            loss=outcome.mean("loss"),
+            elapsed_s=to_finite_float(status.summary.get("wall_s")),
+            outcome=outcome,
         )
 
     def _read_document(self, name: str, read: Callable[[int], dict[str, Any]]) -> tuple[Mapping[str, Any], str]:

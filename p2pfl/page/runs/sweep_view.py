@@ -99,33 +99,23 @@ class SweepView:
         Args:
             folder_id: A function that maps a run folder to its ID in URLs.
         """
-        for folder in self.run_folders():
-            if not RunFolder(folder).has_events:  # a sweep on the LAN deletes the files of a disturbed attempt
-                self._runs.pop(folder.name, None)
-            elif folder.name not in self._runs:
-                self._runs[folder.name] = _SweepRunReader(folder)
+        self._update_readers()
         plan = self._read_plan()
         snapshots = {name: (run, _with_planned_settings(run.refresh(), name, plan)) for name, run in self._runs.items()}
-        differing = plan.grid or _differing_settings([status.settings for _, status in snapshots.values()])
-        errors = self._read_failures()
-        metric = _choose_metric(list(snapshots.values()))
-        rows: list[dict[str, Any]] = [
-            {
-                "id": folder_id(run.folder),
-                "label": run_label(status.settings, differing) or name,
-                "settings": {key: status.settings.get(key) for key in differing},
-                "state": "broken off" if name in errors else status.state,
-                "round": status.round,
-                "rounds": status.rounds,
-                "curve": run.curve(metric),
-                **_final_scores(run, status, metric),
-                "error": printable(errors.pop(name, {}).get("error", "")),
-            }
-            for name, (run, status) in snapshots.items()
-        ]
-        rows += [_failed_run_entry(name, row, differing) for name, row in errors.items()]
-        rows.sort(key=lambda row: [_sort_key(value) for value in row["settings"].values()])
         statuses = [status for _, status in snapshots.values()]
+        differing = plan.grid or _differing_settings([status.settings for status in statuses])
+        failures = self._read_failures()
+        metric = _choose_metric(list(snapshots.values()))
+        rows: list[dict[str, Any]] = []
+        for name, (run, status) in snapshots.items():
+            row = {"id": folder_id(run.folder), **_run_entry(run, status, metric, differing)}
+            if name in failures:
+                row["state"] = "broken off"
+                row["error"] = printable(failures.pop(name)["error"])
+            rows.append(row)
+        for name, failure in failures.items():  # these runs have failed before they wrote a file
+            rows.append(_failed_run_entry(name, failure, differing))
+        rows.sort(key=lambda row: [_sort_key(value) for value in row["settings"].values()])
         total = max(plan.runs, len(rows))
         done = sum(row["state"] in ("finished", "stopped") or bool(row["error"]) for row in rows)
         return {
@@ -160,9 +150,17 @@ class SweepView:
         listed = [each for each in baselines if each in planned or ((record := read_record(each)) and record.settings)]
         return [*subfolders(self.folder), *listed]
 
+    def _update_readers(self) -> None:
+        """Keep one reader for each run that has started."""
+        for folder in self.run_folders():
+            if not RunFolder(folder).has_events:  # a sweep on the LAN deletes the files of a disturbed attempt
+                self._runs.pop(folder.name, None)
+            elif folder.name not in self._runs:
+                self._runs[folder.name] = _SweepRunReader(folder)
+
     def _read_plan(self) -> SweepPlan:
         """Return the sweep's plan, which is read again only after a change."""
-        with suppress(OSError):  # sweeps of earlier releases have no plan file
+        with suppress(OSError):  # the runs can be shown without a plan
             stat = (self.folder / SWEEP_PLAN_FILE).stat()
             if (stamp := (stat.st_size, stat.st_mtime_ns)) != self._plan_stamp:
                 self._plan, self._plan_stamp = read_plan(self.folder), stamp
@@ -349,6 +347,20 @@ def _describe_warnings(runs: Iterable[tuple[_SweepRunReader, RunStatus]], differ
         name = " ".join(f"{key}={str(status.settings.get(key))[:_MAX_LABEL_LENGTH]}" for key in varied)
         named.append((name or "all seeds", run.warnings))
     return describe_warnings(named)
+
+
+def _run_entry(run: _SweepRunReader, status: RunStatus, metric: str, differing: Sequence[str]) -> dict[str, Any]:
+    """Return the row of a run that has started, without its ID."""
+    return {
+        "label": run_label(status.settings, differing) or run.folder.name,
+        "settings": {key: status.settings.get(key) for key in differing},
+        "state": status.state,
+        "round": status.round,
+        "rounds": status.rounds,
+        "curve": run.curve(metric),
+        **_final_scores(run, status, metric),
+        "error": "",
+    }
 
 
 def _failed_run_entry(name: str, row: Mapping[str, str], differing: Sequence[str]) -> dict[str, Any]:

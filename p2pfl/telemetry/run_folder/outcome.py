@@ -214,30 +214,51 @@ def merge_outcomes(outcomes: Sequence[Outcome]) -> Outcome:
     """
     rounds = max(outcome.rounds for outcome in outcomes)
     finishers = [outcome for outcome in outcomes if _has_common_model(outcome)]
-    finishers = finishers or [outcome for outcome in outcomes if outcome.rounds == rounds]
+    if not finishers:
+        finishers = [outcome for outcome in outcomes if outcome.rounds == rounds]
     first = min(finishers, key=lambda outcome: get_args(End).index(outcome.end))
     model = _merge_models([outcome.model for outcome in finishers if outcome.model is not None])
-    others = [other for outcome in finishers for other in outcome.other_models]
-    by_kind = [_merge_models([other for other in others if other.kind == kind]) for kind in get_args(ModelKind)]
-    baselines = {  # a mean over fewer peers than the model's could not be compared with it
-        name: _merge_scores([outcome.baselines[name] for outcome in finishers])
-        for name in first.baselines
-        if all(name in outcome.baselines for outcome in finishers)
-    }
-    participants: dict[str, Participant] = {}
-    for participant in (each for outcome in outcomes for each in outcome.participants):
-        known = participants.setdefault(participant.name, participant)
-        if _completeness(participant) > _completeness(known):
-            participants[participant.name] = participant
+    preferred_metrics = [outcome.metric for outcome in finishers if outcome.metric]
     return replace(
         first,
         rounds=rounds,
-        metric=choose_metric({} if model is None else model.scores, [each.metric for each in finishers if each.metric]),
+        metric=None if model is None else choose_metric(model.scores, preferred_metrics),
         model=model,
-        other_models=tuple(filter(None, by_kind)),
-        baselines=baselines,
-        participants=tuple(participants.values()),
+        other_models=_merge_other_models(finishers),
+        baselines=_merge_baselines(first.baselines, finishers),
+        participants=_merge_participants(outcomes),
     )
+
+
+def _merge_other_models(outcomes: Sequence[Outcome]) -> tuple[SavedModel, ...]:
+    """Merge the peers' further models into one entry for each kind."""
+    others = [other for outcome in outcomes for other in outcome.other_models]
+    merged = []
+    for kind in get_args(ModelKind):
+        model = _merge_models([other for other in others if other.kind == kind])
+        if model is not None:
+            merged.append(model)
+    return tuple(merged)
+
+
+def _merge_baselines(names: Iterable[str], outcomes: Sequence[Outcome]) -> dict[str, dict[str, Score]]:
+    """Merge the baselines that all peers have. A mean over fewer peers could not be compared with the model's."""
+    merged = {}
+    for name in names:
+        if all(name in outcome.baselines for outcome in outcomes):
+            merged[name] = _merge_scores([outcome.baselines[name] for outcome in outcomes])
+    return merged
+
+
+def _merge_participants(outcomes: Sequence[Outcome]) -> tuple[Participant, ...]:
+    """Return the most complete record that any peer has of each participant."""
+    participants: dict[str, Participant] = {}
+    for outcome in outcomes:
+        for participant in outcome.participants:
+            known = participants.setdefault(participant.name, participant)
+            if _completeness(participant) > _completeness(known):
+                participants[participant.name] = participant
+    return tuple(participants.values())
 
 
 def _has_common_model(outcome: Outcome) -> bool:

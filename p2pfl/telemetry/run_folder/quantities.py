@@ -255,6 +255,7 @@ def rounding_error(key: str, values: Mapping[str, float | None], summary: Mappin
     if key == "suboptimality":
         return error
     if value == values.get("suboptimality"):  # it omits the remaining distance between the models
-        return error + (summary.get("consensus_distance") or 0.0)
+        distance: float = summary.get("consensus_distance") or 0.0
+        return error + distance
     relative_error = epsilon if values.get("train_objective") is None else _FLOAT64_ROUNDING
     return error + loss * relative_error

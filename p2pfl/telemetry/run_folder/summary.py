@@ -225,9 +225,18 @@ def comparison_table(summary: Mapping[str, Any], outcome: Outcome) -> tuple[list
     metric, rows = comparison_rows(summary, outcome)
     if not summary.get("own_test"):
         return [metric, "mean", "worst peer"], [*rows]
-    common, own = ({row[0]: row[1:] for row in each} for each in (rows, comparison_rows(summary, outcome, "own_")[1]))
-    joined = [(name, *common.get(name, ("", "")), *own.get(name, ("", ""))) for name in common | own]
-    return [metric, "mean", "worst peer", "on own data", "worst peer"], [*joined]
+    _, own_rows = comparison_rows(summary, outcome, "own_")
+    common = _cells_by_title(rows)
+    own = _cells_by_title(own_rows)
+    empty = ("", "")
+    joined: list[tuple[str, ...]] = []
+    for title in common | own:
+        joined.append((title, *common.get(title, empty), *own.get(title, empty)))
+    return [metric, "mean", "worst peer", "on own data", "worst peer"], joined
+
+
+def _cells_by_title(rows: Sequence[tuple[str, str, str]]) -> dict[str, tuple[str, str]]:
+    return {title: (mean, worst) for title, mean, worst in rows}
 
 
 def describe_run(summary: Mapping[str, Any]) -> str:
