@@ -21,6 +21,8 @@ from tests.support.grid_lan import GridLan
 from tests.support.messages import mentions
 from tests.support.proposals import SCIENTIST, proposal
 
+Run = Callable[..., tuple[int, str, str]]
+
 
 class ScriptedRun:
     """A run whose only owner reports the given statuses in order."""
@@ -91,13 +93,33 @@ def test_banned_scientist_does_not_wait_for_a_run() -> None:
         asyncio.run(refresh_run(cast(Any, node), run_with(ann=running, ben=running)))
 
 
+def connect_alone(*_: object, **__: object) -> Network:
+    return Network(GridLan().node("sue", observer=True))
+
+
 @pytest.mark.parametrize("command", ["search", "model list"])
+@pytest.mark.parametrize(("sign", "value"), [("is_banned", True), ("lockout_message", "another key, or banned")])
 def test_search_fails_on_a_banned_machine(
-    command: str, run: Callable[..., tuple[int, str, str]], monkeypatch: pytest.MonkeyPatch
+    command: str, sign: str, value: object, run: Run, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     create_network("clinics")
-    monkeypatch.setattr("p2pfl.grid.client.connect", lambda *_, **__: Network(GridLan().node("sue", observer=True)))
-    monkeypatch.setattr(GridNode, "is_banned", True)
+    monkeypatch.setattr("p2pfl.grid.client.connect", connect_alone)
+    monkeypatch.setattr(GridNode, sign, value)
     status, out, err = run(*command.split(), "--json")
     assert (status, out) == (2, "")
-    assert mentions(err, "banned", "clinics")
+    assert "banned" in err
+
+
+@pytest.mark.slow
+def test_show_explains_that_the_owners_reject_this_machine(run: Run, monkeypatch: pytest.MonkeyPatch) -> None:
+    async def refresh(node: GridNode, record: RunRecord) -> RunRecord:
+        return record
+
+    create_network("clinics")
+    run_with(ann=ProposalStatus(state="running", round=3, rounds=10)).save()
+    monkeypatch.setattr("p2pfl.cli.grid.runs.connect_as_proposer", connect_alone)
+    monkeypatch.setattr("p2pfl.grid.training.proposing.refresh_run", refresh)
+    monkeypatch.setattr(GridNode, "lockout_message", "another key, or banned")
+    status, out, err = run("runs", "show", ScriptedRun.id)
+    assert (status, "3 of 10 rounds" in out) == (2, True)
+    assert mentions(err, "last known status", "banned")

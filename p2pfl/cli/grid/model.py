@@ -7,7 +7,7 @@ import typer
 
 from p2pfl.cli.models.evaluate import CustomModelOption
 from p2pfl.cli.options import common as options
-from p2pfl.cli.options.keys import resolve_key_ring
+from p2pfl.cli.options.keys import check_not_locked_out, resolve_key_ring
 from p2pfl.cli.output import printing
 from p2pfl.cli.output.help import CommandApp
 from p2pfl.cli.output.tables import TableColumn, number_column, print_key_values, print_table, text_column
@@ -90,6 +90,7 @@ def list_(
     CatalogQuery.parse(query)  # reject an invalid query before connecting
     with _connect(network, seconds, peer, interface, json) as client:
         models = client.models(query)
+        check_not_locked_out(client)
         network_name = client.node.network
     if not models:
         typer.echo(f"p2pfl: {printable(models.advice)}", err=True)

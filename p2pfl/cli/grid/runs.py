@@ -10,13 +10,14 @@ from rich.console import Console
 from rich.text import Text
 
 from p2pfl.cli.options import common as options
+from p2pfl.cli.options.keys import lockout_message
 from p2pfl.cli.options.proposals import connect_as_proposer, identity_in_use_message
 from p2pfl.cli.output import printing
 from p2pfl.cli.output.help import CommandApp
 from p2pfl.cli.output.printing import print_line
 from p2pfl.cli.output.tables import number_column, print_table, text_column
 from p2pfl.command_lines import command_line
-from p2pfl.errors import ModelError, UsageError
+from p2pfl.errors import ModelError, NetworkError, UsageError
 from p2pfl.printable import pluralize, printable, shell_quote, without_period
 from p2pfl.storage.files.permissions import open_private
 
@@ -122,7 +123,15 @@ def show(
         client = connect_as_proposer(record, peer, interface)
     with client:
         run = get_proposed_run(client, record.id)
-        record = follow_run(console, run) if wait else run.refresh()
+        record = run.refresh()
+        lockout = lockout_message(client) if record.state in _ACTIVE_STATES else ""
+        if lockout and not wait:
+            print_run(console, record, json)
+            raise NetworkError(f"this is the last known status, because {lockout}")
+        if lockout:  # the run may still continue, if the member that rejects the key belongs to another network
+            print_line(console, printable(f"warning: {lockout}"))
+        if wait:
+            record = follow_run(console, run)
         if model is not None or (wait and record.state == "done"):
             path = run.fetch()
             if model is not None:

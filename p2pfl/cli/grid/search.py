@@ -5,7 +5,7 @@ from typing import TYPE_CHECKING, Any
 import typer
 
 from p2pfl.cli.options import common as options
-from p2pfl.cli.options.keys import resolve_key_ring
+from p2pfl.cli.options.keys import check_not_locked_out, resolve_key_ring
 from p2pfl.cli.output import printing
 from p2pfl.cli.output.tables import TableColumn, number_column, print_table, text_column
 from p2pfl.grid.catalog.titles import display_rows
@@ -40,6 +40,7 @@ def command(
         CatalogQuery.parse(query)  # reject an invalid query before connecting
         with connect(key_ring.name, peers=tuple(peer or ()), interface=interface, wait_s=seconds) as client:
             datasets = client.search(query)
+            check_not_locked_out(client)
     if not datasets:
         typer.echo(f"p2pfl: {printable(datasets.advice)}", err=True)
     if json:

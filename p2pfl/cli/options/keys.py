@@ -1,4 +1,4 @@
-"""Reads a network key from a file, a hidden prompt or this machine's key store."""
+"""Reads a network key from a file, a hidden prompt or this machine's key store, and reports a rejected key."""
 
 import re
 import sys
@@ -6,10 +6,11 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from p2pfl.command_lines import command_line
-from p2pfl.errors import UsageError
+from p2pfl.errors import NetworkError, UsageError
 from p2pfl.printable import shell_quote
 
 if TYPE_CHECKING:
+    from p2pfl.grid.client import Network
     from p2pfl.trust.network_key import KeyRing
 
 NO_KEY_MESSAGE = """{missing}
@@ -131,3 +132,21 @@ def _read_token_from_stdin() -> str:
     if not token.strip():
         raise UsageError("no token was entered. Enter the token, or pass a file that contains it.")
     return token
+
+
+def lockout_message(client: "Network") -> str:
+    """Return why the members reject this machine, or "" if they do not.
+
+    A machine that was offline when it was banned only finds that the members use another key.
+    """
+
+    async def read() -> str:
+        return client.node.lockout_message
+
+    return client.run_coroutine(read)
+
+
+def check_not_locked_out(client: "Network") -> None:
+    """Raise `NetworkError` if the members reject this machine."""
+    if message := lockout_message(client):
+        raise NetworkError(message)
