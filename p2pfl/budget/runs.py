@@ -4,8 +4,6 @@ Each entry reserves as many further models for its recipients as they have alrea
 reservation is settled by the next entry or at the end of the run. The log of a long run therefore stays small, and few
 rounds wait for a disk write. After a crash, the count can be too high by less than a factor of two, but it is never too
 low.
-
-Counts stored in `log/runs/RUN.json` by format version 2 can also be read.
 """
 
 import time

@@ -28,6 +28,7 @@ from p2pfl.grid.questions.columns import (
     totals_to_statistics,
 )
 from p2pfl.grid.questions.grouping import explain_no_group, largest_safe_group
+from p2pfl.grid.questions.scientist import request_statistics
 from p2pfl.grid.questions.worker import load_column_values
 from p2pfl.grid.training.table_preprocessing import MissingRanges, measure_moments, proposal_preprocessing
 from p2pfl.privacy.aggregation.differencing import are_safe_to_compare
@@ -282,3 +283,15 @@ def test_refused_query_for_scales_keeps_the_reason_of_each_owner() -> None:
         asyncio.run(measure_moments(node, [card], PATIENTS, {}, is_private=False))
     assert raised.value.reasons == (("north", "ask tomorrow"),)
     assert "--range" not in raised.value.summary
+
+
+@pytest.mark.slow
+def test_tables_are_not_queried_together_with_images() -> None:
+    table = msgspec.structs.replace(PATIENTS, target="class")
+    images = Schema(task="classification", shape=(1, 8, 8), outputs=2, labels=table.labels)
+    schemas = {"ann": table, "ben": table, "cleo": images}
+    cards = [DatasetCard(owner=name, name="data", schema=schema, samples=100) for name, schema in schemas.items()]
+    node = AsyncMock()
+    node.ask.return_value = ParticipationOffer(mark="0" * 16, owners=3)
+    with pytest.raises(UsageError, match=naming("cleo", "separately")):
+        asyncio.run(request_statistics(node, cards, {"class": None}))

@@ -54,7 +54,7 @@ class PublishedDataset(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=
         stamp: The number, total size and modification time of the data files at publication time.
         mocked: Whether the owner provided mock data. Otherwise, mock data is generated from the schema.
         sample: The mock rows to include in the dataset card, or None if not even one row fits.
-        rows_id: An identifier that changes only with the rows of a table. Earlier releases use `source_id` instead.
+        rows_id: An identifier that changes only with the rows of a table. If it is empty, `source_id` counts.
         column_hashes: A hash of each column that has been published since the rows last changed.
         amendments: How often the rows have changed since the first answer.
     """

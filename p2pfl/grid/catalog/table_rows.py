@@ -17,6 +17,7 @@ from p2pfl.data.tables.interpreting.times import parse_days
 from p2pfl.data.tables.loading import select_rows
 from p2pfl.errors import DataError
 from p2pfl.grid.catalog.published_datasets import PublishedDataset
+from p2pfl.migrations.published_rows import answers_cover_all_rows
 from p2pfl.specs.matching import find_name, match_key
 
 
@@ -124,13 +125,14 @@ def with_row_version(
     rows = read_table_rows(dataset)
     hashes = rows.column_hashes()
     amendments = 0
-    # Without an answer to compare with, the ID stays that of earlier releases, unless they covered fewer rows.
     content_id = hashlib.blake2b(msgspec.json.encode(hashes), digest_size=16).hexdigest()
+    # A record without an ID is known by its `source_id`, which may stay if its answers covered the same rows.
     rows_id = dataset.source_id if rows.is_trained.all() else content_id
     if previous is not None and has_answered:
         earlier = previous.column_hashes
         earlier_id = previous.rows_id or previous.source_id
-        if not previous.rows_id and previous.fingerprint == dataset.fingerprint and rows.is_trained.all():
+        has_same_files = previous.fingerprint == dataset.fingerprint
+        if not answers_cover_all_rows(previous.rows_id) and has_same_files and rows.is_trained.all():
             earlier_rows = read_table_rows(previous)
             earlier = earlier_rows.column_hashes() if earlier_rows.is_trained.all() else {}
         is_same = bool(earlier) and all(earlier.get(name, value) == value for name, value in hashes.items())

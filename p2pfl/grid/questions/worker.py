@@ -53,6 +53,7 @@ from p2pfl.limits import MIN_ROWS
 from p2pfl.live.statistics.secure_sum import ParticipantTracker, SingleSum, SumRun, run_sum_peer
 from p2pfl.live.statistics.sum_sequence import SequenceRun
 from p2pfl.migrations.answers import first_data_version
+from p2pfl.migrations.published_rows import answers_cover_all_rows
 from p2pfl.privacy.aggregation.totals import Values
 from p2pfl.specs.matching import match_key, respell
 from p2pfl.trust.identity import Identity
@@ -207,7 +208,7 @@ def _load_table_and_history(
 
 def _query_criteria(published: PublishedDataset) -> Term:
     """Return the comparisons that select the rows of `load_column_values`."""
-    return () if published.rows_id else TRAINED_ROWS
+    return () if answers_cover_all_rows(published.rows_id) else TRAINED_ROWS
 
 
 def load_local_table(
@@ -306,8 +307,7 @@ def load_column_values(
     """
     if published.schema.columns:
         table = read_table_rows(published)
-        # Until its next update, a table that an earlier release published keeps the rows of its earlier answers.
-        frame = table.frame if published.rows_id else table.frame[table.is_trained]
+        frame = table.frame if answers_cover_all_rows(published.rows_id) else table.frame[table.is_trained]
         rows = len(frame)
         columns = {query.column: _encode_column(frame, query, published.schema, categories or {}) for query in queries}
     else:
