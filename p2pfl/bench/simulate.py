@@ -24,6 +24,7 @@ from p2pfl.graphs.schedule import Schedule
 from p2pfl.graphs.topology import Topology
 from p2pfl.learning.models.named import build_model
 from p2pfl.recipe.recipe import Recipe
+from p2pfl.runtime.processes import run_program
 from p2pfl.runtime.resources import available_cores
 from p2pfl.runtime.worker_pool import single_threaded
 from p2pfl.simulation.matrix.engine import MatrixEngine
@@ -313,24 +314,21 @@ def _measure_in_subprocess(name: str, *arguments: int) -> dict[str, Any]:
         f"from p2pfl.bench.simulate import child_main; child_main({name!r}, *{[str(value) for value in arguments]!r})"
     )
     command = [sys.executable, "-c", program]
-    with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as process:
-        try:
-            assert process.stdout is not None
-            assert process.stdin is not None
-            results = json.loads(process.stdout.readline() or "{}")
-            if results.pop("ready", False):
-                baseline_mb = max_mb = _process_tree_mb(process.pid)
-                process.stdin.write("\n")
-                process.stdin.flush()
-                while process.poll() is None:
-                    max_mb = max(max_mb, _process_tree_mb(process.pid))
-                    time.sleep(_POLL_S)  # poll, because the OS has no peak counter for a group of processes
-                results = json.loads(process.stdout.readline() or "null")
-                if results is not None:
-                    results["peak_mb"] = max_mb - baseline_mb
-        except BaseException:
-            process.kill()
-            raise
+    with run_program(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as process:
+        assert process.stdout is not None
+        assert process.stdin is not None
+        results = json.loads(process.stdout.readline() or "{}")
+        if results.pop("ready", False):
+            baseline_mb = max_mb = _process_tree_mb(process.pid)
+            process.stdin.write("\n")
+            process.stdin.flush()
+            while process.poll() is None:
+                max_mb = max(max_mb, _process_tree_mb(process.pid))
+                time.sleep(_POLL_S)  # poll, because the OS has no peak counter for a group of processes
+            results = json.loads(process.stdout.readline() or "null")
+            if results is not None:
+                results["peak_mb"] = max_mb - baseline_mb
+        process.communicate()
     if process.returncode or results is None:
         raise P2pflError("a benchmark process exited unexpectedly. See its error message above.")
     return dict(results)

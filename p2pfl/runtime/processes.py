@@ -1,4 +1,7 @@
-"""Starts child processes, exchanges messages with them, and stops them.
+"""Starts child processes, watches them and ends them. No other module does.
+
+`start_child` and `start_interpreter` start a child. A `Supervisor` then receives its messages, notices its exit and
+ends it, or `supervise_async` does so on an event loop. `run_program` runs a command that has no pipe to its parent.
 
 Every child has one pipe to its parent. A child that reads or watches the pipe exits when the pipe closes, even if the
 parent was killed. Benchmark and audit children finish their work first. Messages are raw bytes, and nothing that a
@@ -18,16 +21,16 @@ import threading
 import time
 import traceback
 from collections.abc import AsyncIterator, Callable, Collection, Iterable, Iterator, Mapping, Sequence
-from contextlib import contextmanager, suppress
+from contextlib import asynccontextmanager, closing, contextmanager, suppress
 from dataclasses import dataclass
 from multiprocessing.connection import Connection
 from multiprocessing.process import BaseProcess
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Literal, TypeAlias
-from weakref import WeakSet
+from types import TracebackType
+from typing import TYPE_CHECKING, Any, Literal, Self, TypeAlias
 
-from p2pfl.errors import NetworkError, suppress_warnings
-from p2pfl.private_names import find_private
+from p2pfl.errors import suppress_warnings
+from p2pfl.runtime.pipes import AsyncPipe, create_pipe
 from p2pfl.runtime.signals import HANGUP, postpone_shutdown_handlers
 
 if TYPE_CHECKING:
@@ -86,6 +89,13 @@ class ChildProcess:
         """Wait for the next message from the child process, or return None if the child has exited."""
         return next(read_messages(self.pipe), None)
 
+    def request(self, message: bytes, timeout_s: float | None = None) -> bytes | None:
+        """Send a message and return the reply, or None if the child has exited. Raises TimeoutError."""
+        self.send(message)
+        if not wait_for_children([self], timeout_s):
+            raise TimeoutError
+        return self.receive()
+
     def wait(self, timeout_s: float | None = EXIT_GRACE_S) -> int | None:
         """Wait for the child process to exit and return its exit code, negative for a signal, or None on timeout."""
         self.process.join(timeout_s)
@@ -104,11 +114,11 @@ def start_child(function: Callable[..., None], *arguments: object, method: Start
     if method == "server if running":
         method = "server" if _running_fork_server() else "spawn"
     context: Any = CONTEXT if method == "server" else multiprocessing.get_context(method)
-    parent_end, child_end = _create_pipe()
+    parent_end, child_end = create_pipe()
     process = context.Process(target=_run_child, args=(function, child_end, *arguments), daemon=True)
     with child_end, _block_terminal_signals(needs_tracker=method != "fork"):
         if method == "fork":
-            # Python 3.12 warns about forking with threads, but the child uses neither the threads nor their locks.
+            # Python warns about forking with threads, but the child uses neither the threads nor their locks.
             with suppress_warnings("This process .* is multi-threaded"):
                 process.start()
         else:
@@ -128,7 +138,7 @@ def start_interpreter(
         environment: Environment variables to set in addition to those of this process.
         descriptors: The file descriptors that the child inherits. On Windows, these must be sockets.
     """
-    parent_end, child_end = _create_pipe()
+    parent_end, child_end = create_pipe()
     paths = os.pathsep.join(path or os.getcwd() for path in sys.path)  # noqa: PTH109  # the environment needs a str
     options: dict[str, Any]
     if sys.platform == "win32":
@@ -170,6 +180,111 @@ def stop_children(children: Collection[ChildProcess], grace_s: float | None = EX
         child.wait(None)
 
 
+class Supervisor:
+    """The owner of some child processes. It ends them on `stop`, or at the end of a `with` block.
+
+    Attributes:
+        children: The children that have not been stopped or found to have exited, in the order of `add`.
+        is_terminated: Whether `terminate` was called.
+    """
+
+    def __init__(self, grace_s: float | None = EXIT_GRACE_S, error_grace_s: float | None = 0.0) -> None:
+        """Create a supervisor without children.
+
+        Args:
+            grace_s: The time in which a child may exit by itself before it is killed, or None to wait indefinitely.
+            error_grace_s: The same time if the `with` block raises, as it does at Ctrl-C.
+        """
+        self.children: list[ChildProcess] = []
+        self.is_terminated = False
+        self._grace_s = grace_s
+        self._error_grace_s = error_grace_s
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+    ) -> None:
+        self._stop_all(self._grace_s if kind is None else self._error_grace_s)
+
+    def add(self, child: ChildProcess) -> ChildProcess:
+        """Take over a child that has just been started, and return it."""
+        self.children.append(child)
+        if self.is_terminated:
+            child.process.terminate()
+        return child
+
+    def poll(
+        self, timeout_s: float | None = None, among: Iterable[ChildProcess] | None = None, *, drain: bool = False
+    ) -> Iterator[tuple[ChildProcess, bytes | None]]:
+        """Wait up to `timeout_s` for a message, and yield each child that has sent one, with its message.
+
+        The message is None if the child has exited. Its `wait` then returns the exit code at once.
+
+        Args:
+            among: The children to watch, by default all.
+            drain: Whether to yield all waiting messages of a child instead of only the first.
+        """
+        for child in wait_for_children(self.children if among is None else among, timeout_s):
+            while True:
+                message = child.receive()
+                if message is None:
+                    self.stop(child)
+                yield child, message
+                if message is None or not drain or not child.pipe.poll():
+                    break
+
+    def stop(self, child: ChildProcess) -> None:
+        """Close the pipe of one child, and kill the child if it does not exit in time."""
+        stop_children([child], self._grace_s)
+        with suppress(ValueError):  # another thread has called `kill`, as happens at exit
+            self.children.remove(child)
+
+    def kill(self) -> None:
+        """Kill all children at once, and wait for their exit."""
+        self._stop_all(0.0)
+
+    def terminate(self) -> None:
+        """Send SIGTERM to all children, and to any that is added later. Any thread may call this. It does not wait."""
+        self.is_terminated = True
+        for child in list(self.children):
+            child.process.terminate()
+
+    def _stop_all(self, grace_s: float | None) -> None:
+        stop_children(self.children, grace_s)
+        self.children.clear()
+
+
+@asynccontextmanager
+async def supervise_async(child: ChildProcess, *, kill_on_cancel: bool = False) -> AsyncIterator[AsyncPipe]:
+    """Yield the pipe of a child. Afterward, close it, and kill the child if it does not exit in `EXIT_GRACE_S`.
+
+    Args:
+        kill_on_cancel: Whether a cancellation during the grace period kills the child at once.
+    """
+    try:
+        with closing(await AsyncPipe.from_connection(child.pipe)) as pipe:
+            yield pipe
+    finally:
+        try:
+            await asyncio.to_thread(stop_children, [child])
+        finally:
+            if kill_on_cancel:
+                stop_children([child], 0.0)
+
+
+@contextmanager
+def run_program(command: Sequence[str], **options: Any) -> Iterator[subprocess.Popen[Any]]:
+    """Start a command with the options of `subprocess.Popen`, and kill it if it outlasts the `with` block."""
+    with subprocess.Popen(command, **options) as process:
+        try:
+            yield process
+        finally:
+            process.kill()
+            process.wait()
+
+
 def describe_exit(code: int | None) -> str:
     """Format a process exit code as text, such as "signal 9" or "status 1"."""
     return f"signal {-code}" if code is not None and code < 0 else f"status {code}"
@@ -208,39 +323,6 @@ def _has_thread(*prefixes: bytes) -> bool:
     return False
 
 
-class AsyncPipe:
-    """An asyncio version of the parent's end of a pipe. Messages are length-prefixed, as in `Connection`."""
-
-    def __init__(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        self._reader, self._writer = reader, writer
-
-    @classmethod
-    async def from_connection(cls, pipe: Connection) -> "AsyncPipe":
-        """Create an asynchronous pipe on the running event loop from a `Connection`, and close the original."""
-        with pipe:
-            end = socket.socket(fileno=socket.dup(pipe.fileno()))
-        return cls(*await asyncio.open_connection(sock=end))
-
-    def send(self, message: bytes) -> None:
-        """Send a message to the child process without blocking. Do nothing if the child has exited."""
-        size = len(message)
-        with suppress(OSError, RuntimeError):
-            self._writer.write((size.to_bytes(4) if size < 1 << 31 else b"\xff" * 4 + size.to_bytes(8)) + message)
-
-    async def messages(self, max_bytes: int) -> AsyncIterator[bytes]:
-        """Yield messages from the child process until it exits. Raises NetworkError if one exceeds `max_bytes`."""
-        with suppress(asyncio.IncompleteReadError, ConnectionError):
-            while (size := int.from_bytes(await self._reader.readexactly(4))) <= max_bytes:
-                yield await self._reader.readexactly(size)
-            raise NetworkError(
-                f"a child process sent a message of {size} bytes, which exceeds the limit of {max_bytes} bytes"
-            )
-
-    def close(self) -> None:
-        """Close the pipe, which signals the child process to exit."""
-        self._writer.close()
-
-
 # Fork server
 
 
@@ -256,8 +338,48 @@ def ensure_fork_server(preloaded: Sequence[str]) -> None:
 
 def stop_fork_server() -> None:
     """Stop the multiprocessing fork server to free its memory. Starting another child restarts the server."""
-    if stop := find_private(_running_fork_server(), "_stop"):
-        stop()
+    server = _running_fork_server()
+    if server is not None:
+        server._stop()
+
+
+class ForkServerLease:
+    """Keeps the fork server running for the tasks of an event loop, and stops it when they have not used it lately."""
+
+    def __init__(self, preloaded: Sequence[str], idle_timeout_s: float) -> None:
+        self.idle_timeout_s = idle_timeout_s
+        self._preloaded = preloaded
+        self._is_ready = False
+        self._user_count = 0
+        self._idle_timer: asyncio.TimerHandle | None = None
+
+    @asynccontextmanager
+    async def keep_running(self) -> AsyncIterator[None]:
+        """Keep the fork server running while the context is open, starting it if necessary."""
+        self._user_count += 1
+        if self._idle_timer is not None:
+            self._idle_timer.cancel()
+        try:
+            if not self._is_ready:
+                await asyncio.to_thread(self._start)
+            yield
+        finally:
+            self._user_count -= 1
+            if not self._user_count:
+                self._idle_timer = asyncio.get_running_loop().call_later(self.idle_timeout_s, self._stop)
+
+    def _start(self) -> None:
+        ensure_fork_server(self._preloaded)
+        stop_children([start_child(_do_nothing)], None)  # waits for the server's imports, which take seconds
+        self._is_ready = True
+
+    def _stop(self) -> None:
+        self._is_ready = False
+        stop_fork_server()
+
+
+def _do_nothing(pipe: Connection) -> None:
+    """Exit immediately."""
 
 
 def _running_fork_server() -> Any:
@@ -265,8 +387,10 @@ def _running_fork_server() -> Any:
 
     This uses private attributes, because `multiprocessing` has no public API to query or stop the server.
     """
-    server = getattr(sys.modules.get("multiprocessing.forkserver"), "_forkserver", None)
-    return server if find_private(server, "_forkserver_pid") is not None else None
+    module = sys.modules.get("multiprocessing.forkserver")
+    if module is None or module._forkserver._forkserver_pid is None:
+        return None
+    return module._forkserver
 
 
 @contextmanager
@@ -287,7 +411,7 @@ def _block_terminal_signals(*, needs_tracker: bool) -> Iterator[None]:
         signal.pthread_sigmask(signal.SIG_SETMASK, previous_mask)
 
 
-# Pipes
+# Child side
 
 
 def read_messages(pipe: Connection) -> Iterator[bytes]:
@@ -298,50 +422,6 @@ def read_messages(pipe: Connection) -> Iterator[bytes]:
         except EOFError, OSError:
             return
         yield message
-
-
-def loopback_pair() -> tuple[socket.socket, socket.socket]:
-    """Return a pair of loopback TCP sockets, after verifying that they are connected to each other."""
-    with socket.create_server(("127.0.0.1", 0), backlog=1) as server:
-        client = socket.create_connection(server.getsockname())
-        accepted, client_address = server.accept()
-    if client_address != client.getsockname():
-        client.close()
-        accepted.close()
-        raise NetworkError(
-            "cannot create a local socket pair because another program on this machine connected to the port first. "
-            "Try again."
-        )
-    for sock in (client, accepted):
-        sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-    return client, accepted
-
-
-_parent_ends: WeakSet[Connection] = WeakSet()
-
-
-def _create_pipe() -> tuple[Connection, Connection]:
-    """Create a pipe and return the parent's and the child's end. Both are sockets, so that asyncio can use them."""
-    ends = socket.socketpair() if hasattr(socket, "AF_UNIX") else loopback_pair()
-    for end in ends:
-        end.setblocking(True)  # override any `socket.setdefaulttimeout`
-    parent_end, child_end = (Connection(end.detach()) for end in ends)
-    _parent_ends.add(parent_end)
-    return parent_end, child_end
-
-
-def _close_parent_ends() -> None:
-    """Close a forked child's copies of the parent's pipe ends, so that the pipes close when the parent exits."""
-    for pipe in _parent_ends:
-        with suppress(OSError):  # another thread was closing the pipe at the time of the fork
-            pipe.close()
-
-
-if hasattr(os, "register_at_fork"):
-    os.register_at_fork(after_in_child=_close_parent_ends)
-
-
-# Child side
 
 
 def listen_to_parent(

@@ -21,13 +21,12 @@ from p2pfl import errors
 from p2pfl.lazy_torch import torch
 from p2pfl.runtime.processes import (
     ChildProcess,
+    Supervisor,
     can_fork,
     describe_exception,
     describe_exit,
     read_messages,
     start_child,
-    stop_children,
-    wait_for_children,
 )
 from p2pfl.runtime.resources import FORK_BYTES, available_cores, workers_fitting_memory
 from p2pfl.runtime.signals import block_sigterm, defer_sigterm
@@ -71,11 +70,10 @@ def run_on_all_cores(jobs: Sequence[Callable[[], bytes]]) -> list[bytes]:
     if not can_fork():
         return [job() for job in jobs]
     count = min(available_cores(), len(jobs), workers_fitting_memory(FORK_BYTES))
-    children = [start_child(_send_results, jobs[first::count], method="fork") for first in range(count)]
-    try:
-        results = [children[index % count].receive() for index in range(len(jobs))]
-    finally:
-        stop_children(children, 0.0)
+    with Supervisor(grace_s=0.0) as supervisor:
+        for first in range(count):
+            supervisor.add(start_child(_send_results, jobs[first::count], method="fork"))
+        results = [supervisor.children[index % count].receive() for index in range(len(jobs))]
     return [result or job() for result, job in zip(results, jobs, strict=True)]
 
 
@@ -107,7 +105,9 @@ class WorkerPool:
                 changes only in tensors from `runtime.shared_memory`.
         """
         self._methods = methods
-        self._processes = list(processes)
+        self._supervisor = Supervisor(_EXIT_GRACE_S)
+        for process in processes:
+            self._supervisor.add(process)
 
     @classmethod
     def forked(cls, methods: TaskMethods, count: int) -> Self:
@@ -117,23 +117,19 @@ class WorkerPool:
 
     def __enter__(self) -> Self:
         # If a daemon thread still uses the pool at exit, `multiprocessing` would send SIGTERM and wait in vain.
-        atexit.register(self._stop, 0.0)
+        atexit.register(self._supervisor.kill)
         return self
 
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
-        atexit.unregister(self._stop)
-        self._stop(_EXIT_GRACE_S if kind is None else 0.0)
-
-    def _stop(self, grace_s: float) -> None:
-        stop_children(self._processes, grace_s)
-        self._processes.clear()
+        atexit.unregister(self._supervisor.kill)
+        self._supervisor.__exit__(kind, error, trace)
 
     @property
     def count(self) -> int:
         """The number of processes that run tasks, which is 1 if tasks run in the current process."""
-        return max(1, len(self._processes))
+        return max(1, len(self._supervisor.children))
 
     def run_tasks(self, tasks: Sequence[Task], *, pinned: bool = False) -> list[TaskResult]:
         """Run each task on a free worker process, and return the results in the order of the tasks.
@@ -146,12 +142,13 @@ class WorkerPool:
             P2pflError: A method raised this error.
             TrainingError: A worker died, or a method raised any other exception.
         """
-        if not self._processes:
+        workers = self._supervisor.children
+        if not workers:
             return [self._methods[name](*arguments) for name, arguments in tasks]
-        count = len(self._processes)
+        count = len(workers)
         indexed_tasks = list(enumerate(tasks))
         queues = [indexed_tasks[k::count] for k in range(count)] if pinned else [indexed_tasks] * count
-        waiting = dict(zip(self._processes, queues, strict=True))
+        waiting = dict(zip(workers, queues, strict=True))
         in_progress: dict[ChildProcess, int] = {}
         results: list[TaskResult] = [()] * len(tasks)
 
@@ -160,19 +157,18 @@ class WorkerPool:
                 in_progress[worker], task = waiting[worker].pop(0)
                 worker.send(msgspec.msgpack.encode(task))
 
-        for worker in self._processes:
+        for worker in workers:
             feed(worker)
         while in_progress:
-            for worker in wait_for_children(in_progress):
-                results[in_progress.pop(worker)] = _receive_result(worker)
+            for worker, message in self._supervisor.poll(among=in_progress):
+                results[in_progress.pop(worker)] = _decode_result(worker, message)
                 feed(worker)
         return results
 
 
-def _receive_result(worker: ChildProcess) -> TaskResult:
-    message = worker.receive()
+def _decode_result(worker: ChildProcess, message: bytes | None) -> TaskResult:
     if message is None:
-        exit_status = describe_exit(worker.wait(_EXIT_GRACE_S))
+        exit_status = describe_exit(worker.wait())
         raise errors.TrainingError(
             f"a worker process of the simulation exited with {exit_status}. If it ran out of memory, simulate fewer "
             "peers or set workers = 1."

@@ -3,14 +3,15 @@
 import asyncio
 import math
 import time
-from contextlib import closing, suppress
+from contextlib import suppress
 from pathlib import Path
 
 import msgspec
 
 from p2pfl.errors import P2pflError
 from p2pfl.grid.node.node import GridNode
-from p2pfl.runtime.processes import AsyncPipe, start_interpreter, stop_children
+from p2pfl.runtime.pipes import AsyncPipe
+from p2pfl.runtime.processes import start_interpreter, supervise_async
 from p2pfl.standby.child import run_peers
 from p2pfl.standby.child_messages import PULSE_INTERVAL_S, ChildEnded, FromChild, PeerListening, RecordLines, RunJob
 from p2pfl.standby.messages import FindSweepRun
@@ -65,16 +66,13 @@ class SupervisedRun:
     async def _run_child(self) -> None:
         child = start_interpreter(run_peers, environment=_CHILD_ENVIRONMENT)
         self._last_check_time = time.time()
-        try:
-            with closing(await AsyncPipe.from_connection(child.pipe)) as pipe:  # closing it stops the peers
-                pipe.send(msgspec.msgpack.encode(self.job))
-                work = (self._receive(pipe), self._watch(), self._stop_on_ban(), self._find(pipe))
-                tasks = [asyncio.create_task(each) for each in work]
-                await self._decision
-                for task in tasks:
-                    task.cancel()
-        finally:
-            await asyncio.to_thread(stop_children, [child])
+        async with supervise_async(child) as pipe:  # closing the pipe stops the peers
+            pipe.send(msgspec.msgpack.encode(self.job))
+            work = (self._receive(pipe), self._watch(), self._stop_on_ban(), self._find(pipe))
+            tasks = [asyncio.create_task(each) for each in work]
+            await self._decision
+            for task in tasks:
+                task.cancel()
 
     def _decide(self, failure: Failure | None) -> None:
         if failure is not None and self._has_slept():  # sleep also makes a peer lose the others

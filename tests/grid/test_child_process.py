@@ -10,7 +10,7 @@ from p2pfl.errors import Denied
 from p2pfl.grid.child import process
 from p2pfl.grid.child.jobs import ReleaseModelJob
 
-process._IDLE_TIMEOUT_S = 0.0
+process._fork_server.idle_timeout_s = 0.0
 
 async def main():
     for _ in range(2):

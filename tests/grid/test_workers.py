@@ -34,7 +34,7 @@ from p2pfl.grid.remote.messages import (
 from p2pfl.grid.remote.processes import WorkerProcesses
 from p2pfl.grid.remote.store import TensorStore
 from p2pfl.grid.remote.workers import RemoteWorker
-from p2pfl.runtime.processes import loopback_pair
+from p2pfl.runtime.pipes import loopback_pair
 from tests.support.messages import naming
 
 DOUBLE = OperationTemplate(0, "mul.Tensor", (TensorSlot(), 2))

@@ -358,11 +358,11 @@ def test_worker_restarts_after_being_killed_but_not_after_close(digits_model, mo
 
     response = asyncio.run(infer())
     assert (response["together"]["label"], response["model"], response["round"]) == ("7", "alice", 3)
-    first = inference._worker._child.process
+    first = inference._worker._supervisor.children[0].process
     assert os.getpriority(os.PRIO_PROCESS, first.pid) == min(19, os.getpriority(os.PRIO_PROCESS, 0) + 5)
     os.kill(first.pid, SIGKILL)
     assert asyncio.run(infer()) == response
-    second = inference._worker._child.process
+    second = inference._worker._supervisor.children[0].process
     inference.close()
     second.join(10)
     assert not second.is_alive()

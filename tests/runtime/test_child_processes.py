@@ -6,14 +6,16 @@ import multiprocessing
 import os
 import signal
 import threading
+from contextlib import suppress
 from multiprocessing.connection import Connection
 from multiprocessing.process import BaseProcess
 
 import pytest
 
 from p2pfl.errors import NetworkError
+from p2pfl.runtime.pipes import AsyncPipe
 from p2pfl.runtime.processes import (
-    AsyncPipe,
+    Supervisor,
     can_fork,
     listen_to_parent,
     multiprocessing_context,
@@ -85,6 +87,18 @@ def test_hanging_child_is_killed() -> None:
     assert child.wait() == -signal.SIGKILL
     child.send(b"too late")
     assert child.receive() is None
+
+
+@pytest.mark.slow
+def test_supervisor_reports_a_crash_and_kills_the_others_at_ctrl_c() -> None:
+    with suppress(KeyboardInterrupt), Supervisor(grace_s=None) as supervisor:
+        hanging = supervisor.add(start_child(hang, method="fork"))
+        crashing = supervisor.add(start_child(lambda pipe: os._exit(3), method="fork"))
+        assert list(supervisor.poll()) == [(crashing, None)]
+        with pytest.raises(TimeoutError):
+            hanging.request(b"", 0.0)
+        raise KeyboardInterrupt
+    assert (crashing.wait(0.0), hanging.wait(0.0)) == (3, -signal.SIGKILL)
 
 
 @pytest.mark.slow

@@ -16,6 +16,8 @@ from dataclasses import dataclass, field
 from functools import cache
 from typing import Any
 
+from p2pfl.runtime.processes import run_program
+
 _serial = itertools.count(1)
 
 
@@ -53,10 +55,11 @@ class Host:
     number: int = 0  # zero-based index of the host on the LAN
     nics: int = 1
     processes: list[subprocess.Popen[Any]] = field(default_factory=list)
+    cleanup: ExitStack = field(default_factory=ExitStack)  # kills the processes
 
     def start(self, command: Sequence[str], **options: Any) -> subprocess.Popen[Any]:
         """Start a command on this host. The process is killed if it is still running when the LAN is removed."""
-        process = subprocess.Popen(["ip", "netns", "exec", self.namespace, *command], **options)
+        process = self.cleanup.enter_context(run_program(["ip", "netns", "exec", self.namespace, *command], **options))
         self.processes.append(process)
         return process
 
@@ -177,7 +180,7 @@ def virtual_lan(count: int, nics: int = 1) -> Iterator[list[Host]]:
             _run("ip", "netns", "add", namespace)
             cleanup.callback(_run, "ip", "netns", "del", namespace)
         for host in hosts:
-            cleanup.callback(_kill_processes, host)
+            cleanup.enter_context(host.cleanup)
         _run_ip_batch(bridge, *(command for nic in range(nics) for command in _bridge_commands(_bridge_name(nic))))
         for host in hosts:
             # Disable duplicate address detection, which makes a new IPv6 address unusable for a second or two.
@@ -223,12 +226,3 @@ def _run(*command: str, text: str | None = None) -> str:
     if process.returncode != 0:
         raise RuntimeError(f"the command '{' '.join(command)}' failed: {process.stderr.strip()}")
     return process.stdout
-
-
-def _kill_processes(host: Host) -> None:
-    for process in host.processes:
-        process.kill()
-        process.wait()
-        for stream in (process.stdin, process.stdout, process.stderr):
-            if stream is not None:
-                stream.close()

@@ -6,8 +6,6 @@ A generator yields while it waits, so that the caller can process events and run
 import random
 import signal
 import socket
-import subprocess
-import sys
 from collections.abc import Callable, Generator, Mapping
 from contextlib import ExitStack, suppress
 from typing import TypeAlias
@@ -18,7 +16,7 @@ from p2pfl.bench.chaos.model import TRIGGER_DIVERGENCE
 from p2pfl.bench.chaos.outsiders import EXTERNAL_INJECTORS
 from p2pfl.bench.chaos.plan import Injection
 from p2pfl.bench.chaos.swarm import Swarm
-from p2pfl.runtime.resources import available_cores
+from p2pfl.bench.harness.children import saturate_cores
 
 FaultSteps: TypeAlias = Generator[None]
 _SLOW_PAUSE_S, _SLOW_RUN_S = 0.2, 0.05  # pause and run times of a slow peer, which give 1/5 of its speed
@@ -129,15 +127,9 @@ def _force_divergence(swarm: Swarm, injection: Injection, record: FaultRecord) -
 
 
 def _saturate_cpu(swarm: Swarm, injection: Injection, record: FaultRecord) -> FaultSteps:
-    busy_loop = f"import time\nend = time.monotonic() + {injection.seconds}\nwhile time.monotonic() < end: pass"
-    hogs = [subprocess.Popen([sys.executable, "-c", busy_loop]) for _ in range(available_cores())]
-    try:
+    with saturate_cores(injection.seconds) as hogs:
         yield from _wait(swarm, injection.seconds)
-        record.evidence["hogs"] += len(hogs)
-    finally:
-        for hog in hogs:
-            hog.kill()
-            hog.wait()
+        record.evidence["hogs"] += hogs
 
 
 def _send_garbage(swarm: Swarm, injection: Injection, record: FaultRecord) -> FaultSteps:

@@ -1,8 +1,8 @@
 """Runs benchmark code in synchronized child processes, forked from a server that has already imported torch."""
 
 import sys
-from collections.abc import Callable
-from contextlib import suppress
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, contextmanager, suppress
 from multiprocessing.connection import Connection
 from pathlib import Path
 from typing import Any
@@ -13,11 +13,13 @@ from p2pfl.errors import P2pflError
 from p2pfl.runtime.processes import (
     CONTEXT,
     ChildProcess,
+    Supervisor,
     ensure_fork_server,
+    run_program,
     start_child,
-    stop_children,
     wait_for_children,
 )
+from p2pfl.runtime.resources import available_cores
 
 _MB = 1 << 20
 _PRELOADED = ["p2pfl.live.peer", "p2pfl.learning.training.learner_builder", "p2pfl.bench.harness.children"]
@@ -33,17 +35,28 @@ def run_children(function: Callable[..., None], count: int, *arguments: object) 
     """
     ensure_fork_server(_PRELOADED)
     barrier = CONTEXT.Barrier(count)
-    children = [start_child(_child_main, function, index, barrier, *arguments) for index in range(count)]
     results: dict[ChildProcess, dict[str, Any]] = {}
-    try:
-        while len(results) < count:
-            for child in wait_for_children(child for child in children if child not in results):
-                results[child] = child.pipe.recv()  # safe to unpickle: sent by this package's code
-    except EOFError as error:
-        raise P2pflError("a benchmark process exited unexpectedly. See its error message above.") from error
-    finally:
-        stop_children(children, None if len(results) == count else 0.0)
-    return [results[child] for child in children]
+    with Supervisor(grace_s=None) as supervisor:
+        for index in range(count):
+            supervisor.add(start_child(_child_main, function, index, barrier, *arguments))
+        try:
+            while len(results) < count:
+                for child in wait_for_children(child for child in supervisor.children if child not in results):
+                    results[child] = child.pipe.recv()  # safe to unpickle: sent by this package's code
+        except EOFError as error:
+            raise P2pflError("a benchmark process exited unexpectedly. See its error message above.") from error
+        return [results[child] for child in supervisor.children]
+
+
+@contextmanager
+def saturate_cores(max_s: float) -> Iterator[int]:
+    """Keep every core busy with a process during the `with` block, for at most `max_s`. Yield their number."""
+    busy_loop = f"import time\nend = time.monotonic() + {max_s}\nwhile time.monotonic() < end: pass"
+    count = available_cores()
+    with ExitStack() as stack:
+        for _ in range(count):
+            stack.enter_context(run_program([sys.executable, "-c", busy_loop]))
+        yield count
 
 
 def _child_main(

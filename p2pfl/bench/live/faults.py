@@ -3,11 +3,9 @@
 import os
 import signal
 import statistics
-import subprocess
-import sys
 import time
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import ExitStack, contextmanager
+from contextlib import contextmanager
 from functools import partial
 from itertools import pairwise
 from typing import Any
@@ -17,10 +15,10 @@ from p2pfl.bench.chaos.guarantees import GuaranteeChecker
 from p2pfl.bench.chaos.hosts import Host
 from p2pfl.bench.chaos.soak import soak_settings
 from p2pfl.bench.chaos.swarm import Swarm
+from p2pfl.bench.harness.children import saturate_cores
 from p2pfl.errors import P2pflError
 from p2pfl.events import PeerGone, RoundFinished, RunEvent
 from p2pfl.live.processes.pool import PeerProcessPool
-from p2pfl.runtime.resources import available_cores
 from p2pfl.trust.network_key import NetworkKey
 
 _TIMEOUT_S = 90.0
@@ -221,12 +219,7 @@ def _measure_partition(network: MonitoredNetwork, hosts: Sequence[Host]) -> dict
 def _measure_cpu_overload(network: MonitoredNetwork, seconds: float) -> dict[str, float]:
     """Saturate all CPU cores while the peers train, and count the finished rounds and peers wrongly declared dead."""
     since_s, rounds = network.swarm.now_s, network.checker.rounds
-    busy_loop = f"import time\nend = time.monotonic() + {seconds}\nwhile time.monotonic() < end: pass"
-    with ExitStack() as stack:
-        for _ in range(available_cores()):
-            hog = subprocess.Popen([sys.executable, "-c", busy_loop])
-            stack.callback(hog.wait)
-            stack.callback(hog.kill)
+    with saturate_cores(seconds):
         network.wait(seconds)
     false_deaths = sum(event.reason == "dead" for at_s, event in network.departures if at_s >= since_s)
     finished_rounds = network.checker.rounds - rounds

@@ -7,11 +7,13 @@ import subprocess
 import sys
 import tempfile
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
+from functools import partial
 from pathlib import Path
 from typing import Any
 
 from p2pfl.errors import P2pflError
+from p2pfl.runtime.processes import run_program
 
 _IMPORT_SCRIPT = """
 import sys, torch
@@ -128,24 +130,19 @@ def _layer_width(model_mb: int) -> int:
 @contextmanager
 def _run_scripts(*scripts: tuple[str, ...]) -> Iterator[list["subprocess.Popen[str]"]]:
     """Run Python scripts as subprocesses with a temporary P2PFL_HOME, and wait for them when the context exits."""
-    processes: list[subprocess.Popen[str]] = []
-    with tempfile.TemporaryDirectory() as home:
-        environment = {**os.environ, "P2PFL_HOME": home}
-        try:
-            for script in scripts:
-                command = [sys.executable, "-c", *script]
-                pipe = subprocess.PIPE
-                processes.append(  # use a separate process group, so that only this process receives Ctrl-C
-                    subprocess.Popen(command, stdin=pipe, stdout=pipe, text=True, env=environment, process_group=0)
-                )
-            yield processes
-        except BaseException:
-            for process in processes:
-                process.kill()
-            raise
-        finally:
-            for process in processes:
-                process.communicate()
+    with tempfile.TemporaryDirectory() as home, ExitStack() as stack:
+        start = partial(
+            run_program,
+            stdin=subprocess.PIPE,
+            stdout=subprocess.PIPE,
+            text=True,
+            env={**os.environ, "P2PFL_HOME": home},
+            process_group=0,  # so that only this process receives Ctrl-C
+        )
+        processes = [stack.enter_context(start([sys.executable, "-c", *script])) for script in scripts]
+        yield processes
+        for process in processes:
+            process.communicate()
 
 
 def _read_measurement(process: "subprocess.Popen[str]") -> float:

@@ -7,11 +7,13 @@ import sys
 import tempfile
 import time
 from collections.abc import Sequence
+from contextlib import ExitStack
 from pathlib import Path
 from typing import Any
 
 from p2pfl.errors import P2pflError
 from p2pfl.events import RoundFinished, StateChanged, from_json
+from p2pfl.runtime.processes import run_program
 from p2pfl.storage.run_layout import EVENTS_FILE
 
 _TIMEOUT_S = 120.0
@@ -32,9 +34,10 @@ def measure(peers: int = 2) -> dict[str, Any]:
     torch in the same number of concurrent processes. "first_round_s" is the median duration of the peers' first round.
     """
     start_time = time.perf_counter()
-    processes = [subprocess.Popen([sys.executable, "-c", "import torch"]) for _ in range(peers)]
-    for process in processes:
-        process.wait()
+    with ExitStack() as stack:
+        imports = [stack.enter_context(run_program([sys.executable, "-c", "import torch"])) for _ in range(peers)]
+        for process in imports:
+            process.wait()
     import_s = time.perf_counter() - start_time
     with tempfile.TemporaryDirectory() as folder:
         start_s, rounds_s = _launch_peers(peers, Path(folder))
@@ -56,7 +59,7 @@ def _launch_peers(peers: int, folder: Path) -> tuple[float, list[float]]:
     command += ["start", "--interface", "127.0.0.1", "--no-page", "--min-peers", str(peers), "--rounds", "1"]
     processes: list[subprocess.Popen[str]] = []
     start_time = time.perf_counter()
-    try:
+    with ExitStack() as stack:
         for index in range(peers):
             peer_flags = [
                 "--name",
@@ -66,7 +69,7 @@ def _launch_peers(peers: int, folder: Path) -> tuple[float, list[float]]:
                 "--out",
                 str(folder / str(index)),
             ]
-            peer = subprocess.Popen(
+            peer = run_program(
                 [*command, *peer_flags],
                 env=environment,
                 cwd=folder,
@@ -75,18 +78,13 @@ def _launch_peers(peers: int, folder: Path) -> tuple[float, list[float]]:
                 stdout=subprocess.DEVNULL,
                 stderr=subprocess.PIPE,
             )
-            processes.append(peer)
+            processes.append(stack.enter_context(peer))
         files = [folder / str(index) / EVENTS_FILE for index in range(peers)]
         _wait_until_training(processes, files, start_time)
         start_s = time.perf_counter() - start_time
-        for peer in processes:
-            peer.communicate(timeout=_TIMEOUT_S)
+        for process in processes:
+            process.communicate(timeout=_TIMEOUT_S)
         return start_s, [_first_round_s(file) for file in files]
-    finally:
-        for peer in processes:
-            if peer.poll() is None:
-                peer.kill()
-            peer.communicate()
 
 
 def _wait_until_training(

@@ -10,7 +10,7 @@ from msgspec.structs import replace
 
 from p2pfl.cli.options.project_folder import read_project_with
 from p2pfl.errors import UsageError
-from p2pfl.runtime.processes import start_interpreter, stop_children
+from p2pfl.runtime.processes import Supervisor, start_interpreter
 from p2pfl.standby.child import describe_error, read_first_message
 from p2pfl.standby.terms import Terms, names_builtin_data
 
@@ -27,12 +27,10 @@ def check_terms(terms: Terms, recipe: Path | None) -> CheckedTerms:
     """Complete the terms from a project's recipe, and check the owner's data. Raise `UsageError` if it is refused."""
     if recipe is None and not terms.has_own_data:
         return CheckedTerms(terms)
-    child = start_interpreter(_check_in_child, "" if recipe is None else str(recipe), environment={})
-    try:
-        child.send(msgspec.msgpack.encode(terms))
-        answer = child.receive()
-    finally:
-        stop_children([child], 0.0)
+    recipe_argument = "" if recipe is None else str(recipe)
+    with Supervisor(grace_s=0.0) as supervisor:
+        child = supervisor.add(start_interpreter(_check_in_child, recipe_argument, environment={}))
+        answer = child.request(msgspec.msgpack.encode(terms))
     if answer is None:
         raise UsageError("the process that was reading the data was killed. Check that the data fits in memory.")
     checked = msgspec.msgpack.decode(answer, type=CheckedTerms)

@@ -11,7 +11,7 @@ from typing import Any
 
 import msgspec
 
-from p2pfl.runtime.processes import ChildProcess, nice, read_messages, start_child, stop_children
+from p2pfl.runtime.processes import Supervisor, nice, read_messages, start_child
 
 _MAX_STORED_AUDITS = 4  # results kept in memory; each may contain several images
 _ACTIVE_STATES = ("waiting", "running")
@@ -87,22 +87,19 @@ class _AuditJob:
 
     def __init__(self, request_id: str) -> None:
         self._request_id = request_id
-        self._lock = threading.Lock()
-        self._child: ChildProcess | None = None
-        self._is_cancelled = False
+        self._supervisor = Supervisor(grace_s=None)
         self.state: dict[str, Any] = {"state": "waiting"}
 
     def run(self) -> None:
         """Start the audit process and store each state that it reports, blocking until the process exits."""
-        with self._lock:
-            if self._is_cancelled:
-                return
+        if self._supervisor.is_terminated:
+            return
+        with self._supervisor:
             # Use spawn, because a forked process cannot train if its fork server has already trained.
-            child = self._child = start_child(_audit_main, self._request_id, method="spawn")
-        self.state = {"state": "running"}
-        for message in read_messages(child.pipe):
-            self.state = msgspec.json.decode(message)
-        stop_children([child], None)
+            child = self._supervisor.add(start_child(_audit_main, self._request_id, method="spawn"))
+            self.state = {"state": "running"}
+            for message in read_messages(child.pipe):
+                self.state = msgspec.json.decode(message)
         if self.state["state"] == "running":
             self.state = {
                 "state": "failed",
@@ -111,10 +108,7 @@ class _AuditJob:
 
     def cancel(self) -> None:
         """Terminate the audit process, or prevent it from starting."""
-        with self._lock:
-            self._is_cancelled = True
-            if self._child is not None:
-                self._child.process.terminate()
+        self._supervisor.terminate()
 
 
 def _audit_main(pipe: Connection, request_id: str) -> None:

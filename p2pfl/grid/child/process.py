@@ -16,14 +16,8 @@ import msgspec
 from p2pfl.errors import Denied, NetworkError
 from p2pfl.events import RunEvent
 from p2pfl.grid.child.jobs import ChildJob, JobFailed, JobReply, decode_reply
-from p2pfl.runtime.processes import (
-    AsyncPipe,
-    ChildProcess,
-    ensure_fork_server,
-    start_child,
-    stop_children,
-    stop_fork_server,
-)
+from p2pfl.runtime.pipes import AsyncPipe
+from p2pfl.runtime.processes import ChildProcess, ForkServerLease, start_child, supervise_async
 from p2pfl.runtime.thread_limits import THREADS_VARIABLE, user_environment
 
 _MAX_REPLY_BYTES = 1 << 22  # an event that lists 1,000 members needs about a tenth of this
@@ -35,6 +29,7 @@ _PRELOADED_MODULES = (
     "p2pfl.grid.training.owner_training",
     "p2pfl.grid.training.proposal_checks",
 )
+_fork_server = ForkServerLease(_PRELOADED_MODULES, _IDLE_TIMEOUT_S)
 
 
 class JobProcess:
@@ -62,42 +57,6 @@ class JobProcess:
         self._pipe.send(" ".join(words).encode())
 
 
-class _ForkServer:
-    """A manager that starts the fork server on demand and stops it after an idle timeout."""
-
-    def __init__(self) -> None:
-        self._ready = False
-        self._child_count = 0
-        self._idle_timer: asyncio.TimerHandle | None = None
-
-    @asynccontextmanager
-    async def keep_running(self) -> AsyncIterator[None]:
-        """Keep the fork server running while the context is open, starting it if necessary."""
-        self._child_count += 1
-        if self._idle_timer is not None:
-            self._idle_timer.cancel()
-        try:
-            if not self._ready:
-                await asyncio.to_thread(self._start)
-            yield
-        finally:
-            self._child_count -= 1
-            if not self._child_count:
-                self._idle_timer = asyncio.get_running_loop().call_later(_IDLE_TIMEOUT_S, self._stop)
-
-    def _start(self) -> None:
-        ensure_fork_server(_PRELOADED_MODULES)
-        stop_children([start_child(_do_nothing)], None)  # waits for the server's imports, which take seconds
-        self._ready = True
-
-    def _stop(self) -> None:
-        self._ready = False
-        stop_fork_server()
-
-
-_fork_server = _ForkServer()
-
-
 @asynccontextmanager
 async def start_job(job: ChildJob) -> AsyncIterator[JobProcess]:
     """Start a job in a child process and yield its handle.
@@ -106,20 +65,9 @@ async def start_job(job: ChildJob) -> AsyncIterator[JobProcess]:
     """
     async with _fork_server.keep_running():
         process = start_child(_child_entry_point, user_environment())
-        pipe = await AsyncPipe.from_connection(process.pipe)
-        try:
+        async with supervise_async(process, kill_on_cancel=True) as pipe:  # the child treats a closed pipe as `stop`
             pipe.send(msgspec.msgpack.encode(job))
             yield JobProcess(process, pipe)
-        finally:
-            pipe.close()  # the child treats a closed pipe as `stop`
-            try:
-                await asyncio.to_thread(process.wait)
-            finally:
-                stop_children([process], 0.0)
-
-
-def _do_nothing(pipe: Connection) -> None:
-    """Exit immediately. This child process target is used to wait until the fork server is ready."""
 
 
 def _child_entry_point(pipe: Connection, environment: dict[str, str]) -> None:

@@ -15,10 +15,10 @@ from collections.abc import Sequence
 from contextlib import suppress
 from multiprocessing.connection import Connection
 
+from p2pfl.runtime.pipes import loopback_pair
 from p2pfl.runtime.processes import (
     ChildProcess,
     adopt_socket,
-    loopback_pair,
     start_child,
     start_interpreter,
     stop_children,

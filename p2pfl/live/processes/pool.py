@@ -23,12 +23,12 @@ from p2pfl.live.processes.messages import (
     decode_child_message,
 )
 from p2pfl.runtime.processes import (
+    EXIT_GRACE_S,
     ChildProcess,
+    Supervisor,
     describe_exit,
     ensure_fork_server,
     start_child,
-    stop_children,
-    wait_for_children,
 )
 
 __all__ = [
@@ -67,6 +67,7 @@ class PeerProcessPool:
     def __init__(self) -> None:
         self._children: dict[int, _ChildGroup] = {}  # by the id of each peer or baseline
         self._last_id = 0
+        self._supervisor = Supervisor(error_grace_s=EXIT_GRACE_S)  # peers save their models after Ctrl-C too
 
     def __enter__(self) -> Self:
         return self
@@ -74,11 +75,8 @@ class PeerProcessPool:
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
-        stop_children(self._groups_by_child())
+        self._supervisor.__exit__(kind, error, trace)
         self._children.clear()
-
-    def _groups_by_child(self) -> dict[ChildProcess, _ChildGroup]:
-        return {group.child: group for group in self._children.values()}
 
     def launch(self, spec: PeerSpec | BaselineJob) -> int:
         """Start a child process for one peer or baseline, and return the id assigned to that peer or baseline."""
@@ -95,9 +93,8 @@ class PeerProcessPool:
         ensure_fork_server(_PRELOADED)
         function = run_peers if isinstance(specs[0], PeerSpec) else run_baselines
         task_ids = range(self._last_id + 1, self._last_id + 1 + len(specs))
-        self._children |= dict.fromkeys(
-            task_ids, _ChildGroup(start_child(function, msgspec.json.encode(specs)), task_ids)
-        )
+        child = self._supervisor.add(start_child(function, msgspec.json.encode(specs)))
+        self._children |= dict.fromkeys(task_ids, _ChildGroup(child, task_ids))
         self._last_id += len(specs)
         return list(task_ids)
 
@@ -116,23 +113,28 @@ class PeerProcessPool:
         If a child crashes, a `ChildResult` message with an error is yielded for each of its unfinished peers or
         baselines.
         """
-        groups = self._groups_by_child()
-        for child in wait_for_children(groups, timeout_s):
+        groups = {group.child: group for group in self._children.values()}
+        for child, data in self._supervisor.poll(timeout_s, drain=True):
             group = groups[child]
-            while (data := child.receive()) is not None:
-                job_index, message = decode_child_message(data)
-                if isinstance(message, ChildResult):
-                    group.ended.add(group.ids[job_index])
-                yield group.ids[job_index], message
-                if not child.pipe.poll():
-                    break
             if data is None:
-                for task_id in group.ids:
-                    del self._children[task_id]
-                child.pipe.close()
-                if (code := child.wait()) != 0:
-                    crash_result = ChildResult(error=f"the child process ended with {describe_exit(code)}", kind="died")
-                    yield from ((task_id, crash_result) for task_id in group.ids if task_id not in group.ended)
+                yield from self._remove_exited(group)
+                continue
+            job_index, message = decode_child_message(data)
+            if isinstance(message, ChildResult):
+                group.ended.add(group.ids[job_index])
+            yield group.ids[job_index], message
+
+    def _remove_exited(self, group: _ChildGroup) -> Iterator[tuple[int, ChildResult]]:
+        """Forget a child that has exited. If it crashed, yield an error for each of its unfinished tasks."""
+        for task_id in group.ids:
+            del self._children[task_id]
+        code = group.child.wait()
+        if code == 0:
+            return
+        crash_result = ChildResult(error=f"the child process ended with {describe_exit(code)}", kind="died")
+        for task_id in group.ids:
+            if task_id not in group.ended:
+                yield task_id, crash_result
 
     @property
     def has_children(self) -> bool:

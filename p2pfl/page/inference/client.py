@@ -30,7 +30,7 @@ import msgspec
 from p2pfl.command_lines import command_line
 from p2pfl.errors import ModelError, UsageError
 from p2pfl.printable import printable
-from p2pfl.runtime.processes import ChildProcess, nice, start_child, stop_children, wait_for_children
+from p2pfl.runtime.processes import Supervisor, nice, start_child
 from p2pfl.runtime.worker_thread import run_in_daemon_thread
 from p2pfl.specs import is_function_reference
 from p2pfl.storage.models.model_metadata import (
@@ -186,36 +186,41 @@ class _WorkerHandle:
 
     def __init__(self) -> None:
         self._lock = threading.Lock()
-        self._child: ChildProcess | None = None
-        self._closed = False
+        self._supervisor = Supervisor()
 
     def request(self, payload: bytes) -> bytes:
         """Send an encoded request to the worker and wait for the response. Raise `UsageError` if there is none."""
         with self._lock:
             for _ in range(2):  # retry once, because the idle worker may exit just as a request arrives
-                if self._closed:
-                    break
-                try:
-                    child = self._child = self._child or start_child(_worker_main, method="server if running")
-                except EOFError, OSError:
-                    continue
-                child.send(payload)
-                in_time = bool(wait_for_children([child], _RESPONSE_TIMEOUT_S))
-                if in_time and (response := child.receive()) is not None:
+                response = self._try_request(payload)
+                if response is not None:
                     return response
-                self._child = None
-                stop_children([child], 0.0)
-                if not in_time:
-                    raise UsageError(
-                        f"the model did not respond within {_RESPONSE_TIMEOUT_S:.0f} s because this machine is too busy"
-                    )
             raise UsageError("the inference process exited unexpectedly, possibly because it ran out of memory")
 
     def terminate(self) -> None:
         """Terminate the worker process, even if it is busy."""
-        self._closed = True
-        if (child := self._child) is not None:
-            child.process.terminate()
+        self._supervisor.terminate()
+
+    def _try_request(self, payload: bytes) -> bytes | None:
+        """Return the worker's response, or None if the worker has exited or cannot start."""
+        supervisor = self._supervisor
+        if supervisor.is_terminated:
+            return None
+        if not supervisor.children:
+            try:
+                supervisor.add(start_child(_worker_main, method="server if running"))
+            except EOFError, OSError:
+                return None
+        try:
+            response = supervisor.children[0].request(payload, _RESPONSE_TIMEOUT_S)
+        except TimeoutError:
+            supervisor.kill()
+            raise UsageError(
+                f"the model did not respond within {_RESPONSE_TIMEOUT_S:.0f} s because this machine is too busy"
+            ) from None
+        if response is None:
+            supervisor.kill()
+        return response
 
 
 def _worker_main(pipe: Connection) -> None:

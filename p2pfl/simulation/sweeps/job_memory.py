@@ -11,7 +11,7 @@ from multiprocessing.connection import Connection
 
 import torch
 
-from p2pfl.runtime.processes import can_fork, start_child, stop_children, wait_for_children
+from p2pfl.runtime.processes import Supervisor, can_fork, start_child
 from p2pfl.runtime.resources import private_memory_bytes, used_cpu_s
 from p2pfl.runtime.signals import block_sigterm, defer_sigterm
 from p2pfl.simulation.setup.memory import estimate_run_bytes
@@ -31,23 +31,21 @@ def estimate_job_bytes(jobs: Sequence[SweepJob], stopped: Callable[[], bool]) ->
     """
     if not can_fork():
         return 0
-    with block_sigterm():
-        probe = start_child(_send_estimates, _select_largest_jobs(jobs), method="fork")
     largest = 0
     last_cpu_s = 0.0
-    deadline = time.monotonic() + _MAX_IDLE_S
-    try:
+    with Supervisor(grace_s=0.0) as supervisor:
+        with block_sigterm():
+            probe = supervisor.add(start_child(_send_estimates, _select_largest_jobs(jobs), method="fork"))
+        deadline = time.monotonic() + _MAX_IDLE_S
         while not stopped() and time.monotonic() < deadline:
-            if wait_for_children([probe], _POLL_INTERVAL_S):
-                if (message := probe.receive()) is None:
-                    break
+            for _, message in supervisor.poll(_POLL_INTERVAL_S):
+                if message is None:
+                    return largest
                 largest = max(largest, int(message))
             cpu_s = used_cpu_s(probe.process.pid)
             if cpu_s != last_cpu_s:
                 last_cpu_s = cpu_s
                 deadline = time.monotonic() + _MAX_IDLE_S
-    finally:
-        stop_children([probe], 0.0)
     return largest
 
 

@@ -22,12 +22,11 @@ from p2pfl.learning.modules import preserve_rng_state
 from p2pfl.runtime.processes import (
     MAX_WORKERS,
     ChildProcess,
+    Supervisor,
     can_train_in_fork,
     listen_to_parent,
     start_child,
     start_interpreter,
-    stop_children,
-    wait_for_children,
 )
 from p2pfl.runtime.resources import INTERPRETER_BYTES, available_cores, workers_fitting_memory
 from p2pfl.runtime.shared_memory import SharedArena
@@ -186,39 +185,41 @@ def _run_in_workers(
         reuses_workers: Whether a worker takes another job after its first.
     """
     pending = list(jobs)
-    idle = dict(enumerate(started))  # by the index of the slot
-    stopping = False
-    running: dict[ChildProcess, tuple[int, SweepJob]] = {}
-    try:
+    running: dict[ChildProcess, tuple[int, SweepJob]] = {}  # the index of each busy worker's slot, and its job
+    is_stopping = False
+    with Supervisor(grace_s=None) as supervisor:
+        idle = {index: supervisor.add(child) for index, child in enumerate(started)}  # by the index of the slot
         while pending or running:
-            if not stopping and stopped():
-                stopping = True
+            if not is_stopping and stopped():
+                is_stopping = True
                 pending.clear()
                 for child in running:
                     child.send(b"")
             busy = {index for index, _ in running.values()}
             for index, slot in enumerate(slots):
-                if index not in busy and (job := _take_job(pending, slot)) is not None:
-                    child = _send_job(idle.pop(index), job) if index in idle else start_job(job, slot)
-                    running[child] = index, job
-            for child in wait_for_children(running, _POLL_INTERVAL_S):
-                reply = child.receive()
-                index, job = running[child]
-                if reply is None or not reuses_workers:
-                    stop_children([child], None)
-                else:
-                    idle[index] = child
-                del running[child]
+                job = None if index in busy else _take_job(pending, slot)
+                if job is None:
+                    continue
+                child = _send_job(idle.pop(index), job) if index in idle else supervisor.add(start_job(job, slot))
+                running[child] = index, job
+            for child, reply in supervisor.poll(_POLL_INTERVAL_S, among=running):
+                index, job = running.pop(child)
                 if reply is None:
-                    status = child.wait()
-                    if status is not None and status < 0:  # this process may be the next to get a signal
-                        _wait_for_stop(stopped)
-                    error = f"the run's worker process exited with status {status}"
-                    yield {"folder": job.folder, "error": error, "summary": None}
+                    yield _crash_row(child, job, stopped)
+                    continue
+                if reuses_workers:
+                    idle[index] = child
                 else:
-                    yield msgspec.json.decode(reply, type=Row)
-    finally:
-        stop_children([*running, *idle.values()], 0.0 if running else None)
+                    supervisor.stop(child)
+                yield msgspec.json.decode(reply, type=Row)
+
+
+def _crash_row(worker: ChildProcess, job: SweepJob, stopped: Callable[[], bool]) -> Row:
+    """Return the row of a job whose worker has exited without a reply."""
+    status = worker.wait()
+    if status is not None and status < 0:  # this process may be the next to get a signal
+        _wait_for_stop(stopped)
+    return {"folder": job.folder, "error": f"the run's worker process exited with status {status}", "summary": None}
 
 
 def _take_job(pending: list[SweepJob], slot: Slot) -> SweepJob | None:
