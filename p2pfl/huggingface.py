@@ -22,7 +22,6 @@ from p2pfl.loop.trainers.callback import TrainerPeer, overrides
 from p2pfl.loop.trainers.peer import CallbackPeer
 from p2pfl.loop.weights import SHARDED_REASON
 from p2pfl.loop.wrapping import wrap_method
-from p2pfl.private_names import require_private
 
 __all__ = ["GossipCallback"]
 
@@ -135,7 +134,6 @@ class GossipCallback(TrainerPeer, _Callback):  # type: ignore[misc]  # transform
         wrap_method(self._wrappers, trainer.callback_handler, "on_save", self._save)  # callbacks may add files
         wrap_method(self._wrappers, trainer.callback_handler, "on_train_end", self._end_training)
         if trainer.args.load_best_model_at_end:
-            require_private(trainer, "_load_best_model", "load_best_model_at_end with GossipCallback")
             wrap_method(self._wrappers, trainer, "_load_best_model", self._load_best)
         self._patience.guard_scheduler(trainer.lr_scheduler)
         for callback in trainer.callback_handler.callbacks:
@@ -169,8 +167,6 @@ class GossipCallback(TrainerPeer, _Callback):  # type: ignore[misc]  # transform
     def _save_last_checkpoint(self, args: Any, state: Any, trial: Any) -> None:
         """Save the common model, if the trainer has stopped between two checkpoints or has deleted the last one."""
         trainer = self._trainer
-        if not self._can_save_checkpoint(trainer, ("_get_output_dir", "_save_checkpoint"), _SAVE_ADVICE):
-            return
         folder = Path(trainer._get_output_dir(trial), f"checkpoint-{state.global_step}")
         is_saved = torch.tensor([int(self._has_final_checkpoint and folder.exists())], device=args.device)
         if trainer.accelerator.gather(is_saved)[0]:  # all ranks save, but only rank 0 may have the folder

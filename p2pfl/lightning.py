@@ -13,12 +13,11 @@ from p2pfl.errors import UsageError
 from p2pfl.loop.epochs.loader import RepeatedLoader
 from p2pfl.loop.peer import LoopPeer
 from p2pfl.loop.trainers.callback import TrainerPeer, overrides
-from p2pfl.loop.trainers.checkpoints import SAVING_METHODS, LastCheckpoints
+from p2pfl.loop.trainers.checkpoints import LastCheckpoints
 from p2pfl.loop.trainers.peer import CallbackPeer
 from p2pfl.loop.trainers.weight_averaging import AveragedCopy, averages_weights
 from p2pfl.loop.weights import SHARDED_REASON
 from p2pfl.loop.wrapping import wrap_method
-from p2pfl.private_names import find_private, require_private
 
 __all__ = ["GossipCallback"]
 
@@ -77,8 +76,6 @@ class GossipCallback(TrainerPeer, _Callback):  # type: ignore[misc]  # Lightning
         """Return the peer of this training, which the first call starts."""
         if self._has_joined and self.peer is not None:
             return self.peer
-        for callback in trainer.early_stopping_callbacks:
-            require_private(callback, "_run_early_stopping_check", "early stopping with GossipCallback")
         model = trainer.lightning_module
         self._copies = [AveragedCopy(callback, model) for callback in trainer.callbacks if averages_weights(callback)]
         self._has_joined = True
@@ -137,8 +134,6 @@ class GossipCallback(TrainerPeer, _Callback):  # type: ignore[misc]  # Lightning
         checkpoint_class = _package_of(trainer).callbacks.ModelCheckpoint
         for callback in trainer.checkpoint_callbacks:
             if isinstance(callback, checkpoint_class) and not trainer.fast_dev_run:
-                if not self._can_save_checkpoint(callback, SAVING_METHODS, "Call save_checkpoint() after fit()."):
-                    continue
                 self._checkpoints.complete(trainer, callback)
                 if self._checkpoints.is_earlier(callback.best_model_path):
                     self._warn_of_best_checkpoint(callback.best_model_path, _advice_on_best(callback))
@@ -162,7 +157,7 @@ class GossipCallback(TrainerPeer, _Callback):  # type: ignore[misc]  # Lightning
         trainer = self._trainer
         if self._is_in_batch or _may_change_final_weights(trainer):
             return False
-        stops_early = trainer.should_stop and find_private(trainer.fit_loop, "_can_stop_early")
+        stops_early = trainer.should_stop and trainer.fit_loop._can_stop_early
         return self._has_reached_limit or bool(stops_early)
 
     def _swap_weights(self, peer: LoopPeer, stack: ExitStack) -> None:

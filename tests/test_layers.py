@@ -24,7 +24,6 @@ LAYERS = {
     "lazy_exports": 0,
     "migrations": 0,  # but see `MIGRATION_LAYERS`
     "printable": 0,
-    "private_names": 0,
     "reasons": 0,
     "seeds": 0,
     "specs": 0,

@@ -21,7 +21,6 @@ from torch.utils.data import DataLoader, Dataset, IterableDataset, get_worker_in
 
 from p2pfl.data.examples import Batch
 from p2pfl.errors import DataError
-from p2pfl.private_names import find_private
 
 
 @dataclass(frozen=True)
@@ -148,8 +147,9 @@ class _WorkerGroup:
         try:
             return next(running.batches, None)
         except Exception:  # the traceback keeps the DataLoader, and so its workers, until the user drops the error
-            if stop_workers := find_private(running.loader, "_iterator._shutdown_workers"):
-                stop_workers()
+            iterator: Any = running.loader._iterator
+            if hasattr(iterator, "_shutdown_workers"):  # only a running loader with workers has this
+                iterator._shutdown_workers()
             raise
 
     def _create_loader(self) -> "DataLoader[Any]":

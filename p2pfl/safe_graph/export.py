@@ -17,7 +17,6 @@ from torch import fx, nn
 from torch.export import Dim, ExportedProgram
 
 from p2pfl.errors import ModelError, ProtocolError, suppress_warnings
-from p2pfl.private_names import require_private
 from p2pfl.safe_graph.graph import SafeGraph
 from p2pfl.safe_graph.replacements import suggest_replacement
 from p2pfl.safe_graph.shape_inference import find_cross_sample_call
@@ -169,8 +168,6 @@ def _explain_trace_error(error: BaseException) -> str:
 
 
 def _translate(program: ExportedProgram, parameters: Mapping[str, nn.Parameter]) -> tuple[GraphTranslator, SafeGraph]:
-    for path in ("_ops.OpOverload", "_ops.HigherOrderOperator", "ops.aten.add.Tensor._schema"):
-        require_private(torch, path, "exporting a safe graph")  # or in-place operations would go unnoticed
     if unsupported_calls(program):
         program = _decompose_unsupported(program)
     translation = GraphTranslator(program, parameters)

@@ -10,7 +10,6 @@ from typing import Any, TypeAlias
 
 import torch
 
-from p2pfl.private_names import require_private
 from p2pfl.safe_graph.graph import GraphCall, SafeGraph, Value
 from p2pfl.safe_graph.operations import OPERATIONS
 from p2pfl.safe_graph.recurrent import make_vectorizable
@@ -145,7 +144,7 @@ def _prepare_call(call: GraphCall, value_indices: Mapping[str, int], first_resul
         needs_device = False
     else:
         function = aten_overload(call.operation)
-        schema_arguments = require_private(function, "_schema", "running a safe graph").arguments
+        schema_arguments = function._schema.arguments
         positional = sum(not argument.kwarg_only for argument in schema_arguments)
         accepts_device = any(argument.name == "device" for argument in schema_arguments)
         needs_device = accepts_device and not operation.arguments[0].kind.startswith("tensor")

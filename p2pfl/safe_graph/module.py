@@ -12,7 +12,6 @@ import torch
 from torch import nn
 
 from p2pfl.errors import ModelError
-from p2pfl.private_names import require_private
 from p2pfl.safe_graph.graph import GraphWeight, SafeGraph
 from p2pfl.safe_graph.interpreter import GraphInterpreter
 from p2pfl.safe_graph.layers import find_layers
@@ -42,9 +41,6 @@ class SafeModule(nn.Module):
             ModelError: The weights do not match the graph.
         """
         super().__init__()
-        # The public methods reject names that a graph may use, such as that of an attribute.
-        for registry in ("_parameters", "_buffers", "_modules"):
-            require_private(nn.Module(), registry, "running a safe graph")
         self.graph = graph
         self.mixes = describe_cross_sample_call(graph)
         tensors = validate_and_copy_weights(graph, weights) if weights is not None else random_weights(graph)

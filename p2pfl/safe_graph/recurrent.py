@@ -9,12 +9,9 @@ from typing import Any, TypeAlias
 import torch
 from torch.nn.functional import linear
 
-from p2pfl.private_names import find_private
-
 RecurrentStates: TypeAlias = tuple[torch.Tensor, ...]  # the hidden state and, for an LSTM, the cell state
-_Cell: TypeAlias = Callable[
-    [torch.Tensor, torch.Tensor, RecurrentStates], RecurrentStates
-]  # (input gates, hidden gates, states)
+# A cell computes the next states from the input gates, the hidden gates and the current states.
+_Cell: TypeAlias = Callable[[torch.Tensor, torch.Tensor, RecurrentStates], RecurrentStates]
 
 
 def _gru_cell(input_gates: torch.Tensor, hidden_gates: torch.Tensor, states: RecurrentStates) -> RecurrentStates:
@@ -50,10 +47,9 @@ _CELLS: dict[str, _Cell] = {
 def make_vectorizable(name: str, native: Callable[..., Any]) -> Callable[..., Any]:
     """Wrap a recurrent operation so that it runs unrolled inside `torch.func` transforms and natively otherwise."""
     cell = _CELLS[name]
-    current_level = find_private(torch, "_C._functorch.maybe_current_level")
 
     def run(inputs: torch.Tensor, states: Any, weights: Sequence[torch.Tensor], *rest: Any) -> Any:
-        if current_level is not None and not current_level():  # the level is None outside torch.func
+        if not torch._C._functorch.maybe_current_level():  # the level is None outside torch.func
             return native(inputs, states, weights, *rest)
         return run_unrolled(cell, inputs, [states] if isinstance(states, torch.Tensor) else states, weights, *rest)
 
@@ -73,7 +69,8 @@ def run_unrolled(
     batch_first: bool,
 ) -> tuple[torch.Tensor, ...]:
     """Run a recurrent layer one time step at a time, and return the output and final states as ATen does."""
-    weights_per_cell, num_directions = 4 if has_biases else 2, 2 if bidirectional else 1
+    weights_per_cell = 4 if has_biases else 2
+    num_directions = 2 if bidirectional else 1
     sequence = inputs.transpose(0, 1) if batch_first else inputs
     final_states: list[RecurrentStates] = []
     for layer in range(num_layers):
@@ -82,15 +79,31 @@ def run_unrolled(
         outputs = []
         for direction in range(num_directions):
             cell_index = layer * num_directions + direction
-            weight_ih, weight_hh, *biases = weights[cell_index * weights_per_cell : (cell_index + 1) * weights_per_cell]
-            input_gates = linear(sequence, weight_ih, biases[0] if biases else None)
+            cell_weights = weights[cell_index * weights_per_cell : (cell_index + 1) * weights_per_cell]
             states = tuple(state[cell_index] for state in initial_states)
-            steps = []
-            for step_gates in reversed(input_gates.unbind(0)) if direction else input_gates.unbind(0):
-                states = cell(step_gates, linear(states[0], weight_hh, biases[1] if biases else None), states)
-                steps.append(states[0])
-            outputs.append(torch.stack(steps[::-1] if direction else steps))
+            output, states = _run_direction(cell, sequence, states, cell_weights, is_reversed=direction == 1)
+            outputs.append(output)
             final_states.append(states)
         sequence = torch.cat(outputs, -1)
+    if batch_first:
+        sequence = sequence.transpose(0, 1)
     stacked_states = [torch.stack(parts) for parts in zip(*final_states, strict=True)]
-    return sequence.transpose(0, 1) if batch_first else sequence, *stacked_states
+    return sequence, *stacked_states
+
+
+def _run_direction(
+    cell: _Cell, sequence: torch.Tensor, states: RecurrentStates, weights: Sequence[torch.Tensor], *, is_reversed: bool
+) -> tuple[torch.Tensor, RecurrentStates]:
+    """Run one cell over a sequence [time, batch, features], and return its output at each time and its final states."""
+    weight_ih, weight_hh, *biases = weights
+    bias_ih, bias_hh = biases or (None, None)
+    input_gates = list(linear(sequence, weight_ih, bias_ih).unbind(0))
+    if is_reversed:
+        input_gates.reverse()
+    outputs = []
+    for step_gates in input_gates:
+        states = cell(step_gates, linear(states[0], weight_hh, bias_hh), states)
+        outputs.append(states[0])
+    if is_reversed:
+        outputs.reverse()
+    return torch.stack(outputs), states

@@ -61,8 +61,9 @@ def _can_be_out_of_place(node: fx.Node) -> bool:
     target_node = node.args[0]
     if not isinstance(target_node, fx.Node) or len(target_node.users) > 1 or target_node.op != "call_function":
         return False
-    schema = getattr(target_node.target, "_schema", None)
-    return schema is not None and all(returned.alias_info is None for returned in schema.returns)
+    if not isinstance(target_node.target, torch._ops.OpOverload):
+        return False
+    return all(returned.alias_info is None for returned in target_node.target._schema.returns)
 
 
 def live_calls(program: ExportedProgram) -> list[fx.Node]:
@@ -79,8 +80,9 @@ def live_calls(program: ExportedProgram) -> list[fx.Node]:
 
 def is_in_place(node: fx.Node) -> bool:
     """Return whether an FX node is a call that modifies its arguments in place."""
-    schema = getattr(node.target, "_schema", None)
-    return schema is not None and schema.is_mutable and node.op == "call_function"
+    if node.op != "call_function" or not isinstance(node.target, torch._ops.OpOverload):
+        return False
+    return node.target._schema.is_mutable
 
 
 def unsupported_calls(program: ExportedProgram) -> list[fx.Node]:
@@ -117,9 +119,30 @@ class GraphTranslator:
     def build_graph(self) -> SafeGraph:
         """Build the safe graph, and store the tensors that it uses in `weights`."""
         self._register_inputs()
+        calls = self._convert_calls()
+        output = self._output_reference()
+        self._keep_used_weights(calls, output)
+        trained = []
+        constants = []
+        for name, tensor in self.weights.items():
+            dtype = str(tensor.dtype).removeprefix("torch.")
+            weight = GraphWeight(name, dtype, tuple(tensor.shape))  # type: ignore[arg-type]  # validated with the graph
+            if name in self._parameters and self._parameters[name].requires_grad:
+                trained.append(weight)
+            else:
+                constants.append(weight)
+        return SafeGraph(
+            inputs=tuple(self._inputs),
+            trained=tuple(trained),
+            constants=tuple(constants),
+            calls=tuple(calls),
+            output=str(output),
+        )
+
+    def _convert_calls(self) -> list[GraphCall]:
+        """Convert the calls that affect the result, and record how later calls refer to each value."""
         calls: list[GraphCall] = []
-        nodes = live_calls(self._program)
-        for node in nodes:
+        for node in live_calls(self._program):
             name = operation_name(node)
             if node.target is operator.getitem:
                 reference = self._references[node.args[0]]  # type: ignore[index]  # always a node
@@ -131,30 +154,26 @@ class GraphTranslator:
                 calls.append(GraphCall(name, self._convert_arguments(node, name)))
                 self._references[node] = f"%{len(calls) - 1}"
                 self.nodes.append(node)
+        return calls
+
+    def _output_reference(self) -> Value:
+        """Return the reference to the program's only output, or raise `ModelError`."""
         results = next(node for node in self._program.graph.nodes if node.op == "output").args[0]
         if len(results) != 1 or not isinstance(results[0], fx.Node):
             raise ModelError(
                 f"the model returns {len(results)} values, but a safe graph has one output. Make forward() return a "
                 "single tensor."
             )
-        output = self._references[results[0]]
-        used = {part for call in calls for part in _string_arguments(call.arguments)} | {output}
-        order = {name: index for index, name in enumerate(self._parameters)}  # the module's parameter order
+        return self._references[results[0]]
+
+    def _keep_used_weights(self, calls: list[GraphCall], output: Value) -> None:
+        """Reduce `weights` to copies of those that the graph refers to, in the order of the module's parameters."""
+        used = {output}
+        for call in calls:
+            used.update(_string_arguments(call.arguments))
+        order = {name: index for index, name in enumerate(self._parameters)}
         names = sorted(self.weights, key=lambda name: order.get(name, len(order)))
-        used_weights = {name: self.weights[name] for name in names if f"@{name}" in used}
-        self.weights = {name: _finite_copy(name, tensor) for name, tensor in used_weights.items()}
-        weight_specs = [
-            GraphWeight(name, str(tensor.dtype).removeprefix("torch."), tuple(tensor.shape))  # type: ignore[arg-type]
-            for name, tensor in self.weights.items()
-        ]
-        trained = {name for name, parameter in self._parameters.items() if parameter.requires_grad}
-        return SafeGraph(
-            inputs=tuple(self._inputs),
-            trained=tuple(weight for weight in weight_specs if weight.name in trained),
-            constants=tuple(weight for weight in weight_specs if weight.name not in trained),
-            calls=tuple(calls),
-            output=str(output),
-        )
+        self.weights = {name: _finite_copy(name, self.weights[name]) for name in names if f"@{name}" in used}
 
     def _register_inputs(self) -> None:
         self._inputs: list[GraphInput] = []

@@ -7,7 +7,6 @@ from dataclasses import dataclass
 from typing import Any
 
 from p2pfl.data.examples import Data
-from p2pfl.private_names import require_private
 
 
 @dataclass(frozen=True)
@@ -48,7 +47,7 @@ def read_partitions(source: Any, train: Any, load_data: Callable[[], Data]) -> F
     names = getattr(partitioner, "partition_id_to_natural_id", {})
     partitions = {names.get(index, index): part for index, part in enumerate(parts)}
     divides_by_column = "NaturalId" in type(partitioner).__name__
-    key = require_private(partitioner, "_partition_by", "finding the client column") if divides_by_column else ""
+    key = partitioner._partition_by if divides_by_column else ""
     return FlowerPartitions(partitions, are_indices, key, test)
 
 

@@ -5,7 +5,6 @@ For simulated or mock data only: a scientist can read all data on a worker.
 
 import weakref
 from collections.abc import Callable, Mapping, Sequence
-from functools import cache
 from typing import Any, ClassVar, NoReturn
 
 import torch
@@ -17,16 +16,10 @@ from p2pfl.grid.remote.operations import OpOverload, operation_name
 from p2pfl.grid.remote.placement import Placement, TensorHandle, fetch_values, new_tensor_id
 from p2pfl.grid.remote.prepared_operations import tensor_type
 from p2pfl.grid.remote.workers import Location, RemoteWorker, RemoteWorkerGroup, fetch_tensors
-from p2pfl.private_names import require_private
 
 _aten = torch.ops.aten
 _ALIAS_OPS = (_aten.detach.default, _aten.alias.default)  # these return the same tensor, so workers are not involved
 _TRUE, _FALSE = object(), object()  # stand-ins for booleans in cache keys, since True == 1
-
-
-@cache
-def _tensor_factory() -> Any:
-    return require_private(torch, "Tensor._make_wrapper_subclass", "creating a remote tensor")
 
 
 class RemoteTensor(torch.Tensor):
@@ -42,7 +35,9 @@ class RemoteTensor(torch.Tensor):
     @staticmethod
     def __new__(cls, handle: TensorHandle) -> "RemoteTensor":
         kind = handle.kind
-        tensor: RemoteTensor = _tensor_factory()(cls, kind.shape, strides=kind.strides, dtype=kind.dtype)
+        tensor: RemoteTensor = torch.Tensor._make_wrapper_subclass(
+            cls, kind.shape, strides=kind.strides, dtype=kind.dtype
+        )
         tensor.held = handle
         return tensor
 

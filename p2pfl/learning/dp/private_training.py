@@ -26,7 +26,6 @@ from p2pfl.learning.dp.secret_draws import (
     DrawMonitor,
     PossibleDrawInBatch,
     SecretDraws,
-    check_can_monitor_draws,
     with_secret_workers,
 )
 from p2pfl.learning.modules import has_only_known_layers, perturbed_weights, preserve_rng_state
@@ -137,7 +136,6 @@ class PrivateTraining:
     def _secret_draws(self) -> Iterator[None]:
         """Make every random draw of the model, the loss, the optimizer and the dataset secret in the `with` block."""
         if self.dp_sgd is not None and not self._has_probed:
-            check_can_monitor_draws()
             self._probe_draws(self.dp_sgd)
         self._draws = self._find_draws()
         try:

@@ -18,11 +18,11 @@ from typing import Any
 
 import numpy as np
 import torch
+from torch.utils._python_dispatch import TorchDispatchMode
 
 from p2pfl.data.examples import Examples
 from p2pfl.data.lazy_examples import LazyExamples
 from p2pfl.learning.devices import GeneratorFunctions, default_generators
-from p2pfl.private_names import find_private, require_private
 from p2pfl.runtime.random_state import DEFAULT_RNG_LOCK
 
 _TWISTER_WORDS = 624  # the state of a Mersenne Twister, in 32-bit words
@@ -32,9 +32,6 @@ _GENERATOR_TYPES = (torch.Generator, random.Random, np.random.RandomState, np.ra
 _LIBRARIES = sys.stdlib_module_names | {"torch", "numpy", "scipy", "pandas", "opacus", "p2pfl"}  # code is not searched
 _PROCESS_STATE = ("asyncio", "_asyncio", "logging", "threading", "p2pfl.live")  # these objects lead to everything else
 _SEARCHED_ITEMS = 1000  # per container; larger ones contain samples
-_FEATURE = "keeping the random draws of private training secret"
-_DISPATCH_MODE_PATH = "utils._python_dispatch.TorchDispatchMode"
-_DispatchMode: Any = find_private(torch, _DISPATCH_MODE_PATH) or object  # see `check_can_monitor_draws`
 
 
 class SecretDraws:
@@ -93,13 +90,7 @@ class PossibleDrawInBatch(DrawInBatch):
     """Reports a draw outside PyTorch, which may also come from another thread, such as that of the network."""
 
 
-def check_can_monitor_draws() -> None:
-    """Raise `UsageError` if PyTorch lacks a private name that `DrawMonitor` needs."""
-    require_private(torch, _DISPATCH_MODE_PATH, _FEATURE)
-    require_private(torch.ops.aten.bernoulli.p, "_schema", _FEATURE)
-
-
-class DrawMonitor(_DispatchMode):  # type: ignore[misc]  # the base class may be missing
+class DrawMonitor(TorchDispatchMode):
     """A context in which PyTorch's random operations draw from secret states.
 
     With `interrupts`, such an operation raises `DrawInBatch` instead.
@@ -110,7 +101,7 @@ class DrawMonitor(_DispatchMode):  # type: ignore[misc]  # the base class may be
     """
 
     def __init__(self, draws: SecretDraws, *, interrupts: bool = False) -> None:
-        super().__init__()
+        super().__init__()  # type: ignore[no-untyped-call]  # untyped in torch
         self._draws = draws
         self.has_drawn = False
         self.has_own_generator = False
@@ -182,7 +173,7 @@ def _secret_numpy_state(generator: Any) -> Any:
 def _bit_generator_of(generator: Any) -> Any:
     if generator is np.random:
         return generator.get_bit_generator()
-    return require_private(generator, "_bit_generator", _FEATURE)
+    return generator._bit_generator
 
 
 def _functions(generator: Any) -> tuple[Callable[[], Any], Callable[[Any], object], Callable[[], object]]:

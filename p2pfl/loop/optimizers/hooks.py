@@ -11,7 +11,7 @@ from functools import cache
 from types import FrameType
 from typing import Any, Protocol
 
-import torch
+from torch._compile import _disable_dynamo
 from torch.optim import Optimizer
 from torch.optim.optimizer import register_optimizer_step_post_hook, register_optimizer_step_pre_hook
 
@@ -77,7 +77,7 @@ def _frames() -> Iterator[FrameType]:
 def _install_hooks() -> None:
     # A compiled optimizer must not trace the averaging. The variant that PyTorch's own optimizers use imports the
     # compiler only at the first step, which saves seconds and 150 MB in a loop without an optimizer.
-    untraced: Any = getattr(torch, "_disable_dynamo", torch.compiler.disable)
+    untraced: Any = _disable_dynamo
     report_before = untraced(_report_before)
     report_after = untraced(_report_after)
     register_optimizer_step_pre_hook(lambda optimizer, *_: report_before(optimizer) if _listeners else None)

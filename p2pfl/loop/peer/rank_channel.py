@@ -20,7 +20,6 @@ from torch.nn.parallel import DistributedDataParallel
 from p2pfl.errors import NetworkError, UsageError
 from p2pfl.loop.instances import find_instance
 from p2pfl.loop.peer.rank_address import INTERFACE_VARIABLE, RankLocation, choose_address, locate_rank
-from p2pfl.private_names import find_private
 
 _ENTRY_WAIT_S = 60.0  # of rank 0 for the others
 _LEADER_ENTRY_WAIT_S = 1800.0  # rank 0 often works alone before the training; PyTorch's default timeout
@@ -180,10 +179,9 @@ class RankChannel:
 
 def _create_gloo(store: Any, rank: int, size: int, address: str) -> Any:
     gloo: Any = distributed.ProcessGroupGloo
-    create_options = find_private(gloo, "_Options")
-    if not address or create_options is None:
+    if not address:
         return gloo(store, rank, size, _NO_TIMEOUT)
-    options = create_options()
+    options = gloo._Options()
     options._devices = [gloo.create_device(hostname=address)]
     options._timeout = _NO_TIMEOUT
     return gloo(store, rank, size, options)

@@ -137,16 +137,6 @@ class TrainerPeer:
         if self.peer is not None and self.peer.result is not None and self.peer.result.common_model.get("agreed"):
             self.peer.warn(f"the best checkpoint, {path}, was saved before the common model was agreed. {advice}")
 
-    def _can_save_checkpoint(self, owner: object, methods: Sequence[str], advice: str) -> bool:
-        """Return whether the library has the private methods that save the last checkpoint, and warn if not."""
-        missing = [name for name in methods if not hasattr(owner, name)]
-        if missing and self.peer is not None:
-            self.peer.warn(
-                f"the last checkpoint may not have the common model, because this release of {type(owner).__name__} "
-                f"lacks {missing[0]}. {advice}"
-            )
-        return not missing
-
     def _leave(self, cause: str) -> None:
         self._detach()
         if self.peer is not None:

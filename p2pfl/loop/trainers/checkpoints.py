@@ -6,8 +6,6 @@ from typing import Any
 
 import torch
 
-SAVING_METHODS = ("_monitor_candidates", "_save_topk_checkpoint", "_save_last_checkpoint")  # that `complete` calls
-
 
 class LastCheckpoints:
     """The checkpoints of the latest step that has any. A trainer may write them before it decides to stop."""

@@ -13,7 +13,6 @@ from p2pfl.loop.epochs.agreement import EpochAgreement
 from p2pfl.loop.epochs.guards import PRIVACY_REASON, is_private
 from p2pfl.loop.epochs.loader import count_batches, count_examples
 from p2pfl.loop.peer import LoopPeer
-from p2pfl.private_names import require_private
 
 
 @dataclass(frozen=True)
@@ -91,7 +90,7 @@ class CallbackPeer(LoopPeer):
         if is_stepped_per_epoch or scheduler.total_steps >= repetition.steps * repetition.epochs:
             return
         factor = Fraction(repetition.steps, repetition.own_steps)
-        for phase in require_private(scheduler, "_schedule_phases", "OneCycleLR at a site that repeats its data"):
+        for phase in scheduler._schedule_phases:
             phase["end_step"] = float((phase["end_step"] + 1) * factor - 1)
         scheduler.total_steps = ceil(scheduler.total_steps * factor)
 

@@ -17,10 +17,8 @@ from torch.optim.swa_utils import AveragedModel
 
 from p2pfl.loop.peer import LoopPeer
 from p2pfl.loop.wrapping import wrap_method
-from p2pfl.private_names import require_private
 
-_CALLBACK_CLASSES = {"StochasticWeightAveraging", "WeightAveraging"}  # older versions lack the second
-_FEATURE = "weight averaging with GossipCallback"
+_CALLBACK_CLASSES = {"StochasticWeightAveraging", "WeightAveraging"}
 
 
 def averages_weights(callback: object) -> bool:
@@ -37,9 +35,7 @@ class AveragedCopy:
     def __init__(self, callback: Any, model: nn.Module) -> None:
         self._callback = callback
         self._model = model
-        self._own = require_private(callback, "_average_model", _FEATURE)
-        if not isinstance(self._own, AveragedModel):
-            require_private(callback, "_init_n_averaged", _FEATURE)
+        self._own = callback._average_model
         self._shared: AveragedModel | None = None
         self._module: nn.Module = self._own.module if isinstance(self._own, AveragedModel) else self._own
         self._initial = [parameter.detach().to("cpu", copy=True) for parameter in model.parameters()]

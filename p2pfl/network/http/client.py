@@ -43,7 +43,6 @@ from p2pfl.network.http.websockets import WebSocketLink
 from p2pfl.network.limits import TransportLimits
 from p2pfl.network.paths.signals import SIGNALS_HEADER
 from p2pfl.network.transport import BANNED_STATUS
-from p2pfl.private_names import describe_missing
 from p2pfl.seeds import derive_seed
 from p2pfl.trust.network_key import KeyRing
 from p2pfl.types import PeerId
@@ -151,7 +150,7 @@ class _VerifyingConnector(aiohttp.TCPConnector):
         host = req.url.host or ""
         if not hasattr(aiohttp.TCPConnector, "_create_connection") and not is_loopback_host(host):
             # aiohttp would open the socket itself, regardless of the chosen interface, proxies and forwarders.
-            text = describe_missing(aiohttp, "TCPConnector._create_connection", "connecting to another machine")
+            text = "this release of aiohttp lacks TCPConnector._create_connection, which p2pfl needs. Upgrade p2pfl."
             raise Unreachable(text, address=join_address(host, req.url.port or 0))
         connection = await super().connect(req, traces, timeout)
         if connection.transport is not None and connection.transport not in self._opened_transports:

@@ -24,7 +24,6 @@ from torch.nn.utils import parametrize
 
 from p2pfl.graphs.schedule import Schedule
 from p2pfl.learning.modules import gradient_hooks
-from p2pfl.private_names import require_private
 from p2pfl.runtime.resources import machine_memory_bytes
 from p2pfl.runtime.shared_memory import MemorySpan, Segment, SharedArena
 from p2pfl.simulation.workers.user_code import UserCodePickler, reduce_with_state
@@ -93,10 +92,9 @@ def take_snapshot(value: object, shared: SharedArena, copies: SharedArena) -> Ob
 
 def restore_parametrized_class(layer: Any) -> None:
     """Turn a layer that was serialized with its plain class back into a parametrized layer."""
-    feature = "sending a parametrized layer to a worker"
-    require_private(parametrize, "_inject_new_class", feature)(layer)
+    parametrize._inject_new_class(layer)
     for name in layer.parametrizations:
-        require_private(parametrize, "_inject_property", feature)(layer, name)
+        parametrize._inject_property(layer, name)
 
 
 def _variable_name(value: object) -> str:
