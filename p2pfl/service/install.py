@@ -53,30 +53,24 @@ def install_service(network: str, peer: str, arguments: Sequence[str]) -> tuple[
         UsageError: There is no service manager, the manager rejects the service, or the service fails to start.
     """
     from p2pfl.network.addresses.proxy import configured_proxy
-    from p2pfl.storage.files.home import home
 
     proxy = configured_proxy()
-    hub = {name: value for name, value in sorted(os.environ.items()) if name.startswith("HF_") and value}
-    secrets = [name for name, value in hub.items() if _SECRET_NAME.search(name) or _URL_LOGIN.search(value)]
     manager = "launchd" if sys.platform == "darwin" and shutil.which("launchctl") else "systemd"
     manual_hint = f"configure this machine's service manager to run  {shell_join([*_p2pfl_command(), *arguments])}"
     if manager == "systemd" and not shutil.which("systemctl"):
         raise UsageError(
             f"cannot install a service, because this machine has neither systemd nor launchd. Instead, {manual_hint}"
         )
+    hub_variables, secrets = _read_hub_variables()
+    environment = _base_environment(manager) | hub_variables
+    if proxy is not None and proxy.address:
+        environment["HTTPS_PROXY"] = f"http://{proxy.address}"
     service = ServiceSpec(
         name=service_name(network, peer),
         description=f"p2pfl: {peer} in network {network}",
         command=[*_p2pfl_command(), *arguments],
         working_directory=Path.cwd(),
-        environment={
-            "P2PFL_HOME": str(home().absolute()),
-            SERVICE_ENV_VAR: manager,
-            **{name: os.environ[name] for name in _INHERITED_ENV_VARS if os.environ.get(name)},
-            **{name: os.environ[name] for name in _GPU_ENV_VARS if name in os.environ},
-            **{name: value for name, value in hub.items() if name not in secrets},
-            **({"HTTPS_PROXY": f"http://{proxy.address}"} if proxy is not None and proxy.address else {}),
-        },
+        environment=environment,
     )
     try:
         commands = _install_launchd_job(service) if manager == "launchd" else _install_systemd_unit(service)
@@ -93,6 +87,34 @@ def install_service(network: str, peer: str, arguments: Sequence[str]) -> tuple[
             "token, run  hf auth login"
         )
     return service.name, commands
+
+
+def _base_environment(manager: str) -> dict[str, str]:
+    """Return the variables that make a service find the same folders, libraries and GPUs as this process."""
+    from p2pfl.storage.files.home import home
+
+    environment = {"P2PFL_HOME": str(home().absolute()), SERVICE_ENV_VAR: manager}
+    for name in _INHERITED_ENV_VARS:
+        if os.environ.get(name):
+            environment[name] = os.environ[name]
+    for name in _GPU_ENV_VARS:
+        if name in os.environ:
+            environment[name] = os.environ[name]
+    return environment
+
+
+def _read_hub_variables() -> tuple[dict[str, str], list[str]]:
+    """Return the Hugging Face variables that a service file may contain, and the names of those with a secret."""
+    public = {}
+    secret_names = []
+    for name, value in sorted(os.environ.items()):
+        if not name.startswith("HF_") or not value:
+            continue
+        if _SECRET_NAME.search(name) or _URL_LOGIN.search(value):
+            secret_names.append(name)
+        else:
+            public[name] = value
+    return public, secret_names
 
 
 def _p2pfl_command() -> list[str]:

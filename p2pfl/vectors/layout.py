@@ -278,7 +278,7 @@ def _choose_dtypes(
     tensors: Mapping[str, Tensor], *, allows_narrow: bool
 ) -> tuple[FloatName, tuple[tuple[str, str], ...]]:
     """Return `ModelLayout.dtype` and `ModelLayout.narrow`, or raise `ModelError`."""
-    # Earlier releases send a frozen half-precision base in the dtype of the other tensors.
+    # A frozen half-precision base has no say, so that the built-in training accepts it beside float32 adapters.
     deciding = [tensor for tensor in tensors.values() if tensor.requires_grad or not is_half(tensor.dtype)]
     dtypes = {dtype_name(tensor) for tensor in deciding or tensors.values()}
     dtype: FloatName = "float64" if "float64" in dtypes else "float32"

@@ -16,7 +16,7 @@ from p2pfl.bench.chaos.guarantees import FaultRecord, GuaranteeChecker
 from p2pfl.bench.chaos.hosts import Host, namespace_blocker, virtual_lan
 from p2pfl.bench.chaos.inject import FaultSteps, inject_fault
 from p2pfl.bench.chaos.model import DATA, PACED_MODEL, UNPACED_MODEL
-from p2pfl.bench.chaos.plan import FAULT_KINDS, plan_faults
+from p2pfl.bench.chaos.plan import FAULT_KINDS, Injection, plan_faults
 from p2pfl.bench.chaos.swarm import Swarm
 from p2pfl.errors import P2pflError, UsageError
 from p2pfl.live.processes.pool import PeerProcessPool
@@ -83,19 +83,10 @@ def run_soak_test(config: SoakConfig, folder: Path, on_progress: Callable[[str],
         UsageError: If a kind of fault is unknown, there are too few peers, or hosts cannot be emulated.
         P2pflError: If the peers fail to start training.
     """
-    if config.hosts and (blocker := namespace_blocker()) is not None:
-        raise UsageError(
-            f"{without_period(blocker)}. To run the peers on the loopback interface instead, omit --hosts."
-        )
-    kinds = list(config.kinds) or [name for name, kind in FAULT_KINDS.items() if config.hosts or not kind.needs_hosts]
-    host_faults = [name for name in kinds if name in FAULT_KINDS and FAULT_KINDS[name].needs_hosts]
-    if host_faults and not config.hosts:
-        raise UsageError(
-            f"injecting {', '.join(host_faults)} requires a separate emulated host for each peer. Add --hosts."
-        )
-    planned = plan_faults(config.seed, config.peers, config.seconds, kinds)
+    planned = plan_faults(config.seed, config.peers, config.seconds, _select_fault_kinds(config))
     # Only the opener can end the run, so it must keep its identity. It suffers every other kind of fault.
-    opener = min(range(config.peers), key=[f.targets[0] for f in planned if f.kind == "replace"].count)
+    replaced = [fault.targets[0] for fault in planned if fault.kind == "replace"]
+    opener = min(range(config.peers), key=replaced.count)
     planned = tuple(fault for fault in planned if (fault.kind, fault.targets) != ("replace", (opener,)))
     names = [f"peer-{position + 1}" for position in range(config.peers)]
     checker = GuaranteeChecker(names, config.slack * (_MAX_WAIT_S + 1.0), config.slack * 10.0)
@@ -113,21 +104,7 @@ def run_soak_test(config: SoakConfig, folder: Path, on_progress: Callable[[str],
             swarm.launch(position)
         _wait_for_first_round(swarm, config.slack)
         on_progress(f"all {config.peers} peers are training; injecting {len(planned)} faults over {config.seconds:g} s")
-        origin_s = swarm.now_s
-        running: list[tuple[FaultRecord, FaultSteps]] = []
-        due = list(planned)
-        while due or running or swarm.now_s < origin_s + config.seconds:
-            while due and origin_s + due[0].at_s <= swarm.now_s:
-                injection = due.pop(0)
-                fault = FaultRecord(injection, swarm.now_s)
-                checker.faults.append(fault)
-                target_names = ", ".join(names[target] for target in injection.targets)
-                on_progress(
-                    f"{swarm.now_s - origin_s:7.1f} s  {injection.kind} {target_names}, {injection.seconds:.1f} s"
-                )
-                running.append((fault, stack.enter_context(closing(inject_fault(swarm, fault)))))
-            running = [pair for pair in running if next(pair[1], pair) is None]
-            _poll_peers(swarm)
+        _inject_faults(swarm, planned, config.seconds, stack, on_progress)
         _wait_for_recovery(swarm, config.slack)
         checker.run_final_checks(swarm.now_s)
         rounds = min(swarm.checker.current_process(position).round for position in range(config.peers)) + 1
@@ -144,6 +121,56 @@ def run_soak_test(config: SoakConfig, folder: Path, on_progress: Callable[[str],
     report["common_model_files"] = len(weights)
     (folder / "chaos.json").write_bytes(msgspec.json.format(msgspec.json.encode(report)))
     return report
+
+
+def _select_fault_kinds(config: SoakConfig) -> list[str]:
+    """Return the kinds of fault to inject, or raise `UsageError` if they need emulated hosts that are unavailable."""
+    if config.hosts:
+        blocker = namespace_blocker()
+        if blocker is not None:
+            raise UsageError(
+                f"{without_period(blocker)}. To run the peers on the loopback interface instead, omit --hosts."
+            )
+        return list(config.kinds or FAULT_KINDS)
+    if not config.kinds:
+        return [name for name, kind in FAULT_KINDS.items() if not kind.needs_hosts]
+    host_faults = [name for name in config.kinds if name in FAULT_KINDS and FAULT_KINDS[name].needs_hosts]
+    if host_faults:
+        raise UsageError(
+            f"injecting {', '.join(host_faults)} requires a separate emulated host for each peer. Add --hosts."
+        )
+    return list(config.kinds)
+
+
+def _inject_faults(
+    swarm: Swarm,
+    planned: Sequence[Injection],
+    duration_s: float,
+    cleanup: ExitStack,
+    on_progress: Callable[[str], None],
+) -> None:
+    """Start each fault when it is due, and poll the peers until all faults and the duration are over.
+
+    Args:
+        cleanup: The stack that ends unfinished faults after an error.
+    """
+    origin_s = swarm.now_s
+    due = list(planned)
+    running: list[FaultSteps] = []
+    while due or running or swarm.now_s < origin_s + duration_s:
+        while due and origin_s + due[0].at_s <= swarm.now_s:
+            injection = due.pop(0)
+            fault = FaultRecord(injection, swarm.now_s)
+            swarm.checker.faults.append(fault)
+            target_names = ", ".join(swarm.checker.names[target] for target in injection.targets)
+            on_progress(f"{swarm.now_s - origin_s:7.1f} s  {injection.kind} {target_names}, {injection.seconds:.1f} s")
+            running.append(cleanup.enter_context(closing(inject_fault(swarm, fault))))
+        for steps in list(running):
+            try:
+                next(steps)
+            except StopIteration:
+                running.remove(steps)
+        _poll_peers(swarm)
 
 
 def read_common_models(folder: Path) -> dict[str, dict[str, bytes]]:

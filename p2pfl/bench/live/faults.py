@@ -262,6 +262,7 @@ def measure_churn(peers: int, rounds: int, on_progress: Callable[[str], None]) -
 
 
 def _run_with_churn(peers: int, rounds: int, replaced: int, on_progress: Callable[[str], None]) -> dict[str, Any]:
+    """Train while `replaced` peers are killed and replaced by new ones, and return the metrics of the survivors."""
     names = [f"peer-{position + 1}" for position in range(peers + peers // 5)]
     checker = GuaranteeChecker(names, 1e9, 1e9)
     settings = {**soak_settings(peers, 0), "rounds": rounds, "steps": 20, "min_peers": peers}
@@ -297,20 +298,14 @@ def _run_with_churn(peers: int, rounds: int, replaced: int, on_progress: Callabl
                     "running"
                 )
     killed = {checker.current_process(2 * number).peer for number in range(replaced)}
-    records = [records[-1] for records in checker.process_history if records and records[-1].peer not in killed]
-    accuracies = [process.accuracies[-1] for process in records if process.accuracies]
-    gaps = [after - before for process in records for before, after in pairwise(process.round_ends_s)]
+    survivors = [history[-1] for history in checker.process_history if history and history[-1].peer not in killed]
+    accuracies = [process.accuracies[-1] for process in survivors if process.accuracies]
+    gaps = [after - before for process in survivors for before, after in pairwise(process.round_ends_s)]
     round_s = statistics.median(gaps)
-    false_deaths = [  # reports about a peer that had exited by then, or just afterward, are correct
-        (at_s, event)
-        for at_s, event in deaths
-        if event.other not in killed
-        and (
-            (process := checker.find_process(event.other)) is None
-            or process.ended_s is None
-            or process.ended_s > at_s + _EXIT_DELAY_S
-        )
-    ]
+    false_deaths = []
+    for at_s, event in deaths:
+        if event.other not in killed and not _had_exited(checker, event.other, at_s):
+            false_deaths.append((at_s, event))
     for at_s, event in false_deaths[:10]:
         on_progress(f"{at_s:.1f} s: peer {event.peer[:6]} wrongly declared {event.name} dead")
     return {
@@ -321,3 +316,11 @@ def _run_with_churn(peers: int, rounds: int, replaced: int, on_progress: Callabl
         "deadline_s": max(2.0, 3.0 * round_s),
         "false_deaths": len(false_deaths),
     }
+
+
+def _had_exited(checker: GuaranteeChecker, peer: str, at_s: float) -> bool:
+    """Return whether a peer's process had exited at a time, or did so just afterward."""
+    process = checker.find_process(peer)
+    if process is None or process.ended_s is None:
+        return False
+    return process.ended_s <= at_s + _EXIT_DELAY_S

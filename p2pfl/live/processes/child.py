@@ -108,17 +108,24 @@ def run_peers(connection: Connection, encoded: bytes) -> None:
                 pipe.listen(on_command, len(specs))
 
     def on_command(index: int, words: list[str]) -> None:
-        peer = peers[index]
-        actions: dict[str, Callable[[], None]] = {
-            "stop": peer.stop,
-            "start": lambda: peer.start_run() if peer.run_status.is_opener else None,
-            "end": lambda: peer.end_run() if peer.run_status.is_opener else None,
-            "peer": lambda: peer.add_peer(words[1]),
-            "pulse": lambda: pipe.send(index, PulseReply(len(asyncio.all_tasks(loop)))),
-            "call": lambda: load_function(words[1])(),
-        }
         with suppress(RuntimeError):  # the run has finished and its event loop is closed
-            loop.call_soon_threadsafe(actions[words[0]])
+            loop.call_soon_threadsafe(run_command, index, words)
+
+    def run_command(index: int, words: list[str]) -> None:
+        peer = peers[index]
+        match words:
+            case ["stop"]:
+                peer.stop()
+            case ["start"] if peer.run_status.is_opener:
+                peer.start_run()
+            case ["end"] if peer.run_status.is_opener:
+                peer.end_run()
+            case ["peer", address]:
+                peer.add_peer(address)
+            case ["pulse"]:
+                pipe.send(index, PulseReply(len(asyncio.all_tasks(loop))))
+            case ["call", function]:
+                load_function(function)()
 
     async def run(index: int, spec: PeerSpec) -> ChildResult:
         builder = _learner_builder(spec)

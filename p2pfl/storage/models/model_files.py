@@ -15,6 +15,7 @@ import torch
 
 from p2pfl.averaging.shares.frozen_weights import complete_tensors
 from p2pfl.errors import ModelError
+from p2pfl.migrations.model_files import is_result_without_run_id, is_unlisted_buffer
 from p2pfl.migrations.settings import complete_settings, recipe_of_requests
 from p2pfl.storage.files import atomic_files
 from p2pfl.storage.models.model_metadata import METADATA_KEY
@@ -91,7 +92,9 @@ class CheckpointMetadata(msgspec.Struct, frozen=True, kw_only=True):
         """Return whether a model is the agreed result of this checkpoint's run."""
         if self.run_id:
             return self.run_id in (model.result_of or ())
-        return bool(model.common_model) and model.rounds_done >= self.round
+        return is_result_without_run_id(
+            is_common_model=bool(model.common_model), rounds_done=model.rounds_done, checkpoint_round=self.round
+        )
 
 
 def save_model(
@@ -174,8 +177,7 @@ def encode_non_vector_names(layout: ModelLayout) -> dict[str, str]:
 def parameter_names(names: Iterable[str], metadata: Mapping[str, str]) -> list[str]:
     """Return the names of a model file's tensors that are parameters, given its safetensors metadata."""
     others = {name for key in (_NON_VECTOR_KEY, _BUFFERS_KEY) for name in msgspec.json.decode(metadata.get(key, "[]"))}
-    statistics = ("running_mean", "running_var")  # the files of earlier releases do not list their buffers
-    return [name for name in names if name not in others and not name.endswith(statistics)]
+    return [name for name in names if name not in others and not is_unlisted_buffer(name)]
 
 
 def encode_metadata(metadata: msgspec.Struct) -> dict[str, str]:
