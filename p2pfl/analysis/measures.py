@@ -220,7 +220,7 @@ def _distance_of_saved_models(run: Measured) -> float:
 def _network_metrics(run: Measured, index: "pd.Index[int]", names: list[str]) -> "pd.DataFrame":
     """Return columns of rounds.csv, which has the metrics that need all models of a round.
 
-    Metrics that the run did not record, for example because an earlier release wrote it, are NaN.
+    Metrics that the run did not record are NaN.
     """
     import pandas as pd
 

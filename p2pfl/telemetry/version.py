@@ -4,7 +4,7 @@ import importlib.metadata
 
 
 def installed_version() -> str:
-    """Return the installed p2pfl version, such as "0.2.0", or an empty string if the package is not installed."""
+    """Return the installed p2pfl version, such as "1.2.3", or an empty string if the package is not installed."""
     try:
         return importlib.metadata.version("p2pfl")
     except importlib.metadata.PackageNotFoundError:

@@ -6,7 +6,7 @@ from p2pfl.analysis.loading.interface import Measured, is_simulated, topology_la
 from p2pfl.events import Warned
 from p2pfl.printable import format_names, printable
 
-# The warnings of `protocol.rounds.neighborhood` are the only record of a fallback, also in earlier releases.
+# The warnings of `protocol.rounds.neighborhood` are the only record of a fallback.
 _FALLBACK = re.compile(r"The (\d+) peers fall back to (.+)\.$")
 _NO_FALLBACK = re.compile(r"No other topology works with (\d+) peers")
 

@@ -87,7 +87,7 @@ def plot_against_noise_floor(
         )
     fig, axes = panels(len(contents))
     lines = line_styles(points) if lines is None else lines
-    handles = {}
+    handles: dict[str, Line2D] = {}
     for panel, values in zip(axes, contents, strict=True):
         for label, (floor, value) in values.items():
             marker_style = {**lines[label], "linestyle": "none", "markersize": 5}

@@ -84,7 +84,7 @@ def _split_labels(name: str, uses: Sequence[_InputUse], scope_of: Callable[[_Inp
         scope_of: A function whose result is equal for the runs that should have the same input, or None to skip a run.
     """
     key = _SETTING_BY_INPUT.get(name, name)
-    digests = defaultdict(set)  # by label and scope
+    digests: defaultdict[tuple[Any, Hashable], set[str]] = defaultdict(set)  # by label and scope
     for use in uses:
         scope = scope_of(use)
         if key in use.settings and scope is not None and not use.digest.startswith(UNKNOWN):

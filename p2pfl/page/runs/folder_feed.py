@@ -12,7 +12,8 @@ import msgspec
 
 from p2pfl.command_lines import command_line
 from p2pfl.errors import DataError, P2pflError
-from p2pfl.events import RunEvent, Started, Told, Warned, from_json
+from p2pfl.events import RunEvent, Started, Warned, from_json
+from p2pfl.migrations.events import upgrade_event
 from p2pfl.page.runs.event_feed import EventFeed
 from p2pfl.page.runs.file_tailer import FileReplacedError, RotatedFileTailer, to_finite_float
 from p2pfl.page.runs.member_metrics import (
@@ -209,7 +210,7 @@ class _RunReader:
         except msgspec.MsgspecError:
             return  # incomplete line written by a killed process
         if not self._simulated:
-            self._feed(_upgrade_legacy_event(event))
+            self._feed(upgrade_event(event))
         elif event.peer == SIMULATION:
             self._handle_simulation_event(event)
 
@@ -381,11 +382,3 @@ def _baseline_progress(folder: Path) -> str:
                 progress = f"round {status.round:,} of {status.rounds:,}"
                 return f"Training together has finished. Now {description} for comparison ({progress})."
     return ""
-
-
-def _upgrade_legacy_event(event: RunEvent) -> RunEvent:
-    """Fill in `Told.auto_choices` from the fixed wording of the releases that stored only the text."""
-    prefix = "auto: the run uses "
-    if isinstance(event, Told) and not event.auto_choices and event.text.startswith(prefix):
-        return msgspec.structs.replace(event, auto_choices=event.text.removeprefix(prefix))
-    return event

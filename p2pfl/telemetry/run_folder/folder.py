@@ -98,7 +98,7 @@ class RunFolder:
         return complete_settings(self._read_document(RECIPE_FILE, lambda data: parse_toml(data.decode()), max_bytes))
 
     def read_summary(self, max_bytes: int | None = None) -> dict[str, Any]:
-        """Return the run's summary without validating it, because earlier releases wrote fewer keys."""
+        """Return the run's summary without validating it, so any key may be absent."""
         return self._read_document(SUMMARY_FILE, partial(msgspec.json.decode, type=dict[str, Any]), max_bytes)
 
     def summary_or_empty(self) -> dict[str, Any]:

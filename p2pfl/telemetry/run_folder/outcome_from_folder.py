@@ -4,8 +4,6 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
-from msgspec.structs import replace
-
 from p2pfl.errors import ModelError
 from p2pfl.storage.models.model_metadata import MODEL_METADATA_KEY, peek_model_metadata
 from p2pfl.storage.run_layout import (
@@ -38,13 +36,12 @@ def load_outcome(folder: Path, summary: Mapping[str, Any], settings: Mapping[str
     rounds = max((int(row["round"]) + 1 for row in last_rows), default=0)
     ended = None
     if summary:
-        is_stored = "outcome" in summary
-        ended = read_outcome(summary, settings, () if is_stored else model_files(folder))
+        files = () if "outcome" in summary else model_files(folder)
+        last_round = last_rows[-1] if is_simulated and last_rows else None
+        ended = read_outcome(summary, settings, files, last_round)
         was_resumed = rounds > ended.rounds and "by_peer" not in summary  # a demo counts its slowest peer
         if not was_resumed:
-            is_unevaluated = is_simulated and bool(last_rows) and last_rows[-1].get("test_loss") == ""
-            has_stale_scores = is_unevaluated and not is_stored and "loss" in ended.scores
-            return _without_round_scores(ended) if has_stale_scores else ended
+            return ended
     model = _newest_model(folder, read_last_rows(table, _TAIL_BYTES), settings, is_simulated=is_simulated)
     if ended is not None and (model is None or model.round <= ended.rounds):  # nothing was saved since the resume
         model = ended.model
@@ -56,15 +53,6 @@ def model_files(folder: Path) -> list[str]:
     """Return the final and the personalized model files of a run, relative to its folder."""
     places = (folder / MODELS_DIR, folder / MODELS_DIR / PERSONALIZED_DIR)
     return [file.relative_to(folder).as_posix() for place in places for file in sorted(place.glob(f"*{MODEL_SUFFIX}"))]
-
-
-def _without_round_scores(outcome: Outcome) -> Outcome:
-    """Remove the scores that an earlier release took from an earlier round, because it did not evaluate the last."""
-    if outcome.model is None or not outcome.has_last_round_model:
-        return outcome
-    others = tuple(replace(other, scores={}) if other.kind == "average" else other for other in outcome.other_models)
-    own_scores = {name: score for name, score in outcome.scores.items() if name.startswith("own_")}
-    return replace(outcome, metric=None, model=replace(outcome.model, scores=own_scores), other_models=others)
 
 
 def _newest_model(

@@ -9,6 +9,7 @@ from collections.abc import Callable, Collection, Iterable, Mapping
 from dataclasses import dataclass
 from typing import Any
 
+from p2pfl.migrations.outcomes import is_test_loss_the_objective
 from p2pfl.optimization.losses import AUTO, loss_for_model
 from p2pfl.specs import parse_name
 from p2pfl.specs.dataset_names import QUADRATIC
@@ -217,19 +218,12 @@ def final_distance(distance: float, relative_distance: float | None) -> float:
 
 
 def objective_key(outcome: Outcome, summary: Mapping[str, Any]) -> str | None:
-    """Return the key of f at the peers' models of a quadratic run, or None if the run has no excess loss.
-
-    Earlier releases have only the test loss, which is f unless there is weight decay.
-    """
+    """Return the key of f at the peers' models of a quadratic run, or None if the run has no excess loss."""
     if not is_quadratic(summary.get("data")) or summary.get("lowest") is None:
         return None
     if "train_objective" in outcome.scores:
         return "train_objective"
-    average = summary.get("mean_model") or {}
-    if average.get("loss") is None or average.get("suboptimality") is None:
-        return None
-    is_same = math.isclose(average["loss"], summary["lowest"] + average["suboptimality"], rel_tol=FLOAT32_ROUNDING)
-    return "test_loss" if is_same else None
+    return "test_loss" if is_test_loss_the_objective(summary, FLOAT32_ROUNDING) else None
 
 
 def rounding_error(key: str, values: Mapping[str, float | None], summary: Mapping[str, Any], dtype: object) -> float:

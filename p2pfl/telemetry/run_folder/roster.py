@@ -6,18 +6,20 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from functools import cached_property
-from itertools import combinations, takewhile
+from itertools import combinations
 from pathlib import Path, PureWindowsPath
 from typing import Any, Literal, TypeAlias
 
 from p2pfl.command_lines import command_line
+from p2pfl.migrations.outcomes import end_of_error
+from p2pfl.migrations.planned_runs import count_unlisted_runs, settings_in_results
 from p2pfl.printable import format_names, pluralize, printable, shell_quote, without_period
 from p2pfl.storage.run_layout import BASELINES_DIR, SWEEP_RESULTS_FILE
 from p2pfl.storage.run_lock import is_run_folder_locked
 from p2pfl.telemetry.csv_text import read_records
 from p2pfl.telemetry.run_folder.folder import RunFolder
 from p2pfl.telemetry.run_folder.outcome import Outcome, early_end
-from p2pfl.telemetry.run_folder.outcome_from_summary import read_earlier_error, read_outcome
+from p2pfl.telemetry.run_folder.outcome_from_summary import read_outcome
 from p2pfl.telemetry.run_folder.sweep_plan import SweepCommand, read_plan
 from p2pfl.telemetry.run_folder.sweep_record import SweepRecord, read_record
 
@@ -59,7 +61,7 @@ class Roster:
 
     Attributes:
         axes: The names of the swept settings.
-        unlisted: The number of missing runs in sweeps of earlier releases, whose plans only count their runs.
+        unlisted: The number of missing runs that have no entry, from `count_unlisted_runs`.
     """
 
     entries: tuple[RosterEntry, ...] = ()
@@ -188,12 +190,9 @@ def read_roster(
     """
     entries: dict[Path, RosterEntry] = {}
     axes: list[str] = []
-    counted = {}  # the number of runs of each plan that does not list them
-    for sweep in sweeps:
-        plan = read_plan(sweep)
+    plans = {sweep: read_plan(sweep) for sweep in sweeps}
+    for sweep, plan in plans.items():
         axes += plan.grid
-        if not plan.calls:
-            counted[sweep] = plan.runs
         try:
             entries |= {entry.folder: entry for entry in _entries_of_results(sweep)}
         except (OSError, csv.Error) as error:
@@ -212,19 +211,18 @@ def read_roster(
         entries.setdefault(folder, RosterEntry(folder, folder.relative_to(root).as_posix(), is_baseline=is_baseline))
     current = [found for entry in entries.values() if (found := _with_state(entry))]
     unlisted = 0
-    for sweep, runs in counted.items():
+    for sweep, plan in plans.items():
         known = sum(not entry.is_baseline and entry.folder.is_relative_to(sweep) for entry in current)
-        unlisted += max(0, runs - known)
+        unlisted += count_unlisted_runs(plan.runs, plan.calls, known)
     return Roster(tuple(current), tuple(dict.fromkeys(axes)), unlisted)
 
 
 def _entries_of_results(sweep: Path) -> Iterator[RosterEntry]:
-    """Yield the runs in results.csv, which is the only record of their requested settings in release 0.1.0."""
+    """Yield the runs in results.csv that were not deleted."""
     with suppress(FileNotFoundError):  # no run has ended yet
         for row in read_records((sweep / SWEEP_RESULTS_FILE).read_bytes()):
-            if row.get("folder") and "accuracy_mean" in row:
+            if (settings := settings_in_results(row)) is not None:
                 folder = _run_folder(sweep, row["folder"])
-                settings = {key: row[key] for key in takewhile(lambda key: key != "accuracy_mean", row)}
                 has_record = read_record(folder) is not None
                 if has_record or row.get("error") or RunFolder(folder).has_events:  # otherwise, it was deleted
                     yield RosterEntry(folder, folder.name, settings, error="" if has_record else row.get("error", ""))
@@ -272,7 +270,7 @@ def _outcome_without_summary(entry: RosterEntry, record: SweepRecord | None) -> 
     if not error:
         return Outcome("unfinished")
     if record is None or record.reason_code is None:
-        return read_earlier_error(error)
+        return Outcome(end_of_error(error), error)
     return early_end(record.reason_code, error)
 
 

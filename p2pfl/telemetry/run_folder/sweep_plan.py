@@ -56,7 +56,7 @@ class SweepPlan(msgspec.Struct, frozen=True):
     Attributes:
         runs: The number of runs of the latest call, without baselines.
         grid: The names of the settings that vary.
-        calls: The calls that share the folder, oldest first. Earlier releases did not record them.
+        calls: The calls that share the folder, oldest first.
     """
 
     runs: int = 0

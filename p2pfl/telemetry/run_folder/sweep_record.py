@@ -19,8 +19,8 @@ class SweepRecord(msgspec.Struct, frozen=True):
         settings: The requested settings as the results table shows them. Empty for a baseline, which has no row.
         time: When the run was first recorded, in seconds since the epoch. It orders the rows.
         is_outdated: Whether an input has changed since the run, so that results and analysis leave it out.
-        is_adopted: Whether an earlier release started the run.
-        reason_code: The code of `error`. None without an error, and if an earlier release wrote the record.
+        is_adopted: Whether `migrations.sweeps` has given the run its key.
+        reason_code: The code of `error`. None without an error, or if the code was not recorded.
     """
 
     key: str
