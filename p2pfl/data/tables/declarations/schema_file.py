@@ -231,12 +231,6 @@ def schema_to_toml(schema: TableSchema, comments: Mapping[str, str]) -> str:
     return "\n".join(sections)
 
 
-def toml_value(value: object) -> str:
-    if isinstance(value, Mapping):
-        return f"{{ {', '.join(f'{toml_value(key)} = {toml_value(item)}' for key, item in value.items())} }}"
-    return msgspec.json.encode(value).decode().replace("\x7f", "\\u007f")  # otherwise, JSON values are valid TOML
-
-
 def _pairs(option: str, entry: str, text: str) -> list[tuple[str, str]]:
     """Parse OLD=NEW, or several such pairs that are separated by commas."""
     pieces = split_names(text)
