@@ -1,7 +1,7 @@
-"""Reads the checkpoints of simulations that earlier releases have started."""
+"""Reads the checkpoints and summaries of simulations that earlier releases have started."""
 
-from collections.abc import Sequence
-from typing import TYPE_CHECKING
+from collections.abc import Mapping, Sequence
+from typing import TYPE_CHECKING, Any
 
 from p2pfl.errors import UsageError
 
@@ -38,3 +38,8 @@ def check_global_model(models: "torch.Tensor") -> None:
             "this run cannot be resumed, because an earlier release ran it as gossip, and its peers have no global "
             "model. Start a new run."
         )
+
+
+def custom_metric_names(summary: Mapping[str, Any]) -> list[str]:
+    """Return the names of the custom metrics in a simulation's summary, which has none in release 0.1.0."""
+    return list(summary.get("metrics", ()))

@@ -97,6 +97,11 @@ def model_reading_version(split: object) -> ReadingVersion:
     return ReadingVersion.RAW_CELLS
 
 
+def model_keeps_test_set(split: object) -> bool:
+    """Return whether a model is scored only on the test rows of a table, because its file lacks the field `split`."""
+    return not isinstance(split, str)
+
+
 def published_reading_version(reading: Mapping[str, object] | None) -> ReadingVersion:
     """Return the version of a published dataset, given its field `reading`, which is None up to release 0.2.0."""
     return ReadingVersion.RAW_CELLS if reading is None else CURRENT_READING

@@ -386,8 +386,10 @@ def _print_own_scores(console: Console, by_peer: Mapping[str, Mapping[str, Any]]
 
 
 def _statistics_lines(summary: SimulationSummary, outcome: Outcome) -> list[str]:
+    from p2pfl.migrations.simulations import custom_metric_names
+
     lines = []
-    names = [name for name in summary.get("metrics", ()) if name in outcome.scores]  # absent in release 0.1.0
+    names = [name for name in custom_metric_names(summary) if name in outcome.scores]
     if metrics := {name: outcome.scores[name].mean for name in names if not name.startswith("validation_")}:
         metrics_text = ", ".join(f"{name} {value:.4g}" for name, value in metrics.items())
         lines.append(f"Final custom metrics (per-peer metrics are averaged): {metrics_text}.")

@@ -91,6 +91,7 @@ def command(
     from p2pfl.learning.inference.unknown_codes import unknown_code_warnings
     from p2pfl.learning.models.load_for_inference import load_for_inference
     from p2pfl.learning.verdict.difference import sample_groups
+    from p2pfl.migrations.table_reading import model_keeps_test_set
     from p2pfl.storage.models.model_files import read_model_metadata
 
     data = _only_dataset(source, data)
@@ -98,7 +99,7 @@ def command(
     metadata = read_model_metadata(file)
     warn_if_untrained(file, metadata)
     reading = _reading_options(file, metadata, data, read_settings)
-    whole = use_all or isinstance(metadata.split, str)  # a model of an earlier release keeps its test set
+    whole = use_all or not model_keeps_test_set(metadata.split)
     dataset = _load_evaluation_data(
         data, file, metadata, reading, all_columns="missing" not in read_settings, whole=whole
     )
