@@ -1,7 +1,7 @@
 """Implements `simulate`, which runs a recipe and its baselines on this machine and supports resuming."""
 
-from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
-from contextlib import ExitStack, contextmanager, nullcontext
+from collections.abc import Callable, Collection, Mapping, Sequence
+from contextlib import ExitStack, nullcontext
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
@@ -56,7 +56,8 @@ from p2pfl.simulation.baselines import BASELINE_NAMES, attach_baselines, build_b
 from p2pfl.simulation.engines import select_engine
 from p2pfl.simulation.event.duration import with_rounds_for_duration
 from p2pfl.simulation.identity.run import identify
-from p2pfl.simulation.results.record import DisplayCallback, SimulationProgress, SimulationRecorder
+from p2pfl.simulation.results.progress import SimulationProgress, progress_callback
+from p2pfl.simulation.results.record import SimulationRecorder
 from p2pfl.simulation.results.simulated_run import SimulatedRun, write_each
 from p2pfl.simulation.results.warning_output import WarningOutput
 from p2pfl.simulation.setup.arguments import split_arguments, warn_unused, with_named_data
@@ -71,7 +72,6 @@ from p2pfl.specs import plugins
 from p2pfl.specs.arguments import COLLECTION, FLAG, FUNCTION, PATH, STRING, instance_of, with_method
 from p2pfl.storage.run_layout import BASELINES_DIR, RECIPE_FILE
 from p2pfl.storage.run_lock import lock_run_folder
-from p2pfl.telemetry.progress import create_progress_display as shown_progress
 from p2pfl.telemetry.run_folder.folder import RunFolder
 from p2pfl.telemetry.trackers.resolve import resolve_tracker
 from p2pfl.telemetry.trackers.tracker import Tracker
@@ -83,7 +83,6 @@ if TYPE_CHECKING:
 type _RecipeSource = Recipe | Mapping[str, Any] | str | Path | None
 
 _STOPPING_MESSAGE = "stopping after this round and saving progress (press Ctrl-C again to quit immediately)"
-_BASELINE_LABELS = {"alone": "each peer alone", "pooled": "all data in one place", "fedavg": "exact average (FedAvg)"}
 
 
 @isolated()
@@ -362,7 +361,7 @@ def _run_with_baselines(
                 "continue that run."
             )
         options = replace(options, tracker=None if track is None else resolve_tracker(track))
-        with interrupt_handler, _progress_callback(progress, problem.peers) as on_round:
+        with interrupt_handler, progress_callback(progress, problem.peers) as on_round:
             options = replace(options, progress=on_round)
             after_setup = StateMark()
             run = load_run_missing_baselines(problem, options, records, references)
@@ -529,35 +528,3 @@ def _run_baselines(
         if name == "alone" and options.folder is not None:
             write_each(run, options.save_models, run.outcome, RunFolder(options.folder).local_baseline_file)
     return runs
-
-
-@contextmanager
-def _progress_callback(
-    requested: Callable[[SimulationProgress], None] | bool | None, peers: int
-) -> Iterator[Callable[[SimulationProgress], None] | None]:
-    """Provide the callback to call after each round, or None if no progress is shown.
-
-    Args:
-        requested: A callback, or a bool that turns live training curves on or off. With None, curves are shown in
-            notebooks.
-        peers: The number of simulated peers.
-    """
-    if callable(requested):
-        yield requested
-        return
-    progress = shown_progress(requested)
-    if progress is None:
-        yield None
-        return
-
-    progress.loss_name = "local training loss"
-
-    def on_round(moment: SimulationProgress) -> None:
-        progress.rounds = moment.rounds
-        name = _BASELINE_LABELS.get(moment.run, f"mean of {peers} peers" if peers > 1 else "single peer")
-        progress.add(name, moment.round, moment.accuracy, moment.loss)
-        if not moment.run and peers > 1:
-            progress.add("worst peer", moment.round, moment.worst, None)
-
-    with progress:
-        yield DisplayCallback(on_round)

@@ -35,7 +35,8 @@ from p2pfl.simulation.results.final_evaluation import score_final_models
 from p2pfl.simulation.results.final_scores import adapt_to_local_data, collect_final_scores
 from p2pfl.simulation.results.model_snapshots import ModelSnapshotWriter
 from p2pfl.simulation.results.outcome import describe_end, with_files, with_models, with_progress
-from p2pfl.simulation.results.record import SimulationProgress, SimulationRecorder
+from p2pfl.simulation.results.progress import SimulationProgress
+from p2pfl.simulation.results.record import SimulationRecorder
 from p2pfl.simulation.results.run_warnings import state_warnings, warn_after_training, warn_before_training
 from p2pfl.simulation.results.simulated_run import SimulatedRun, each_is_written, write_models
 from p2pfl.simulation.results.summary import (

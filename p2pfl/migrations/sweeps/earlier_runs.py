@@ -1,7 +1,7 @@
 """Finds the runs that earlier releases have started in a sweep's folder."""
 
 import csv
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from functools import cache
@@ -41,19 +41,15 @@ def find_earlier_runs(cells: Sequence[Cell], out: Path, note: Callable[[str], No
     _record_released_runs(out, note)
     records = {folder: record for folder in recorded_folders(out) if (record := read_record(folder))}
     adopted = {record.key: folder for folder, record in records.items() if record.is_adopted and record.key}
-    summaries = (RunFolder(folder) for root in (out, out / BASELINES_DIR) for folder in root.glob("*-*/"))
-    released = {
-        run.path.name[-HASH_CHARS:]: run.path
-        for run in summaries
-        if not (run.path in records and records[run.path].key) and run.has_events and _is_released(run)
-    }
+    released = _released_folders(out, records)
     digest = cache(hash_path)
     unchecked: dict[str, list[str]] = {}  # the settings whose files were not checked, by run
 
     def locate(job: SweepJob) -> SweepJob:
         if released and job.key not in adopted and not job.objects:
             recipe = convert_types(job.settings, Recipe)
-            if not _misused_column(recipe) and (folder := released.get(released_hash(recipe, digest)[:HASH_CHARS])):
+            folder = None if _misused_column(recipe) else released.get(released_hash(recipe, digest)[:HASH_CHARS])
+            if folder:
                 adopted[job.key] = folder
                 _adopt(job, folder, records.get(folder) or SweepRecord("", {}))
         if job.key not in adopted:
@@ -61,20 +57,39 @@ def find_earlier_runs(cells: Sequence[Cell], out: Path, note: Callable[[str], No
         unchecked[job.key] = [key for key in _UNCHECKED_SETTINGS if key in job.identity]
         return msgspec.structs.replace(job, folder=str(adopted[job.key]))
 
-    located = [replace(c, job=locate(c.job), baselines={k: locate(v) for k, v in c.baselines.items()}) for c in cells]
-    unchecked |= {
-        str(folder): []
-        for folder, record in records.items()
-        if not (record.key or record.is_outdated or folder in adopted.values())
-    }
+    located = []
+    for cell in cells:
+        job = locate(cell.job)
+        baselines = {name: locate(baseline) for name, baseline in cell.baselines.items()}
+        located.append(replace(cell, job=job, baselines=baselines))
+    for folder, record in records.items():
+        if not (record.key or record.is_outdated or folder in adopted.values()):
+            unchecked[str(folder)] = []
     if unchecked:
-        files = sorted({f"the {key} file" for keys in unchecked.values() for key in keys})
-        gaps = format_names([*files, "modules or files that your code loads from other folders"], conjunction="or")
-        note(
-            f"keeping {pluralize(len(unchecked), 'run')} of an earlier release, which did not check {gaps}. "
-            "With buffers = mix, its consensus distance also includes buffers. To repeat a run, delete its folder."
-        )
+        note(_unchecked_note(unchecked))
     return located
+
+
+def _released_folders(out: Path, records: Mapping[Path, SweepRecord]) -> dict[str, Path]:
+    """Return the folders of runs without an identity that no job has adopted yet, by the hash in their names."""
+    released = {}
+    for root in (out, out / BASELINES_DIR):
+        for folder in root.glob("*-*/"):
+            run = RunFolder(folder)
+            has_key = folder in records and records[folder].key
+            if not has_key and run.has_events and _is_released(run):
+                released[folder.name[-HASH_CHARS:]] = folder
+    return released
+
+
+def _unchecked_note(unchecked: Mapping[str, Sequence[str]]) -> str:
+    """Return the note about kept runs, given the settings whose files were not checked for each run."""
+    files = sorted({f"the {key} file" for keys in unchecked.values() for key in keys})
+    gaps = format_names([*files, "modules or files that your code loads from other folders"], conjunction="or")
+    return (
+        f"keeping {pluralize(len(unchecked), 'run')} of an earlier release, which did not check {gaps}. "
+        "With buffers = mix, its consensus distance also includes buffers. To repeat a run, delete its folder."
+    )
 
 
 def _is_released(run: RunFolder) -> bool:

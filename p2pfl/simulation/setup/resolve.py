@@ -6,7 +6,7 @@ from collections.abc import Callable, Collection, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from functools import partial
-from typing import Any
+from typing import Any, NamedTuple
 
 import msgspec
 import numpy as np
@@ -141,6 +141,54 @@ def resolve(
     _check_topology(recipe, schedule)
     is_pooled = recipe.algorithm == "pooled"
     trained_parts = (partition.union_of_partitions(parts),) if is_pooled else parts
+    recipe, data, fitted = _fit_model_to_data(recipe, data, model, loss, dict(zip(names, trained_parts, strict=False)))
+    loss = fitted.loss
+    data, own_tests = _separate_own_tests(replace(divided, data=data))
+    objective = _exact_objective(recipe, data, trained_parts) if loss is None else None
+    problem = Problem(
+        recipe,
+        data,
+        parts,
+        _select_test_set(recipe, data),
+        schedule,
+        fitted.build,
+        loss or quadratic.loss_for_dataset(recipe.data) or loss_for_model(recipe.model),
+        names,
+        None if objective is None else objective.lowest,
+        fitted.of_object,
+        objective if model is None else None,
+        validation=None if validation_indices is None else data.train.subset(torch.from_numpy(validation_indices)),
+        validation_parts=validation_parts,
+        reading_version=reading_version,
+        own_tests=own_tests,
+        files=divided.files,
+        source_paths=loaded_paths(train) | divided.source_paths,
+        model_device=fitted.device,
+    )
+    return pool_peers(problem) if is_pooled else problem
+
+
+class _FittedModel(NamedTuple):
+    """A model and a loss that have been tried on the data. See `Problem` for the fields."""
+
+    build: Callable[[], nn.Module]
+    loss: Loss | None
+    of_object: bool
+    device: str
+
+
+def _fit_model_to_data(
+    recipe: Recipe,
+    data: Data,
+    model: nn.Module | Builder | None,
+    loss: Loss | None,
+    trained_parts: Mapping[str, partition.Indices],
+) -> tuple[Recipe, Data, _FittedModel]:
+    """Build the model, check it on a trial batch, and return the recipe and the data in the form that it needs.
+
+    Args:
+        trained_parts: The indices of each peer's training samples, by the peer's name.
+    """
     recipe = _with_resolved_model(recipe, data, model)
     is_custom = model is not None or loss is not None or is_function_reference(recipe.model)
     build, model_device = _make_model_builder(recipe, data, model)
@@ -157,39 +205,18 @@ def resolve(
     of_object = isinstance(data.train, LazyExamples) or is_sequences(data.train.targets)
     if is_custom:
         for note in own_training_notes(module):
-            warnings.warn(note, UnusedInput, stacklevel=5)
+            warnings.warn(note, UnusedInput, stacklevel=6)
         step = BatchLoss(module.to(device), loss, recipe.mixed_precision)
         data, dry_run = _adapt_data_to_model(recipe, data, step)
-        _check_single_samples(recipe, data, step, dict(zip(names, trained_parts, strict=False)))
+        _check_single_samples(recipe, data, step, trained_parts)
         _check_loss_parameters(model, dry_run.loss_parameters)
-        build = build if step.conversion is None else partial(_build_with_conversion, build, step.conversion)
+        if step.conversion is not None:
+            build = partial(_build_with_conversion, build, step.conversion)
         of_object = of_object or not dry_run.maps_tensor_to_tensor
         if layout.frozen and dry_run.modifies_frozen:
             recipe, layout = msgspec.structs.replace(recipe, share="*"), layout.whole or layout
     select_shared_tensors(layout, recipe.share, recipe.buffers)
-    data, own_tests = _separate_own_tests(replace(divided, data=data))
-    objective = _exact_objective(recipe, data, trained_parts) if loss is None else None
-    problem = Problem(
-        recipe,
-        data,
-        parts,
-        _select_test_set(recipe, data),
-        schedule,
-        build,
-        loss or quadratic.loss_for_dataset(recipe.data) or loss_for_model(recipe.model),
-        names,
-        None if objective is None else objective.lowest,
-        of_object,
-        objective if model is None else None,
-        validation=None if validation_indices is None else data.train.subset(torch.from_numpy(validation_indices)),
-        validation_parts=validation_parts,
-        reading_version=reading_version,
-        own_tests=own_tests,
-        files=divided.files,
-        source_paths=loaded_paths(train) | divided.source_paths,
-        model_device=str(model_device),
-    )
-    return pool_peers(problem) if is_pooled else problem
+    return recipe, data, _FittedModel(build, loss, of_object, str(model_device))
 
 
 def _check_topology(recipe: Recipe, schedule: Schedule) -> None:
