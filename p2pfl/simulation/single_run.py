@@ -143,7 +143,7 @@ def _keep_copy(folder: Path) -> None:
 def _run_once(problem: Problem, options: SimulationOptions, records: list[SimulationRecorder]) -> SimulatedRun:
     layout = problem.recipe.model_layout(module := problem.build())
     if options.engine is not None and not is_built_in_engine(options.engine):
-        layout = layout.whole or layout  # the layout that custom engines written for release 0.1.0 expect
+        layout = layout.whole or layout  # a custom engine's vectors include the frozen parameters
     begin, steps, previous_summary = _load_starting_state(problem, options, layout)
     if revision := hub_revision(module):
         problem = replace(problem, revision=revision)

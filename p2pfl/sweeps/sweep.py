@@ -17,6 +17,7 @@ from p2pfl.errors import UsageError
 from p2pfl.migrations.sweeps.corrected_runs import set_aside_wrong_runs
 from p2pfl.migrations.sweeps.earlier_runs import find_earlier_runs
 from p2pfl.migrations.sweeps.released_keys import update_released_keys
+from p2pfl.migrations.sweeps.unobserved_runs import adopt_unobserved_runs
 from p2pfl.recipe.folds import expand_folds
 from p2pfl.recipe.recipe import Recipe
 from p2pfl.recipe.toml import Sweep
@@ -254,6 +255,7 @@ def _prepare(
             note(f"runs with this {key} are never reused, because {reason}")
     set_aside_wrong_runs(list(jobs.values()), folder, note)
     observed = check_observed_inputs(list(jobs.values()), folder, note)
+    adopt_unobserved_runs(observed, note)
     axes = list(dict.fromkeys(key for plan in plans for key in plan.axes))
     return ResultsTable(folder, cells, axes, plans[0].sweep.references), observed
 

@@ -12,7 +12,7 @@ import torch
 from torch import nn
 from torch.nn import functional
 
-from p2pfl.errors import MissingExtra, ModelError, quiet_import, suppress_warnings
+from p2pfl.errors import MissingExtra, ModelError, suppress_warnings
 from p2pfl.learning.models.image_inputs import parse_augment
 from p2pfl.recipe.size_limits import parse_model_width, require_memory
 
@@ -125,8 +125,7 @@ def is_pretrained_name(name: str) -> bool:
         MissingExtra: The name is that of a ResNet, and timm is not installed.
     """
     try:
-        with quiet_import():  # older versions of timm use deprecated parts of torch
-            import timm
+        import timm
     except ImportError as error:
         if name.startswith("resnet"):
             raise MissingExtra("timm", f"the packages for model {name}") from error

@@ -15,6 +15,7 @@ from p2pfl.averaging.shares.frozen_weights import replace_frozen, without_frozen
 from p2pfl.errors import DataError, RecipeError, UsageError
 from p2pfl.graphs import named
 from p2pfl.graphs.mixing import mixing_csr, push_sum_csr
+from p2pfl.migrations.simulations import stored_share
 from p2pfl.migrations.table_reading import (
     CURRENT_READING,
     ReadingVersion,
@@ -138,8 +139,7 @@ def read(
         changeable.discard("rounds")
     saved_layout = read_layout(path)
     settings = msgspec.structs.asdict(saved_recipe)
-    if recipe.share == "*" and not saved_recipe.share and saved_layout == _stacked_layout(layout, peers):
-        settings["share"] = "*"  # release 0.1.0 shared all parameters by default
+    settings["share"] = stored_share(saved_recipe.share, recipe.share, saved_layout == _stacked_layout(layout, peers))
     for name, value in settings.items():
         current = getattr(recipe, name)
         if name in PLUGIN_SETTINGS and plugins.strip_directory(value) == plugins.strip_directory(current):
@@ -159,7 +159,7 @@ def read(
             f"the run in {folder} has already completed its {pluralize(checkpoint.round, 'round')}. {hint}"
         )
     memory = read_extra_tensors(path)
-    if layout.whole is not None and saved_layout == _stacked_layout(layout.whole, peers):  # saved by an earlier release
+    if layout.whole is not None and saved_layout == _stacked_layout(layout.whole, peers):  # as a custom engine saves it
         vectors = read_vector(path, saved_layout).view(peers, layout.whole.size)
         replace_frozen(layout, layout.whole.views(vectors[0]))
         memory = without_frozen(layout, {"vectors": vectors, **memory})

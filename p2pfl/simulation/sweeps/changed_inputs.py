@@ -20,14 +20,13 @@ from p2pfl.simulation.identity.data import DataReading, DataSource, read_data
 from p2pfl.simulation.identity.digests import WEIGHTS
 from p2pfl.simulation.identity.files import MAX_READ_BYTES
 from p2pfl.simulation.identity.model import ModelCall, hash_model, is_repeatable
-from p2pfl.simulation.identity.observed import ObservedInputs, read_inputs, write_inputs
+from p2pfl.simulation.identity.observed import ObservedInputs, read_inputs
 from p2pfl.simulation.identity.run import DATA_ARGUMENTS
 from p2pfl.simulation.setup.clients import partition_arguments
 from p2pfl.simulation.sweeps.jobs import SweepJob, model_function
 from p2pfl.simulation.sweeps.plan import Cell
 from p2pfl.specs import create_from_spec, is_function_reference, plugins
 from p2pfl.storage.run_lock import lock_run_folder
-from p2pfl.telemetry.run_folder.folder import RunFolder
 from p2pfl.telemetry.run_folder.sweep_record import (
     SweepRecord,
     mark_outdated,
@@ -43,7 +42,6 @@ def check_observed_inputs(jobs: Sequence[SweepJob], out: Path, note: Callable[[s
     observed = [msgspec.structs.replace(job, observed=current.observe(job)) for job in jobs]
     requested = {Path(job.folder): job for job in observed}
     changes = []
-    unchecked_runs = 0
     for folder in sorted({*requested, *recorded_folders(out)}):
         record = read_record(folder) or SweepRecord("", {})
         job = requested.get(folder)
@@ -51,26 +49,18 @@ def check_observed_inputs(jobs: Sequence[SweepJob], out: Path, note: Callable[[s
             continue
         if job is not None and job.observed is None:
             continue
-        earlier = read_inputs(folder) or ObservedInputs(is_released=True)
+        earlier = read_inputs(folder) or ObservedInputs()
         if change := current.find_change(earlier):
             changes.append(change)
             if job is None:
                 mark_outdated(folder, record)
             else:
                 set_aside(folder, record)
-        elif job is not None and earlier.is_released and RunFolder(folder).has_events:
-            _adopt_current_inputs(job, earlier)
-            unchecked_runs += 1
     if changes:
         note(
             f"{format_names(sorted(set(changes)), conjunction='and')} changed since "
             f"{pluralize(len(changes), 'earlier run')}, which the results and the analysis now leave out. The folders "
             "are kept."
-        )
-    if unchecked_runs:
-        note(
-            f"keeping {pluralize(unchecked_runs, 'run')} of an earlier release, which did not record the files "
-            "that your code opened. To repeat a run, delete its folder."
         )
     if current.has_unchecked_inputs:
         note(
@@ -88,13 +78,6 @@ def check_observed_inputs(jobs: Sequence[SweepJob], out: Path, note: Callable[[s
             "files that your code was seen to open are unchanged. To repeat a run, delete its folder."
         )
     return observed
-
-
-def _adopt_current_inputs(job: SweepJob, released: ObservedInputs) -> None:
-    """Store the current inputs for a run of an earlier release, so that later changes are noticed."""
-    if job.observed is not None and all(job.observed.data.values()):
-        files = {released.locate(name).absolute(): state for name, state in released.files.items()}
-        write_inputs(Path(job.folder), job.observed.with_files(files))
 
 
 class _CurrentInputs:
