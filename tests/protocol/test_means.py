@@ -173,12 +173,12 @@ def test_site_that_ends_the_round_without_the_call_is_named_at_once(topology):
 
 
 @pytest.mark.slow
-def test_member_of_an_earlier_release_is_named_and_receives_no_value():
+def test_member_without_a_loop_is_named_and_receives_no_value():
     net = LoopNetwork(3)
     loops = [net.add_loop(site, Call(0, 1.0)) for site in range(2)]
     net.add(2)
     net.run(until=20)
-    assert all(fails(loop.calls[0], UsageError, "n2", "release") for loop in loops[:1])
+    assert all(fails(loop.calls[0], UsageError, "n2", "p2pfl.gossip") for loop in loops[:1])
     assert all(loop.calls[0].error and not loop.released for loop in loops)
 
 

@@ -301,8 +301,8 @@ class LoopPeer:
                 is NaN. A site with several ranks has the mean of their weights.
 
         Raises:
-            UsageError: If an argument is invalid, the sites' calls do not match, all weights are 0, this site has
-                joined late, or the block has ended.
+            UsageError: If an argument is invalid, the sites' calls do not match, all weights are 0, a member is not a
+                loop, this site has joined late, or the block has ended.
             NetworkError: If no majority of the run's first members takes part, or the peer has left the run.
             BudgetError: If the release gate refuses the value.
         """

@@ -79,7 +79,7 @@ class _MeasuredLinks:
 
     def examine(self, senders: _Peers, receivers: _Peers) -> _Candidate:
         """Return the candidate that consists of all links from `senders` to `receivers`."""
-        carried = []
+        carried: list[Download] = []
         for (sender, receiver), downloads in self._downloads.items():
             if sender in senders and receiver in receivers:
                 carried += downloads
