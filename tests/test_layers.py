@@ -42,6 +42,7 @@ LAYERS = {
     # sockets, processes and threads
     "network": 3,
     "runtime": 3,
+    "text_files": 3,
     # inputs and outputs of a run
     "budget": 4,
     "data": 4,
@@ -404,7 +405,7 @@ def test_plain_peer_loads_no_unused_feature(tmp_path: Path) -> None:
         "averaging.robust": {"apply", "named", "rule"},
         "data.images": {"specification"},
         "data.libsvm": set(),
-        "data.sources": {"frames", "load"},
+        "data.sources": {"builtin", "data_functions", "frames", "load", "npz_files"},
         "data.tables": {
             *("declarations", "declarations.column", "declarations.declared_preprocessing"),
             *("declarations.specification", "parsing", "parsing.numbers"),

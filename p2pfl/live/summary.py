@@ -90,7 +90,6 @@ def _build_summary(peer: Peer, result: Result, files: RunFolderSink | None, *, e
         "bytes_received": tally.received,
         "control_bytes_sent": tally.control_sent,
         "failures": tally.failures,
-        "release_warnings": list(tally.release_warnings),
         "metrics_address": None,
         "folder": None if files is None else str(files.folder),
         "model": str(result.file) if result.file is not None else None,

@@ -121,7 +121,8 @@ def _add_verdict(outcome: Record, verdict: Entries) -> None:
         model["accuracies"] = dict.fromkeys(model["accuracies"], final["accuracy"]["mean"])
     for other in outcome["other_models"]:
         other["scores"] = rows.get(other["kind"], {})
-    outcome["metric"] = _first_known(model["scores"], [_VERDICT_NAMES.get(verdict["metric"], verdict["metric"])])
+    metric: str = verdict["metric"]
+    outcome["metric"] = _first_known(model["scores"], [_VERDICT_NAMES.get(metric, metric)])
     if "together" in rows and "alone" in rows:
         outcome["baselines"] = {"alone": rows["alone"]}
 

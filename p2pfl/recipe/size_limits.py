@@ -19,7 +19,10 @@ from p2pfl.graphs import named
 from p2pfl.graphs.builders import MAX_EDGES, MAX_HOP_EDGES, power_of_two_offsets
 from p2pfl.graphs.topology import check_node_limit
 from p2pfl.recipe.settings import MAX_COUNT, SETTINGS, RunSettings
-from p2pfl.recipe.text_files import (
+from p2pfl.runtime.resources import machine_memory_bytes
+from p2pfl.specs import parse, parse_name
+from p2pfl.storage.run_layout import RECIPE_FILE
+from p2pfl.text_files import (
     InvalidTomlError,
     TextDecodeError,
     TextTooLargeError,
@@ -28,9 +31,6 @@ from p2pfl.recipe.text_files import (
     parse_toml,
     read_text,
 )
-from p2pfl.runtime.resources import machine_memory_bytes
-from p2pfl.specs import parse, parse_name
-from p2pfl.storage.run_layout import RECIPE_FILE
 
 MAX_RUNS = 250_000  # runs per sweep, whose recipes and results are all kept in memory
 MAX_WIDTH = 1 << 20  # maximum layer width in a built-in model

@@ -25,11 +25,11 @@ from p2pfl.recipe.recipe import REFERENCE_ALGORITHMS, NetworkRecipe, Recipe
 from p2pfl.recipe.relative_paths import resolve_relative_paths
 from p2pfl.recipe.settings import PRIVACY, SETTINGS, settings_in_group
 from p2pfl.recipe.size_limits import check_grid_size
-from p2pfl.recipe.text_files import InvalidTomlError, TextDecodeError, key_location, parse_toml, read_text, toml_hint
 from p2pfl.recipe.user_code.loading import register_custom_functions
 from p2pfl.setting_references import TOML
 from p2pfl.specs import did_you_mean_suffix
 from p2pfl.storage.run_layout import RECIPE_FILE
+from p2pfl.text_files import InvalidTomlError, TextDecodeError, key_location, parse_toml, read_text, toml_hint
 from p2pfl.types import AUTO, Setting
 
 _SWEEP_KEYS = ("references",)

@@ -34,12 +34,12 @@ from p2pfl.graphs.schedule import Schedule
 from p2pfl.graphs.topology import Topology
 from p2pfl.printable import format_names, without_period
 from p2pfl.recipe.size_limits import check_topology_size
-from p2pfl.recipe.text_files import InvalidTomlError, TextDecodeError, parse_toml, toml_hint
 from p2pfl.recipe.topology_tables import read_array, read_graph_text, read_table
 from p2pfl.recipe.user_code.loading import register_custom_functions
 from p2pfl.runtime.input_paths import input_path
 from p2pfl.setting_references import PYTHON
 from p2pfl.specs import parse
+from p2pfl.text_files import InvalidTomlError, TextDecodeError, parse_toml, toml_hint
 from p2pfl.types import seat_order
 
 if TYPE_CHECKING:

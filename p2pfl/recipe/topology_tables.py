@@ -12,7 +12,7 @@ import numpy as np
 from p2pfl.errors import TopologyError
 from p2pfl.graphs.topology import Topology
 from p2pfl.recipe.size_limits import max_table_bytes
-from p2pfl.recipe.text_files import read_text
+from p2pfl.text_files import read_text
 from p2pfl.types import seat_order
 
 if TYPE_CHECKING:

@@ -8,10 +8,10 @@ from p2pfl.graphs import named
 from p2pfl.graphs.schedule import Schedule
 from p2pfl.graphs.topology import Topology
 from p2pfl.recipe.size_limits import max_table_bytes
-from p2pfl.recipe.text_files import InvalidTomlError, TextDecodeError, parse_toml, read_text
 from p2pfl.recipe.topology_files import TopologyLike, as_topology, load_schedule
 from p2pfl.recipe.user_code.loading import register_custom_functions
 from p2pfl.storage.files import atomic_files
+from p2pfl.text_files import InvalidTomlError, TextDecodeError, parse_toml, read_text
 
 
 def portable_topology(topology: TopologyLike | Callable[..., TopologyLike]) -> str:

@@ -11,13 +11,14 @@ import pytest
 import torch
 
 import p2pfl
+from p2pfl import text_files
 from p2pfl.analysis.loading.run import Run as SavedRun
 from p2pfl.data.tables.declarations.declared_preprocessing import read_preprocessing_file
 from p2pfl.errors import DataError, ModelError, RecipeError, TopologyError
 from p2pfl.graphs import named
-from p2pfl.recipe import size_limits, text_files
-from p2pfl.recipe.text_files import TomlLimitError, parse_toml
+from p2pfl.recipe import size_limits
 from p2pfl.recipe.topology_files import load_topology
+from p2pfl.text_files import TomlLimitError, parse_toml
 from tests.support.containers import use_container
 
 pytestmark = pytest.mark.slow

@@ -52,8 +52,3 @@ def test_totals_continue_from_checkpoint() -> None:
     assert (totals.rounds, totals.mixed, totals.sent, totals.received, totals.control_sent) == (304, 285, 35, 26, 17)
     assert totals.failures == {"missing": 2, "late": 2}
     assert totals.wall_s == pytest.approx(1000, abs=5)
-
-
-def test_warning_about_an_earlier_release_outlasts_a_restart() -> None:
-    earlier = RunTotals(release_warnings=("ann must upgrade",))
-    assert totals_after_four_rounds(checkpoint(4, earlier), 4).release_warnings == ("ann must upgrade",)

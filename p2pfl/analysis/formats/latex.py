@@ -1,7 +1,7 @@
 """Formats tables as publication-quality LaTeX, with booktabs rules, minus signs and powers of ten."""
 
 import re
-from collections.abc import Collection
+from collections.abc import Callable, Collection
 from typing import TYPE_CHECKING
 
 from p2pfl.analysis.formats.numbers import is_number
@@ -71,13 +71,14 @@ _SHRINK_TO_FIT = r"\resizebox{\ifdim\width>\linewidth\linewidth\else\width\fi}{!
 
 def escape(text: str) -> str:
     """Escape text for LaTeX, and typeset signed numbers and powers of ten in math mode."""
-    for pattern, render in (
+    renderers: tuple[tuple[re.Pattern[str], Callable[[re.Match[str]], str]], ...] = (
         (_FORMULA, lambda match: _FORMULAS[match[0]]),
         (_SUPERSCRIPT, lambda match: f"$^{{{match[1]}}}$"),
         (_POWER, lambda match: f"${match[1]}{_format_scientific(match[2], match[3])}$"),
         (_SIGNED, lambda match: f"${match[0].replace('−', '-')}$"),
         (_OVERBAR, lambda match: rf"$\bar{{{match[1]}}}$"),
-    ):
+    )
+    for pattern, render in renderers:
         if match := pattern.search(text):
             return escape(text[: match.start()]) + render(match) + escape(text[match.end() :])
     return "".join(_LATEX_ESCAPES.get(character, character) for character in text)

@@ -11,10 +11,10 @@ from p2pfl.cli.options.table_options import infer_table_options
 from p2pfl.errors import UsageError
 from p2pfl.recipe.read_options import read_options
 from p2pfl.recipe.relative_paths import FILE_OPTION, VOCABULARY_OPTION
-from p2pfl.recipe.text_files import read_text
 from p2pfl.specs import join_names, split_path
 from p2pfl.specs.dataset_names import BUILTIN_DATASET_NAMES
 from p2pfl.storage.run_layout import RECIPE_FILE
+from p2pfl.text_files import read_text
 from p2pfl.types import AUTO, Setting
 
 if TYPE_CHECKING:

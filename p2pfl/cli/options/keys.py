@@ -31,7 +31,7 @@ def read_token(source: str) -> str:
     """
     if source == "-":
         return _read_token_from_stdin()
-    from p2pfl.recipe.text_files import read_text
+    from p2pfl.text_files import read_text
 
     path = Path(source).expanduser()
     try:

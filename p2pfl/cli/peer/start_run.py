@@ -174,8 +174,6 @@ def print_summary(console: Console, summary: PeerSummary, warning: str) -> None:
         console.print(Text("INSECURE: this run's network traffic was not encrypted.", style="bold red"))
     if warning:
         console.print(Text(warning, style="bold red"))
-    for text in summary.get("release_warnings", ()):
-        console.print(Text(text, style="bold red"))
     if summary["failures"]:
         failures = ", ".join(f"{reason} ({count})" for reason, count in summary["failures"].items())
         console.print(Text(f"Lost or rejected models, by reason: {failures}."))

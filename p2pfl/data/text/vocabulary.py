@@ -13,8 +13,8 @@ from functools import cached_property
 from pathlib import Path
 
 from p2pfl.errors import DataError
-from p2pfl.recipe.text_files import TextDecodeError, read_text
 from p2pfl.runtime.input_paths import input_path
+from p2pfl.text_files import TextDecodeError, read_text
 
 PADDING, UNKNOWN = 0, 1
 """The IDs of the padding token and of the token for out-of-vocabulary words."""

@@ -16,9 +16,9 @@ from p2pfl.fits.requests.plan import DerivedColumn, ParsedPlan, StudyPlan, parse
 from p2pfl.fits.requests.request import FitError, FitRequest
 from p2pfl.fits.requests.unsupported import refuse_unsupported_word
 from p2pfl.printable import printable
-from p2pfl.recipe.text_files import InvalidTomlError, TextDecodeError, parse_toml, read_text, toml_hint
 from p2pfl.specs import did_you_mean_suffix
 from p2pfl.specs.matching import match_key
+from p2pfl.text_files import InvalidTomlError, TextDecodeError, parse_toml, read_text, toml_hint
 
 PlanSource: TypeAlias = str | os.PathLike[str] | Mapping[str, Any]
 

@@ -12,7 +12,7 @@ from msgspec import Meta
 
 from p2pfl.errors import UsageError
 from p2pfl.grid.policy.presets import PRESETS
-from p2pfl.recipe.text_files import InvalidTomlError, TextDecodeError, parse_toml, read_text, toml_hint
+from p2pfl.text_files import InvalidTomlError, TextDecodeError, parse_toml, read_text, toml_hint
 from p2pfl.types import PeerId
 
 RequestKind: TypeAlias = Literal["train", "statistics", "fits"]

@@ -7,7 +7,7 @@ comments may change.
 from collections.abc import Mapping
 from functools import lru_cache
 
-from p2pfl.recipe.text_files import InvalidTomlError, parse_toml
+from p2pfl.text_files import InvalidTomlError, parse_toml
 
 PRESETS: Mapping[str, str] = {
     "locked": """\

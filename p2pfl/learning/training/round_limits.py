@@ -11,12 +11,12 @@ from p2pfl.errors import TrainingDiverged
 
 
 def limit_steps(
-    step_losses: Iterator[torch.Tensor],
+    step_losses: Iterator[torch.Tensor | float],
     planned_steps: int,
     budget_s: float | None,
     start_time: float,
     stopped: Callable[[], bool],
-) -> Iterator[torch.Tensor]:
+) -> Iterator[torch.Tensor | float]:
     """Yield the loss of each step until the round must end. The first step is taken whatever the time budget.
 
     Args:

@@ -122,5 +122,4 @@ class RunCounters:
             received=restored.received + traffic.received,
             control_sent=restored.control_sent + traffic.control_sent,
             failures=dict(Counter(restored.failures) + self._reporter.failures),
-            release_warnings=restored.release_warnings,
         )

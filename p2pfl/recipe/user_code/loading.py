@@ -19,13 +19,13 @@ from types import CodeType, ModuleType
 from typing import Any
 
 from p2pfl.errors import P2pflError, UsageError
-from p2pfl.recipe.text_files import decode
 from p2pfl.recipe.user_code import objects
 from p2pfl.recipe.user_code.fresh_state import watch
 from p2pfl.runtime.input_paths import input_path
 from p2pfl.runtime.opened_files import OpenedFiles, records_imports
 from p2pfl.specs import is_file_function_reference, load_function, parse_name, plugins
 from p2pfl.specs.calling import SEEDING, seeded
+from p2pfl.text_files import decode
 
 # Settings that may name a custom function. `model` is handled separately.
 PLUGIN_SETTINGS = ("algorithm", "compressor", "robust", "optimizer", "lr_schedule", "loss", "topology")

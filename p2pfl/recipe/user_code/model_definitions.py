@@ -5,8 +5,8 @@ from pathlib import Path
 
 from p2pfl.errors import ModelError
 from p2pfl.printable import format_names
-from p2pfl.recipe.text_files import decode
 from p2pfl.runtime.input_paths import input_path
+from p2pfl.text_files import decode
 
 _Definition = ast.ClassDef | ast.FunctionDef
 _MODULE_BASES = ("Module", "Sequential")  # by suffix, which includes LightningModule

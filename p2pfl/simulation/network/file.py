@@ -6,8 +6,8 @@ import msgspec
 from msgspec import Meta, Struct
 
 from p2pfl.errors import RecipeError
-from p2pfl.recipe.text_files import InvalidTomlError, TextDecodeError, parse_toml, read_text, toml_hint
 from p2pfl.runtime.input_paths import input_path
+from p2pfl.text_files import InvalidTomlError, TextDecodeError, parse_toml, read_text, toml_hint
 
 EVERY_PEER = "*"
 _Number: TypeAlias = Annotated[float, Meta(ge=0, le=1e9)]

@@ -16,12 +16,12 @@ from p2pfl.errors import RecipeError
 from p2pfl.recipe.recipe import Recipe
 from p2pfl.recipe.settings import SETTINGS
 from p2pfl.recipe.size_limits import max_table_bytes
-from p2pfl.recipe.text_files import TextDecodeError, read_text
 from p2pfl.runtime.input_paths import input_path
 from p2pfl.seeds import derive_seed
 from p2pfl.simulation.network.distributions import Distribution, parse_distribution
 from p2pfl.simulation.network.limits import BYTES_PER_MB, NetworkLimits
 from p2pfl.simulation.setup.churn import ChurnEvent, initially_absent_peers, parse_churn
+from p2pfl.text_files import TextDecodeError, read_text
 
 _SAMPLES_PER_DRAW = 4096
 _WILDCARD = "*"

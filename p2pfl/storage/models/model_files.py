@@ -45,7 +45,6 @@ class RunTotals(msgspec.Struct, frozen=True, kw_only=True):
         received: The number of model bytes received.
         control_sent: The number of control message bytes sent.
         failures: The number of model shares that were rejected or lost, by reason.
-        release_warnings: The warnings about members whose release has miscalculated the recipe.
     """
 
     rounds: int = 0
@@ -55,7 +54,6 @@ class RunTotals(msgspec.Struct, frozen=True, kw_only=True):
     received: int = 0
     control_sent: int = 0
     failures: dict[str, int] = {}
-    release_warnings: tuple[str, ...] = ()
 
 
 class CheckpointMetadata(msgspec.Struct, frozen=True, kw_only=True):

@@ -15,7 +15,6 @@ import msgspec
 from p2pfl.errors import DataError
 from p2pfl.events import RunEvent, from_json
 from p2pfl.migrations.settings import complete_settings
-from p2pfl.recipe.text_files import parse_toml
 from p2pfl.storage.files import atomic_files
 from p2pfl.storage.files.rotation import rotated_files
 from p2pfl.storage.run_layout import (
@@ -34,6 +33,7 @@ from p2pfl.storage.run_layout import (
 from p2pfl.telemetry.csv_text import format_csv_row, unescape_formulas
 from p2pfl.telemetry.json_values import to_indented_json
 from p2pfl.telemetry.run_folder.tables import PARTITION_COLUMNS, TEXT_COLUMNS
+from p2pfl.text_files import parse_toml
 
 if TYPE_CHECKING:
     import pandas as pd

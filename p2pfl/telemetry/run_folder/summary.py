@@ -58,7 +58,6 @@ class PeerSummary(RunSummary):
     rounds_mixed: int
     isolated: bool
     undelivered: bool
-    release_warnings: Sequence[str]  # about members whose release has miscalculated the recipe
     resumed: bool
     loss: float | None
     metrics: Mapping[str, float]

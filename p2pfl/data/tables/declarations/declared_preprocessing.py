@@ -8,8 +8,8 @@ import msgspec
 from p2pfl.data.tables.declarations.column import Column, ColumnDeclaration
 from p2pfl.errors import DataError
 from p2pfl.printable import shell_quote
-from p2pfl.recipe.text_files import InvalidTomlError, parse_toml, read_text, toml_hint
 from p2pfl.runtime.input_paths import input_path
+from p2pfl.text_files import InvalidTomlError, parse_toml, read_text, toml_hint
 from p2pfl.types import JSON
 
 

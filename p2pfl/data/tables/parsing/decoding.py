@@ -19,10 +19,10 @@ from p2pfl.data.libsvm.files import find_libsvm_file
 from p2pfl.data.tables.parsing.notes import OptionHint
 from p2pfl.errors import DataError, suppress_warnings
 from p2pfl.printable import format_names, without_period
-from p2pfl.recipe.text_files import TextDecodeError, decode
 from p2pfl.runtime.input_paths import input_path
 from p2pfl.specs.matching import find_name, match_key, unused_name
 from p2pfl.storage.files.memory_files import read_content
+from p2pfl.text_files import TextDecodeError, decode
 
 if TYPE_CHECKING:
     import pandas as pd

@@ -4,7 +4,7 @@ from pathlib import Path
 
 import pytest
 
-from p2pfl.recipe.text_files import TextDecodeError, decode, read_text
+from p2pfl.text_files import TextDecodeError, decode, read_text
 from tests.support.messages import naming
 
 TEXT = "a = 1\n# Zürich, 東京\n"
