@@ -1,5 +1,6 @@
 """Decodes the text files of users, and reads small text and TOML files."""
 
+import codecs
 import math
 import re
 import tomllib
@@ -17,6 +18,9 @@ _TOO_LONG = f"an integer is too long (the limit is {_MAX_DIGITS} digits)"
 _ENCODINGS = ["ascii", "utf_8", "utf_16", "utf_32", "cp1252"]  # "utf_16" and "utf_32" need a byte order mark
 _UNMARKED_ENCODINGS = ["utf_16_le", "utf_16_be"]
 _HEAD_SIZE = 1 << 16
+_MIN_UTF_16_NULL_SHARE = 0.1  # of all bytes; in UTF-16, every ASCII character has a null byte
+_MIXED_SAMPLE_BYTES = 1 << 24
+_NOT_ASCII = re.compile(r"[^\x00-\x7f]")
 _CURLY_DOUBLE_QUOTE = re.compile(
     "[\N{LEFT DOUBLE QUOTATION MARK}\N{RIGHT DOUBLE QUOTATION MARK}\N{DOUBLE LOW-9 QUOTATION MARK}]"
 )
@@ -108,12 +112,13 @@ def decode(raw: bytes) -> DecodedText:
 
     # The library ranks encodings by how much a sample looks like prose, and so misreads short UTF-8 files. With a
     # sample of one byte, the first encoding that fits wins. Only UTF-16 without a byte order mark needs a real sample.
-    has_null_byte = b"\0" in raw[:_HEAD_SIZE]
+    head = raw[:_HEAD_SIZE]
+    may_be_utf_16 = head.count(0) > _MIN_UTF_16_NULL_SHARE * len(head)
     match = from_bytes(
         raw,
-        cp_isolation=_ENCODINGS + _UNMARKED_ENCODINGS if has_null_byte else _ENCODINGS,
+        cp_isolation=_ENCODINGS + _UNMARKED_ENCODINGS if may_be_utf_16 else _ENCODINGS,
         steps=1,
-        chunk_size=512 if has_null_byte else 1,
+        chunk_size=512 if may_be_utf_16 else 1,
         threshold=math.inf,
         preemptive_behaviour=False,
     ).best()
@@ -123,7 +128,25 @@ def decode(raw: bytes) -> DecodedText:
     if "\0" in text[:_HEAD_SIZE]:
         line = text.count("\n", 0, text.index("\0")) + 1
         raise TextDecodeError(f"line {line} has a null byte, so the file is corrupt or not text. Save it as UTF-8.")
+    if match.encoding == "cp1252":
+        _reject_damaged_utf_8(raw)
     return DecodedText(text, match.encoding)
+
+
+def _reject_damaged_utf_8(raw: bytes) -> None:
+    """Raise `TextDecodeError` if invalid UTF-8 is mostly valid, because Windows-1252 would garble all its accents."""
+    sample = raw[:_MIXED_SAMPLE_BYTES].decode(errors="replace")
+    invalid_count = sample.count("\N{REPLACEMENT CHARACTER}")
+    valid_count = len(_NOT_ASCII.findall(sample)) - invalid_count
+    if valid_count <= invalid_count and not raw.startswith(codecs.BOM_UTF8):
+        return
+    try:
+        raw.decode()
+    except UnicodeDecodeError as error:
+        line = raw.count(b"\n", 0, error.start) + 1
+        raise TextDecodeError(
+            f"the file is mostly UTF-8, but line {line} has a character in another encoding. Save it as UTF-8."
+        ) from error
 
 
 def normalize_lines(text: str) -> str:

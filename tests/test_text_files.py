@@ -41,6 +41,10 @@ def test_byte_order_marks_in_concatenated_file_are_removed(tmp_path: Path) -> No
     [
         (b"a = 1\n# Z\x81rich", ("UTF-8", "encoding")),
         (b"\xff\xfea\x00\x00", ("corrupt", "UTF-8")),
+        # charset-normalizer alone would garble these three, as UTF-16 or as Windows-1252.
+        (b"0\t0\t1\t1\t1\t0\r\n0\t0\x000\t1\t1\t1\r\n", ("null byte", "line 2")),
+        ("a,b\nKöln,München\nZürich,".encode() + b"K\xf6ln\n", ("UTF-8", "line 3", "encoding")),
+        (b"\xef\xbb\xbfa,b\nK\xf6ln,1\n", ("UTF-8", "line 2", "encoding")),
     ],
 )
 def test_undecodable_file_error_names_encoding(tmp_path: Path, raw: bytes, facts: tuple[str, ...]) -> None:
