@@ -63,6 +63,16 @@ def test_cell_is_not_an_option_of_the_preceding_line_break():
     assert [line for line in lines if line.endswith(r"\\")] == [r"{}[age] \\", r"{}* \\", r"{}[0, 5) \\"]
 
 
+def test_bold_cells_with_duplicate_column_names():
+    table = pd.DataFrame([["a_b", "1", "2"], ["c", "3", "-4"]], columns=["name", "mean", "mean"])
+    lines = to_latex(table, bold=[(0, "name"), (1, "mean")]).splitlines()
+    assert [line for line in lines if line.endswith(r"\\")] == [
+        r"name & mean & mean \\",
+        r"\textbf{a\_b} & 1 & 2 \\",
+        r"c & \textbf{3} & \textbf{$-4$} \\",
+    ]
+
+
 def test_constant_columns_are_replaced_by_note():
     table = pd.DataFrame(
         {"topology": ["ring", "star"], "seeds": ["3", "3"], "p": ["–", "–"], "q": ["1", "1"], "Ξ²": ["1", "2"]}

@@ -100,7 +100,7 @@ def to_latex(
     Args:
         table: A data frame of strings.
         label: The label for cross-references, or an empty string for no label.
-        bold: The (row position, column name) of the cells to set in bold.
+        bold: The (row position, column name) of the cells to set in bold. A name selects every column that has it.
         compact: Whether to fit one column of a two-column page, in a smaller font. Otherwise the table spans the page.
     """
     environment = "table" if compact else "table*"
@@ -121,8 +121,8 @@ def _tabular(table: "pd.DataFrame", bold: Collection[tuple[int, str]]) -> str:
     cells = cells.loc[:, (cells != "–").any()]
     alignments = ["r" if all(map(is_number, column)) else "l" for _, column in cells.items()]
     styler = cells.style.hide(axis="index").format(_escape_cell).format_index(_escape_cell, axis="columns")
-    for row, name in bold:
-        styler = styler.set_properties(subset=([row], [name]), textbf="--rwrap")
+    for row, name in bold:  # a formatter, because pandas cannot apply styles if column names repeat
+        styler = styler.format(_bold_cell, subset=([row], [name]))
     return styler.to_latex(column_format="".join(alignments), hrules=True)
 
 
@@ -131,6 +131,10 @@ def _escape_cell(value: object) -> str:
     if text.startswith(("[", "*")):  # LaTeX would read it as an option of the preceding line break
         return "{}" + text
     return text
+
+
+def _bold_cell(value: object) -> str:
+    return rf"\textbf{{{_escape_cell(value)}}}"
 
 
 def _format_scientific(factor: str, power: str) -> str:
