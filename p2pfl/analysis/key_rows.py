@@ -59,16 +59,20 @@ def _cost_of_target(facts: dict[str, Any]) -> _Rows:
 
 
 def _convergence(facts: dict[str, Any]) -> _Rows:
-    of_peers = "train_objective" if facts["excess_loss"] is None else "excess_loss"
-    for key in (of_peers, "suboptimality"):
+    """Yield the label and text of each row on the objective, the convergence rate and the agreement of the models."""
+    objective_key = "train_objective" if facts["excess_loss"] is None else "excess_loss"
+    for key in (objective_key, "suboptimality"):
         if facts[key] is not None:
             yield QUANTITIES[key].heading, format_fact(facts, key)
     if rate := facts["rate"]:
-        yield "convergence rate", rate["measured"] + (f" (theory: {rate['theorem']:.4g})" if rate["theorem"] else "")
+        theory = f" (theory: {rate['theorem']:.4g})" if rate["theorem"] else ""
+        yield "convergence rate", rate["measured"] + theory
+
     predicted = facts["predicted"] or {}
-    gap, relative = predicted.get("spectral_gap"), facts["relative_distance"]
+    gap = predicted.get("spectral_gap")
+    relative_distance = facts["relative_distance"]
     mixes_partly = facts["peers"] > 2 and gap is not None and gap < _MAX_SPECTRAL_GAP
-    models_differ = mixes_partly if relative is None else not are_identical(relative)
+    models_differ = mixes_partly if relative_distance is None else not are_identical(relative_distance)
     if models_differ and facts["consensus_distance"]:
         text = format_fact(facts, "consensus_distance")
         if expected := predicted.get("consensus_distance"):

@@ -123,6 +123,7 @@ def format_fact(facts: dict[str, Any], key: str) -> str:
 
 
 def _score_rows(facts: dict[str, Any]) -> list[_Row]:
+    """Return the label, value and comment of each row on accuracies, losses and custom metrics."""
     rows: list[_Row] = []
     accuracy = facts["accuracy"]
     baseline_labels = {"alone": "each peer alone", "fedavg": "FedAvg", "pooled": "pooled data"}
@@ -132,18 +133,14 @@ def _score_rows(facts: dict[str, Any]) -> list[_Row]:
         )
         is_shared = any(record["shared_score"] == "accuracy" for record in facts.get("missing_records", ()))
         is_single_peer = facts["measured_peers"] == 1 and not is_shared
-        rows.append(
-            (
-                "accuracy" if is_single_peer else "accuracy, mean over peers",
-                format_percent(accuracy["mean"]),
-                comparison,
-            )
-        )
-    if accuracy and not is_single_peer:
-        rows.append(("worst peer", format_percent(accuracy["worst"]), ""))
-        rows.append(("5th percentile of peers", format_percent(accuracy["p5"]), ""))
-        rows.append(("std over peers", f"{100 * accuracy['std']:.2f} points", ""))
-        rows.append(("Jain index", f"{accuracy['jain']:.4f}", "1 if all peers are equally accurate"))
+        label = "accuracy" if is_single_peer else "accuracy, mean over peers"
+        rows.append((label, format_percent(accuracy["mean"]), comparison))
+        if not is_single_peer:
+            rows.append(("worst peer", format_percent(accuracy["worst"]), ""))
+            rows.append(("5th percentile of peers", format_percent(accuracy["p5"]), ""))
+            rows.append(("std over peers", f"{100 * accuracy['std']:.2f} points", ""))
+            rows.append(("Jain index", f"{accuracy['jain']:.4f}", "1 if all peers are equally accurate"))
+
     if own := facts.get("own_accuracy"):
         rows.append(
             ("accuracy on own test data", format_percent(own["mean"]), f"worst peer {format_percent(own['worst'])}")
@@ -151,6 +148,7 @@ def _score_rows(facts: dict[str, Any]) -> list[_Row]:
     rows += [(f"{name}, your metric", f"{value:.4g}", "") for name, value in facts["metrics"].items()]
     if facts["mean_model_accuracy"] is not None:
         rows.append(("accuracy of the averaged model", format_percent(facts["mean_model_accuracy"]), ""))
+
     if not accuracy and facts["test_loss"] is not None:
         rows.append(("test loss, mean over peers", format_fact(facts, "test_loss"), ""))
     for key in ("train_objective", "mean_model_objective", "excess_loss"):

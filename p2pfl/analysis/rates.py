@@ -71,29 +71,41 @@ def fit_rate(values: "pd.Series[float]", law: Literal["linear", "power"] | None 
     positive = values[(values > 0) & np.isfinite(values)]
     if len(positive) < _MIN_POINTS:
         return None
-    rounds, metric = positive.index.to_numpy(dtype=np.float64) + 1, positive.to_numpy(dtype=np.float64)
+    rounds = positive.index.to_numpy(dtype=np.float64) + 1
+    metric = positive.to_numpy(dtype=np.float64)
     last_half = rounds >= rounds[-1] / 2
     floor = 0.0 if law == "power" else _estimate_floor(rounds[last_half], metric[last_half])
     if floor:
-        above = metric > 3 * floor
-        count = len(metric) if above.all() else int(above.argmin())
-        if (
-            count < 2 or _fit_line(np.log(rounds[last_half]), np.log(metric[last_half]))[0] > _PLATEAU_EXPONENT
-        ):  # or the metric increases again
-            return None
-        factor = float(np.exp(_fit_line(rounds[:count], np.log(metric[:count] - floor))[0]))
-        return Rate("linear", factor, int(rounds[0]), int(rounds[count - 1]), floor)
-    scales, last_three_quarters = {"linear": rounds, "power": np.log(rounds)}, rounds >= rounds[-1] / 4
+        return _fit_rate_above_floor(rounds, metric, floor, last_half)
+
+    # The logarithm of the metric is a straight line in the rounds (linear), or in their logarithm (power law).
+    scales = {"linear": rounds, "power": np.log(rounds)}
+    last_three_quarters = rounds >= rounds[-1] / 4
     if law is None:  # use the law that fits the same rounds better
-        residuals = {
-            name: _fit_line(scale[last_three_quarters], np.log(metric[last_three_quarters]))[1]
-            for name, scale in scales.items()
-        }
-        law = "linear" if residuals["linear"] < residuals["power"] else "power"
+        log_metric = np.log(metric[last_three_quarters])
+        _, linear_residual = _fit_line(scales["linear"][last_three_quarters], log_metric)
+        _, power_residual = _fit_line(scales["power"][last_three_quarters], log_metric)
+        law = "linear" if linear_residual < power_residual else "power"
+
     tail = last_half if law == "linear" else last_three_quarters
     slope, _ = _fit_line(scales[law][tail], np.log(metric[tail]))
     value = float(np.exp(slope)) if law == "linear" else slope
     return Rate(law, value, int(rounds[tail][0]), int(rounds[-1]))
+
+
+def _fit_rate_above_floor(
+    rounds: npt.NDArray[np.float64], metric: npt.NDArray[np.float64], floor: float, last_half: npt.NDArray[np.bool_]
+) -> Rate | None:
+    """Fit a linear rate to the metric's distance from its floor, until the metric falls to three times the floor."""
+    is_above = metric > 3 * floor
+    count = len(metric) if is_above.all() else int(is_above.argmin())  # argmin finds the first False
+    if count < 2:
+        return None
+    late_exponent, _ = _fit_line(np.log(rounds[last_half]), np.log(metric[last_half]))
+    if late_exponent > _PLATEAU_EXPONENT:  # the metric increases again
+        return None
+    slope, _ = _fit_line(rounds[:count], np.log(metric[:count] - floor))
+    return Rate("linear", float(np.exp(slope)), int(rounds[0]), int(rounds[count - 1]), floor)
 
 
 def convergence_rate(run: Measured) -> tuple[Rate, float | None] | None:

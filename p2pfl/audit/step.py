@@ -46,20 +46,25 @@ def simulate_worst_case_step(
         key: Seed for the noise and masks, which makes the audit reproducible.
     """
     recipe = problem.recipe
-    lr, clip = recipe.lr, math.inf
+    lr = recipe.lr
+    clip = math.inf
     if plan is not None:
         if plan.wanted.unit == "peer":
             clip = plan.wanted.clip / lr
         else:  # the sum of clipped gradients is divided by the expected batch size, not the actual one
-            lr, clip = lr / min(recipe.batch_size, plan.units), plan.wanted.clip
+            lr = lr / min(recipe.batch_size, plan.units)
+            clip = plan.wanted.clip
     noise = plan.noise if plan is not None else 0.0
     single_sample_recipe = msgspec.structs.replace(
         recipe, lr=lr, lr_schedule="constant", batch_size=1, steps=loop.steps, epsilon=0.0, noise=noise
     )
+
+    # Train on each sample separately, and add up the updates. Every round starts from the same parameters.
     total: Vector | None = None
     for index, pair in enumerate(zip(torch.split(inputs, 1), torch.split(targets, 1), strict=True)):
         learner = loop.make_learner(Examples(*pair), single_sample_recipe, derive_seed(key, "noise", index))
-        before, after = (torch.empty(learner.layout.size, dtype=learner.layout.torch_dtype) for _ in range(2))
+        before = torch.empty(learner.layout.size, dtype=learner.layout.torch_dtype)
+        after = torch.empty_like(before)
         learner.parameters(before)
         for round in range(loop.rounds):
             learner.load(before)
@@ -70,6 +75,8 @@ def simulate_worst_case_step(
             update = before.double() - after.double()
             total = update if total is None else total + update
     assert total is not None
+
+    # Scale the summed updates back to the gradient of one step.
     gradient = total / (lr * loop.gain * loop.rounds * loop.steps)
     model = problem.build().train()
     views = learner.layout.views(gradient.to(learner.layout.torch_dtype))

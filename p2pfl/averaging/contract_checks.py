@@ -108,20 +108,14 @@ def _run_round(algorithm: Algorithm, before: Tensor, after: Tensor) -> list[Tens
         _check_tensor(
             algorithm, "begin", algorithm.begin, f"entry {name!r} of the returned dict", tensor, before, (size, 1)
         )
+
+    # Check what the algorithm sends after a made-up phase of local training.
     steps = torch.full((peers, 1), 2.0, dtype=before.dtype)
     local = LocalResult(before, after, steps, 0, 0.5)
     if algorithm.step_correction is not None:
         _call_user_function(algorithm, "step_correction", algorithm.step_correction, memory)
     shares = _call_user_function(algorithm, "send", algorithm.send, local, memory)
-    count = algorithm.parts + algorithm.counts
-    if not isinstance(shares, tuple) or len(shares) != count:
-        actual = f"{len(shares)} parts" if isinstance(shares, tuple) else _describe_type(shares)
-        expected = "a one-element tuple, (model,)" if count == 1 else f"a tuple of {count} parts"
-        has_extra_parts = isinstance(shares, tuple) and len(shares) > count and not algorithm.counts
-        hint = f". If that is intended, pass parts={len(shares)} to Algorithm." if has_extra_parts else ""
-        _raise_invalid_result(
-            algorithm, "send", algorithm.send, f"the return value must be {expected}, got {actual}{hint}"
-        )
+    _check_part_count(algorithm, shares)
     for index, part in enumerate(shares):
         width = 1 if index == algorithm.parts else size
         _check_tensor(
@@ -129,6 +123,8 @@ def _run_round(algorithm: Algorithm, before: Tensor, after: Tensor) -> list[Tens
         )
     if algorithm.exchange != "average":
         return [*shares]
+
+    # Check the update, with halved shares in place of an average.
     mixed: Shares = tuple(part * 0.5 for part in shares)
     result = _call_user_function(algorithm, "update", algorithm.update, local, shares, mixed, memory)
     if not isinstance(result, tuple) or len(result) != 2 or not isinstance(result[1], Mapping):
@@ -157,7 +153,21 @@ def _run_round(algorithm: Algorithm, before: Tensor, after: Tensor) -> list[Tens
             before,
             (memory[name].shape[1],),
         )
-    return [*shares, model, *({**memory, **next_memory}[name] for name in memory)]
+    updated_memory = {**memory, **next_memory}
+    return [*shares, model, *updated_memory.values()]
+
+
+def _check_part_count(algorithm: Algorithm, shares: object) -> None:
+    """Raise `RecipeError` unless `send` has returned a tuple with as many parts as the algorithm declares."""
+    count = algorithm.parts + algorithm.counts
+    if isinstance(shares, tuple) and len(shares) == count:
+        return
+    expected = "a one-element tuple, (model,)" if count == 1 else f"a tuple of {count} parts"
+    actual = f"{len(shares)} parts" if isinstance(shares, tuple) else _describe_type(shares)
+    hint = ""
+    if isinstance(shares, tuple) and len(shares) > count and not algorithm.counts:
+        hint = f". If that is intended, pass parts={len(shares)} to Algorithm."
+    _raise_invalid_result(algorithm, "send", algorithm.send, f"the return value must be {expected}, got {actual}{hint}")
 
 
 def validate_compressor(compressor: Compressor, size: int) -> None:

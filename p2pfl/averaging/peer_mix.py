@@ -142,13 +142,16 @@ def _drop_diverged(inputs: MixInputs, guard: DivergenceGuard) -> tuple[MixInputs
     received = inputs.received
 
     def norm(share: Vector) -> float:
+        """Return the norm of the parameters in a share, or infinity if its buffers have diverged."""
         is_dense = share is inputs.own or not inputs.sparse
         if is_dense and guard.has_diverged_buffers(share):
             return math.inf
         values = share[: start_parameters.shape[0]]
         if not is_dense and trained is None:  # replicas have no missing elements
             values = torch.where(values.isnan(), start_parameters, values)
-        return model_norm(values) / (1.0 if inputs.neighbor_sum_count is None else float(share[-1]))
+        if inputs.neighbor_sum_count is None:
+            return model_norm(values)
+        return model_norm(values) / float(share[-1])  # the share is a multiple of a model, followed by its count
 
     norms = [math.inf if math.isnan(known) else known for known in guard.norms]
     if not norms:
@@ -157,13 +160,14 @@ def _drop_diverged(inputs: MixInputs, guard: DivergenceGuard) -> tuple[MixInputs
     divergence = check_divergence(norms, lambda: model_norm(start_parameters), inputs.steps)
     if divergence == NO_DIVERGENCE:
         return inputs, (), False
+
     local_share, local_weight = inputs.own, inputs.own_weight
     if divergence.local_diverged:
         local_share = guard.untrained_share()
         inputs = inputs._replace(own=local_share, as_sent=None, since=None if inputs.since is None else local_share)
-    if (
-        divergence.local_diverged and trained is not None
-    ):  # the replica has diverged, so there is no reference to compare with
+
+    if divergence.local_diverged and trained is not None:
+        # The replica has diverged, so there is no reference to compare with.
         local_weight, received = 1.0, []
     elif inputs.neighbor_sum_count is not None:  # the total weight must be preserved, so substitute the local model
         received = list(received)
@@ -175,7 +179,7 @@ def _drop_diverged(inputs: MixInputs, guard: DivergenceGuard) -> tuple[MixInputs
                 start_model = guard.start_model()
                 substitute[: start_model.shape[0]] = start_model * share[-1]
             received[index] = weight, substitute
-    else:
+    else:  # the local model takes over the weights of the diverged ones
         local_weight += math.fsum(received[index][0] for index in divergence.diverged_indices)
         received = [entry for index, entry in enumerate(received) if index not in divergence.diverged_indices]
     return (

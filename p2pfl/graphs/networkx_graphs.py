@@ -41,24 +41,27 @@ def read_networkx_graph(graph: "nx.Graph", name: str, weight: str | None) -> tup
     index_by_label = {label: position for position, label in enumerate(ordered)}
     edges = np.array([(index_by_label[i], index_by_label[j]) for i, j in graph.edges()], dtype=np.int64).reshape(-1, 2)
     directed = graph.is_directed()
-    unweighted = GraphEdges(edges, directed, None, False)
+    unweighted = GraphEdges(edges, directed, weights=None, drifting=False)
     if weight == "":
         return ordered, unweighted
     raw_weights = [value for _, _, value in graph.edges(data=weight or "weight")]
     if weight is None and all(value is None or value == 1 for value in raw_weights):  # the graph is unweighted
         return ordered, unweighted
+
+    # Use the attribute as mixing weights if it is valid. An undirected edge counts in both directions.
     numbers = [value if isinstance(value, int | float | np.number) else np.nan for value in raw_weights]
     values = np.array(numbers, dtype=np.float64)
     if not directed:
         edges, values = np.concatenate([edges, edges[:, ::-1]]), np.concatenate([values, values])
-    invalid = find_invalid_weight(len(ordered), edges[:, 1], values)
+    senders, receivers = edges[:, 0], edges[:, 1]
+    invalid = find_invalid_weight(len(ordered), receivers, values)
     if invalid is None:
-        return ordered, edges_from_weights(len(ordered), edges[:, 1], edges[:, 0], values)
+        return ordered, edges_from_weights(len(ordered), receivers, senders, values)
+
+    # Invalid weights are an error only if the caller has asked for the attribute.
     edge_index, reason = invalid
-    problem = (
-        f"{_describe_edge(edges[edge_index].tolist(), ordered, raw_weights[edge_index % len(raw_weights)])}, but "
-        f"{reason}"
-    )
+    raw_weight = raw_weights[edge_index % len(raw_weights)]  # the reversed edges repeat the weights
+    problem = f"{_describe_edge(edges[edge_index].tolist(), ordered, raw_weight)}, but {reason}"
     if weight is not None:
         raise TopologyError(
             f"edge attribute {weight!r} of graph {name!r} does not contain valid mixing weights: {problem}. Rescale "

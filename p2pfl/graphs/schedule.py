@@ -112,25 +112,27 @@ class Schedule:
         return self.revision, self.origin or (self.name, self.nodes, self.period, self.draw, self.settled_after)
 
     def _rounds_to_exact_consensus(self) -> int | None:
+        """Return the number of rounds after which every node has the exact average, or None if none is found."""
         if self.nodes == 1:
             return 0
         topologies = [self.at(round) for round in range(self.period or 0)]
         if not topologies or not all(topology.doubly_stochastic for topology in topologies):
             return None
-        if self.static and len(topologies[0].links) == self.nodes * (self.nodes - 1):
+        if self.static and len(topologies[0].links) == self.nodes * (self.nodes - 1):  # a complete graph
             weights = np.concatenate(mixing_values(topologies[0]))
             return 1 if np.abs(weights - 1 / self.nodes).max() < _CONSENSUS_TOLERANCE else None
         # A static symmetric matrix is exact after one round or never. Other matrices may need several rounds.
         if self.nodes > _MAX_PRODUCT_NODES or (self.static and not topologies[0].directed):
             return None
+
+        # Track how far the product of the mixing matrices is from the matrix that averages all nodes.
         deviation = np.eye(self.nodes) - 1 / self.nodes
         for round in range(_MAX_MATRIX_POWER if self.static else len(topologies)):
             previous_deviation = np.abs(deviation).max()
             deviation = mixing_csr(self.at(round)) @ deviation
             if np.abs(deviation).max() < _CONSENSUS_TOLERANCE:
-                return (
-                    round + 1 if previous_deviation > _MIN_PREVIOUS_DEVIATION else None
-                )  # otherwise convergence is only asymptotic
+                is_sudden = previous_deviation > _MIN_PREVIOUS_DEVIATION  # otherwise convergence is only asymptotic
+                return round + 1 if is_sudden else None
         return None
 
 

@@ -401,13 +401,12 @@ class Topology:
         return indices.astype(np.int64)
 
     def _validate_edges(self, edges: Iterable[tuple[int, int]] | Ints) -> Ints:
+        """Check the edges, and return them sorted with shape [edges, 2]. Undirected ones start at the lower node."""
         if isinstance(edges, np.ndarray):
             if edges.size and (edges.ndim != 2 or edges.shape[1] != 2):
-                hint = (
-                    (". To use an edge_index of shape [2, edges], pass edge_index.T instead.")
-                    if edges.shape[0] == 2
-                    else ""
-                )
+                hint = ""
+                if edges.shape[0] == 2:
+                    hint = ". To use an edge_index of shape [2, edges], pass edge_index.T instead."
                 raise TopologyError(
                     f"the edge array of topology {self.name!r} has shape {list(edges.shape)}, but must have shape "
                     f"[edges, 2]{hint}"
@@ -416,6 +415,7 @@ class Topology:
         else:
             pairs = np.array([self._to_node_indices((i, j)) for i, j in edges], dtype=np.int64).reshape(-1, 2)
         self._check_in_range(pairs)
+
         loops = pairs[:, 0] == pairs[:, 1]
         if loops.any():
             node = int(pairs[loops][0, 0])
@@ -423,6 +423,8 @@ class Topology:
                 f"topology {self.name!r} has a self-loop at node {node}. Remove it, because each node's own model is "
                 "included automatically."
             )
+
+        # Encode each edge as one integer, so that sorting puts duplicates next to each other.
         i, j = pairs[:, 0], pairs[:, 1]
         keys = i * self.nodes + j if self.directed else np.minimum(i, j) * self.nodes + np.maximum(i, j)
         ordered = keys if (keys[1:] > keys[:-1]).all() else np.sort(keys)
@@ -436,6 +438,7 @@ class Topology:
         return _make_read_only(np.stack([ordered // self.nodes, ordered % self.nodes], axis=1))
 
     def _validate_weights(self, weights: Iterable[tuple[int, int, float]] | Floats) -> tuple[Ints, Floats]:
+        """Check (receiver, sender, weight) rows, and return the sorted node pairs and their weights."""
         prefix = f"the mixing weights of topology {self.name!r} "
         if isinstance(weights, np.ndarray):
             if weights.size and (weights.ndim != 2 or weights.shape[1] != 3):
@@ -447,6 +450,8 @@ class Topology:
             indices = np.array([pair for pair, _ in rows], dtype=np.int64).reshape(-1, 2)
             values = np.array([weight for _, weight in rows], dtype=np.float64)
         self._check_in_range(indices)
+
+        # Encode each node pair as one integer, so that sorting puts duplicates next to each other.
         keys = indices[:, 0] * self.nodes + indices[:, 1]
         order = np.argsort(keys, kind="stable")
         keys = keys[order]
@@ -456,6 +461,8 @@ class Topology:
             raise TopologyError(f"{prefix}list the same edge twice. Remove the duplicate.")
         if not np.isfinite(values).all():
             raise TopologyError(f"{prefix}contain NaN or infinite values")
+
+        # Apart from the self-weights, there must be exactly one weight for each link.
         off_diagonal = indices[:, 0] != indices[:, 1]
         link_keys = self.links[:, 0] * self.nodes + self.links[:, 1]
         weight_keys = keys[off_diagonal]
@@ -467,6 +474,7 @@ class Topology:
             raise TopologyError(
                 f"{prefix}do not match its edges: there is {mismatch} from node {sender} to node {receiver}"
             )
+
         if not self.directed and not self.drifting:
             # Sorting by sender aligns each link with its reverse.
             reverse_index = np.lexsort((self.links[:, 0], self.links[:, 1]))
@@ -476,13 +484,16 @@ class Topology:
                 raise TopologyError(
                     f"{prefix}are not symmetric between nodes {receiver} and {sender}, but the edge is undirected"
                 )
-        for axis, axis_name in ((0, "row"), *(() if self.drifting else ((1, "column"),))):
+
+        axis_names = ("row",) if self.drifting else ("row", "column")
+        for axis, axis_name in enumerate(axis_names):
             sums = np.bincount(indices[:, axis], weights=values, minlength=self.nodes)
             is_invalid = np.abs(sums - 1) > SUM_TOLERANCE
             if is_invalid.any():
                 node = int(np.flatnonzero(is_invalid)[0])
                 requirement = "each row must sum to 1" if self.drifting else "each row and each column must sum to 1"
                 raise TopologyError(f"{prefix}sum to {sums[node]:.9g} in {axis_name} {node}, but {requirement}")
+
         mask = off_diagonal | (values != 0)  # drop zero self-weights, so that equivalent topologies compare equal
         return _make_read_only(indices[mask]), _make_read_only(values[mask])
 

@@ -68,6 +68,7 @@ class NetworkScanner:
             self._error = str(error)
 
     async def _scan(self) -> None:
+        """Discover peers and query their status at regular intervals, until the poller stops."""
         from p2pfl.network.discovery.candidates import ignore
         from p2pfl.network.discovery.mdns import MdnsDiscovery
 
@@ -84,13 +85,18 @@ class NetworkScanner:
                 tags = {key.tag for key in keys}
                 candidates = [entry for entry in discovery.candidates() if entry.network in tags]
                 self._error = discovery.warning or ""
+
+                # Forget the answers of peers that are gone, and the oldest ones, so that those peers are asked again.
                 aliases = {entry.peer for entry in candidates}
-                answers = dict([item for item in answers.items() if item[0] in aliases][_MAX_REPEATED_QUERIES:])
+                current_answers = [(alias, row) for alias, row in answers.items() if alias in aliases]
+                answers = dict(current_answers[_MAX_REPEATED_QUERIES:])
                 due = [entry for entry in candidates if entry.peer not in answers]
                 rows = (await query_peers(due, self._interface, known, None, self._peers)).peers
+
                 peers = merge_duplicates(add_linked_peers([*rows, *answers.values()], known))
                 answers |= {key.alias(row.id): row for row in rows if row.answered for key in keys}
-                self._networks = await asyncio.to_thread(_group_by_network, sorted({n.name for n in known}), peers)
+                network_names = sorted({access.name for access in known})
+                self._networks = await asyncio.to_thread(_group_by_network, network_names, peers)
                 await asyncio.to_thread(self._poller.pause, _POLL_INTERVAL_S)
 
 

@@ -2,6 +2,7 @@
 
 import math
 from dataclasses import dataclass, replace
+from functools import partial
 from typing import TYPE_CHECKING
 
 import msgspec
@@ -66,36 +67,49 @@ def is_loop(recipe: Recipe) -> bool:
     return is_own_loop(msgspec.structs.asdict(recipe))
 
 
+def _named_curve(run: Measured, table: "pd.DataFrame", name: str, column: str) -> Curve | None:
+    """Return a column of `table` as a curve, or None. Its name is extended by the peers and the stage it covers."""
+    if column not in table:
+        return None
+    values = table[column]
+    peers: list[str] = []  # those to mention in the name
+    if shared_scores_of(run).final:  # the result covers more peers than the curve
+        peers = list(run.metrics["peer"].unique())
+
+    # If the number of peers has changed, follow only those that reported in most rounds.
+    regulars = _scores_of_regulars(run, column) if table["peers"].nunique() > 1 else None
+    if regulars is not None:
+        values = regulars.mean(axis=1).reindex(table.index)
+        if len(regulars.columns) < run.metrics["peer"].nunique() <= _MAX_NAMED_PEERS:
+            peers = list(regulars.columns)
+
+    if len(peers) > 2:
+        name += f" of {len(peers)} of the peers"
+    elif peers:
+        labels = [f"peer {peer}" if str(peer).isdigit() else peer for peer in peers]
+        name += f" of {format_names(labels, conjunction='and')}"
+
+    curve = finite_curve(name, table["rounds"], values, is_accuracy=column.endswith("accuracy"))
+    if curve is None:
+        return None
+    return replace(curve, name=name + _stage_suffix(run.outcome, column, curve))
+
+
 def learning_curves(run: Measured, table: "pd.DataFrame") -> LearningCurves:
     """Return the curves from which the state of a run follows, given its table from `measures.curves`."""
-
-    def curve(name: str, column: str) -> Curve | None:
-        if column not in table:
-            return None
-        values, peers = table[column], []
-        if shared_scores_of(run).final:  # the result covers more peers than the curve
-            peers = list(run.metrics["peer"].unique())
-        if table["peers"].nunique() > 1 and (regulars := _scores_of_regulars(run, column)) is not None:
-            values = regulars.mean(axis=1).reindex(table.index)
-            if len(regulars.columns) < run.metrics["peer"].nunique() <= _MAX_NAMED_PEERS:
-                peers = list(regulars.columns)
-        if len(peers) > 2:
-            name += f" of {len(peers)} of the peers"
-        elif peers:
-            labels = [f"peer {peer}" if str(peer).isdigit() else peer for peer in peers]
-            name += f" of {format_names(labels, conjunction='and')}"
-        found = finite_curve(name, table["rounds"], values, is_accuracy=column.endswith("accuracy"))
-        return None if found is None else replace(found, name=name + _stage_suffix(run.outcome, column, found))
-
-    if (optimum := run.summary.get("optimum")) is not None:  # a quadratic problem, whose loss is mostly that constant
+    curve = partial(_named_curve, run, table)
+    optimum = run.summary.get("optimum")
+    if optimum is not None:  # a quadratic problem, whose loss is mostly that constant
         excess = finite_curve("excess loss", table["rounds"], (table["test_loss"] - optimum).clip(lower=0))
         return LearningCurves(loss=excess, beats_trivial=not _is_untrained(run, table))
+
     accuracy = curve("test accuracy", "accuracy") or curve("accuracy on own test data", "own_accuracy")
     loss = (
         curve("test loss", "test_loss")
         or curve("loss on own test data", "own_test_loss")
         or curve("validation loss", "validation_loss")
     )
+
     curves = LearningCurves(accuracy, loss, None, _beats_trivial(run))
     objective = None if curves.usable else curve("training objective", TRAIN_OBJECTIVE)
     if objective is not None and len(objective.values) >= MIN_FLAT_POINTS:  # local batches hide the disagreement

@@ -62,16 +62,7 @@ def search_run_folders(paths: Sequence[str | Path], warn: Callable[[str], None] 
     rosters = []
     for path in map(Path, paths):
         if (path / EVENTS_FILE).exists():
-            run = runs[path.resolve()] = load_run(path)
-            if not run.summary:
-                warn(
-                    f"{path} has no {SUMMARY_FILE} because the run was killed or is still running. Using the metrics "
-                    "recorded so far."
-                )
-            elif early_end := _describe_early_end(run):
-                if not run.summary["rounds"] and run.outcome.end != "diverged":
-                    raise DataError(f"{path} {early_end}, so there is nothing to analyze")
-                warn(f"{path} {early_end}, so the results are from the last rounds that it completed")
+            runs[path.resolve()] = _load_single_run(path, warn)
             continue
         if not path.is_dir():
             problem = "is not a folder" if path.exists() else "does not exist"
@@ -80,15 +71,37 @@ def search_run_folders(paths: Sequence[str | Path], warn: Callable[[str], None] 
             )
         roster = _read_roster(path, warn)
         rosters.append(roster)
-        finished = sorted(entry.folder for entry in roster.entries if entry.state == "finished")
-        included = [load_run(folder) for folder in finished if RunFolder(folder).has_events]
-        if not included:
-            raise DataError(_explain_no_result(path, roster))
-        if short := [run for run in included if _describe_early_end(run) and run.outcome.end != "converged"]:
-            names = format_names([str(run.folder) for run in short])
-            warn(f"{names} ended before the last round, so the results are from the last rounds that were completed")
-        runs |= {run.folder.resolve(): run for run in included}
+        runs |= {run.folder.resolve(): run for run in _load_finished_runs(path, roster, warn)}
     return _with_absent_runs(runs, rosters)
+
+
+def _load_single_run(path: Path, warn: Callable[[str], None]) -> Run:
+    """Load the run whose own folder was passed, and warn if it is incomplete."""
+    run = load_run(path)
+    if not run.summary:
+        warn(
+            f"{path} has no {SUMMARY_FILE} because the run was killed or is still running. Using the metrics "
+            "recorded so far."
+        )
+    elif early_end := _describe_early_end(run):
+        if not run.summary["rounds"] and run.outcome.end != "diverged":
+            raise DataError(f"{path} {early_end}, so there is nothing to analyze")
+        warn(f"{path} {early_end}, so the results are from the last rounds that it completed")
+    return run
+
+
+def _load_finished_runs(path: Path, roster: Roster, warn: Callable[[str], None]) -> list[Run]:
+    """Load the finished runs in a folder of runs, and warn about those that ended early without converging."""
+    finished = sorted(entry.folder for entry in roster.entries if entry.state == "finished")
+    runs = [load_run(folder) for folder in finished if RunFolder(folder).has_events]
+    if not runs:
+        raise DataError(_explain_no_result(path, roster))
+
+    cut_short = [run for run in runs if _describe_early_end(run) and run.outcome.end != "converged"]
+    if cut_short:
+        names = format_names([str(run.folder) for run in cut_short])
+        warn(f"{names} ended before the last round, so the results are from the last rounds that were completed")
+    return runs
 
 
 def _read_roster(path: Path, warn: Callable[[str], None]) -> Roster:
@@ -114,20 +127,23 @@ def _explain_no_result(path: Path, roster: Roster) -> str:
 
 def _with_absent_runs(runs: Mapping[Path, Run], rosters: Sequence[Roster]) -> RunSearchResult:
     """Combine the runs, keyed by resolved folder, with those that the rosters list without a result."""
+    # Merge the rosters. An unfinished run that was loaded anyway does not count as absent.
     by_folder = {entry.folder.resolve(): entry for each in rosters for entry in each.entries}
     entries = [entry for folder, entry in by_folder.items() if entry.state == "finished" or folder not in runs]
     axes = dict.fromkeys(axis for each in rosters for axis in each.axes)
-    roster = Roster(tuple(entries), tuple(axes), sum(each.unlisted for each in rosters))
+    roster = Roster(tuple(entries), tuple(axes), unlisted=sum(each.unlisted for each in rosters))
+
+    # Failed runs with a summary are loaded. Other failed runs, and pending ones, get stand-ins for their settings.
     failures = [entry for entry in entries if entry.state in FAILED]
     failed = {each.folder: load_run(each.folder) for each in failures if RunFolder(each.folder).summary_or_empty()}
     recorded = {entry.folder: runs[folder] for folder, entry in by_folder.items() if folder in runs} | failed
     unrecorded = [entry for entry in failures if entry.settings and entry.folder not in failed]
     pending = [entry for entry in entries if entry.state in PENDING and entry.is_planned and entry.settings]
     return RunSearchResult(
-        merge_peer_runs(list(runs.values())),
-        [*failed.values(), *build_stand_ins(unrecorded, roster, recorded)],
-        build_stand_ins(pending, roster, recorded),
-        roster,
+        runs=merge_peer_runs(list(runs.values())),
+        failed=[*failed.values(), *build_stand_ins(unrecorded, roster, recorded)],
+        missing=build_stand_ins(pending, roster, recorded),
+        roster=roster,
     )
 
 

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any, Protocol
 from p2pfl.errors import DataError, TopologyError
 from p2pfl.storage.run_layout import ROUNDS_FILE, TOPOLOGY_FILE
 from p2pfl.telemetry.run_folder.machines import describe_shared_machines, read_machines
-from p2pfl.types import seat_order
+from p2pfl.types import Seat, seat_order
 
 if TYPE_CHECKING:
     import pandas as pd
@@ -42,8 +42,14 @@ def members(run: Measured) -> tuple[str, ...]:
     The order comes from the run's events. Without those, it is the order of the data partition table, or else the
     order of the names.
     """
-    if lists := member_lists(run):
-        return tuple(dict.fromkeys(name for names in (max(lists, key=len), *lists) for name in names))
+    recorded_lists = member_lists(run)
+    if recorded_lists:
+        # The longest list sets the order. Peers that appear only in other lists follow it.
+        names = list(max(recorded_lists, key=len))
+        for member_list in recorded_lists:
+            names.extend(member_list)
+        return tuple(dict.fromkeys(names))  # keeps the first occurrence of each name
+
     try:
         partition_peers = tuple(dict.fromkeys(run.partition["peer"].astype(str)))
     except DataError:  # no partition table: the peers used their own local data
@@ -94,7 +100,6 @@ def sample_counts(run: Measured) -> "pd.DataFrame | None":
 
 def schedule_of(run: Measured) -> "Schedule | None":
     """Return the topology schedule of a run, or None if it has none or its rounds cannot be rebuilt."""
-    from p2pfl.events import Listening, PeerJoined
     from p2pfl.graphs import named
     from p2pfl.graphs.schedule import Schedule
     from p2pfl.graphs.weighting import apply_mixing_method
@@ -104,17 +109,18 @@ def schedule_of(run: Measured) -> "Schedule | None":
     recipe, peers = run.recipe, peers_of(run)
     if not recipe.averages_models or recipe.participation < 1 or run.summary.get("is_adaptive"):
         return None
+
     problem = getattr(run, "problem", None)
     if problem is not None:  # an in-memory simulation, whose topology may have no name
         schedule: Schedule = problem.schedule
         return schedule
+
     saved_path = getattr(run, "folder", Path()) / TOPOLOGY_FILE
     try:
         if parse_name(recipe.topology) in named.NAMES:
             schedule = recipe.schedule(peers)
-            events = () if schedule.reseat is None or is_simulated(run) else getattr(run, "events", ())
-            known = {event.name: event.seat for event in events if isinstance(event, Listening | PeerJoined)}
-            seats = tuple(known[name] for name in members(run) if name in known) if known else ()
+            depends_on_seats = schedule.reseat is not None and not is_simulated(run)
+            seats = _recorded_seats(run) if depends_on_seats else ()
             return schedule.for_seats(seats) if len(seats) == peers else schedule
         if saved_path.is_file():
             return Schedule.from_topology(load_topology(saved_path, peers))  # the file includes the `mixing` weights
@@ -123,6 +129,17 @@ def schedule_of(run: Measured) -> "Schedule | None":
         return apply_mixing_method(Schedule.from_topology(load_topology(recipe.topology, peers)), recipe.mixing)
     except TopologyError:
         return None
+
+
+def _recorded_seats(run: Measured) -> tuple[Seat, ...]:
+    """Return the seats that a live run's events give for its members, in the order of `members`."""
+    from p2pfl.events import Listening, PeerJoined
+
+    events = getattr(run, "events", ())
+    seat_by_name = {event.name: event.seat for event in events if isinstance(event, Listening | PeerJoined)}
+    if not seat_by_name:
+        return ()
+    return tuple(seat_by_name[name] for name in members(run) if name in seat_by_name)
 
 
 def is_simulated(run: Measured) -> bool:

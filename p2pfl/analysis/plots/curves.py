@@ -105,10 +105,12 @@ def plot_curves(
     if not measured_curves:
         raise DataError(f"cannot plot {column} because none of the runs measured it")
     if column == "consensus_distance":
+        shown_curves = apart(measured_curves) or measured_curves
         measured_curves = {
-            label: c.assign(**{column: _mask_near_zero(c[column])})
-            for label, c in (apart(measured_curves) or measured_curves).items()
+            label: curve.assign(consensus_distance=_mask_near_zero(curve[column]))
+            for label, curve in shown_curves.items()
         }
+
     fig, axes = panels(len(costs), share_y=True)
     quantity = quantity_of(column)
     logarithmic = is_logarithmic(column, measured_curves)
@@ -118,6 +120,7 @@ def plot_curves(
         if saved is not None:
             mark_saved_model(panel, saved, next(iter(means.values())), column, cost)
         format_axes(panel, cost, quantity.axis_label, logarithmic)
+
         final_costs = [float(curve[cost].iloc[-1]) for curve in measured_curves.values()]
         if cost not in _INTEGER_COSTS and 0 < _LOG_COST_RATIO * min(final_costs) < max(final_costs):
             ticks.set_log_scale(panel.xaxis)  # otherwise the cheap runs are squeezed into a corner
@@ -155,16 +158,19 @@ def plot_panels(
     shared_entries: dict[str, Any] = {}
     all_curves = [curve for content in contents for curve in content.means.values()]
     logarithmic = is_logarithmic(column, {str(index): curve for index, curve in enumerate(all_curves)})
+
     for panel, content in zip(axes, contents, strict=True):
         measured = {name: curve.dropna(subset=[column]) for name, curve in content.means.items()}
         _draw_curves(panel, measured, content.stds, column, cost, content.lines)
         if not measured:
             panel.text(0.5, 0.5, "no run has a result", ha="center", va="center", transform=panel.transAxes)
             panel.grid(visible=False)
+        # Empty lines serve as legend handles, so that a group without a result is listed too.
         entries: dict[str, Any] = {name: panel.plot([], [], **look)[0] for name, look in content.lines.items()}
         draw_baselines(panel, content.references)
         if target is not None:
             panel.axhline(100 * target, color="0.45", linewidth=0.6, zorder=1, label=f"target: {100 * target:g} %")
+
         columns = panel.get_gridspec().ncols  # type: ignore[union-attr]  # every panel is in a grid
         room = fig.get_figwidth() / columns - _PANEL_MARGIN_INCHES
         if own_legends:
@@ -173,9 +179,9 @@ def plot_panels(
         else:
             panel.set_title(wrapped(content.title, room))
             shared_entries |= entries
-        shared_entries |= {
-            name: h for h, name in zip(*panel.get_legend_handles_labels(), strict=True) if name not in entries
-        }
+        for handle, name in zip(*panel.get_legend_handles_labels(), strict=True):
+            if name not in entries:  # a baseline or the target
+                shared_entries[name] = handle
         format_axes(panel, cost, quantity_of(column).axis_label, logarithmic)
     legend_below(fig, list(shared_entries.values()), list(shared_entries))
     return fig

@@ -33,29 +33,31 @@ def plot_ranking(
     """
     fig, (panel,) = panels(1, 0.5 + 0.18 * len(values))
     rows = np.arange(len(values))
-    mean, std, worst = (100 * np.array([stats[at] or 0.0 for stats in values.values()]) for at in range(3))
+    mean = 100 * np.array([value or 0.0 for value, _, _ in values.values()])
+    std = 100 * np.array([value or 0.0 for _, value, _ in values.values()])
+    worst = 100 * np.array([value or 0.0 for _, _, value in values.values()])
     panel.hlines(rows, worst, mean, color="0.75", linewidth=0.8, zorder=1)
     lines = line_styles(values) if lines is None else lines
     for row, label in enumerate(values):
         marker_style = {**lines[label], "linestyle": "none", "markersize": 4, "elinewidth": 1, "capsize": 2}
         panel.errorbar(mean[row], row, xerr=std[row] or None, **marker_style)
-    handles: list[Any] = [
-        Line2D([], [], linestyle="none", marker="o", color="0.3", markersize=4),
-        *panel.plot(worst, rows, "|", color="0.3", markersize=7),
-        *(
-            panel.axvline(100 * at, linewidth=1, zorder=0, **REFERENCES[name])
-            for name, at in (references or {}).items()
-        ),
-    ]
+
+    # Draw the worst peers and the baselines, and collect the entries of the legend.
+    mean_handle = Line2D([], [], linestyle="none", marker="o", color="0.3", markersize=4)
+    (worst_handle,) = panel.plot(worst, rows, "|", color="0.3", markersize=7)
+    handles: list[Any] = [mean_handle, worst_handle]
     labels = ["mean ± std over seeds" if std.any() else "mean over peers", "worst peer"]
-    labels += [str(REFERENCES[name]["label"]) for name in references or {}]
+    for name, accuracy in (references or {}).items():
+        handles.append(panel.axvline(100 * accuracy, linewidth=1, zorder=0, **REFERENCES[name]))
+        labels.append(str(REFERENCES[name]["label"]))
+
     max_label_width = fig.get_figwidth() * _MAX_LABEL_FRACTION
     panel.set(
         xlabel=QUANTITIES["accuracy"].axis_label,
         yticks=rows,
         yticklabels=[shortened(label, max_label_width) for label in values],
     )
-    panel.set_ylim(len(values) - 0.4, -0.6)
+    panel.set_ylim(len(values) - 0.4, -0.6)  # inverted, so that the first group is at the top
     ticks.set_linear_ticks(panel.xaxis)
     panel.grid(axis="y", visible=False)
     legend_below(fig, handles, labels)

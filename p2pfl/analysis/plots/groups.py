@@ -109,6 +109,7 @@ def plot_block(study: Study, groups: Sequence[RunGroup], description: str) -> li
 
 
 def _prepare_block(study: Study, groups: Sequence[RunGroup], description: str) -> _Block:
+    """Collect the curves, line styles and caption parts that the figures of one block of compared groups share."""
     within = groups[0].within
     by_label = {legend_label(study, group): group for group in groups}
     runs = [run for group in groups for run in group.runs.values()]

@@ -10,7 +10,7 @@ import numpy.typing as npt
 from matplotlib import rcParams
 from matplotlib.axes import Axes
 from matplotlib.cm import ScalarMappable
-from matplotlib.collections import LineCollection
+from matplotlib.collections import LineCollection, PathCollection
 from matplotlib.patches import FancyArrowPatch
 from matplotlib.patheffects import withStroke
 from matplotlib.text import Annotation
@@ -56,19 +56,18 @@ def draw_network(
         color_limits: The limits of the color scale. Defaults to the minimum and maximum of `values`.
     """
     coordinates = node_positions(topology) if coordinates is None else coordinates
-    pairs = topology.pairs[:: math.ceil(len(topology.pairs) / _MAX_EDGES) or 1]
-    widths = np.full(len(pairs), max(0.05, 0.7 * min(1.0, 250 / max(len(pairs), 1))))
-    if volume:
-        traffic = np.array([volume.get((i, j), 0.0) for i, j in pairs], dtype=np.float64)
-        if not topology.directed:
-            traffic += [volume.get((j, i), 0.0) for i, j in pairs]
-        widths = 0.3 + 2.7 * traffic / max(traffic.max(initial=0), 1e-300)
+    edge_stride = math.ceil(len(topology.pairs) / _MAX_EDGES) or 1
+    pairs = topology.pairs[::edge_stride]
+    widths = _edge_widths(pairs, volume, is_directed=topology.directed)
     edge_color = str(_DARKEST_GRAY + (_LIGHTEST_GRAY - _DARKEST_GRAY) * min(1.0, len(pairs) / _EDGES_FOR_LIGHTEST_GRAY))
-    # One central node, as in a star.
+
+    # Choose the node diameter. The nodes may lie on a circle, possibly around one central node as in a star.
     has_center = topology.nodes > 2 and np.allclose(coordinates[1:], circular_layout(topology.nodes - 1))
     on_circle = has_center or np.allclose(coordinates, circular_layout(topology.nodes))
     size = min(13.0, 180 / topology.nodes if on_circle else 48 / math.sqrt(topology.nodes)) * scale
     size = max(size, 0.8)
+
+    # Draw the edges.
     if topology.directed and len(pairs) <= _MAX_ARROWS:
         for (sender, receiver), width in zip(pairs, widths, strict=True):
             arrow = FancyArrowPatch(
@@ -87,19 +86,9 @@ def draw_network(
         axes.add_collection(
             LineCollection(_edge_paths(coordinates, pairs, is_lattice(topology)), linewidths=widths, colors=edge_color)
         )
-    colors: dict[str, Any] = {"c": "white"}
-    if values is not None:
-        low, high = color_limits or (None, None)
-        colors = {"c": np.asarray(values, dtype=np.float64), "cmap": SEQUENTIAL_COLORMAP, "plotnonfinite": True}
-        colors |= {"vmin": low, "vmax": high}
-    outline_color = "black" if topology.nodes <= 200 else "none"
-    if outline_color == "none" and values is None:
-        colors = {"c": COLORS[0]}
-    nodes = axes.scatter(
-        coordinates[:, 0], coordinates[:, 1], s=size**2, edgecolors=outline_color, linewidths=0.7, zorder=3, **colors
-    )
-    if values is not None:
-        nodes.set_cmap(nodes.get_cmap().with_extremes(bad="white"))
+
+    # Draw and label the nodes.
+    nodes = _draw_nodes(axes, coordinates, values, color_limits, size, has_outline=topology.nodes <= 200)
     if topology.nodes <= _MAX_LABELED_NODES * scale:
         shades = None if values is None else nodes.norm(np.asarray(values, dtype=np.float64))
         node_labels = _strip_common_prefix(names or topology.labels or [str(node) for node in range(topology.nodes)])
@@ -107,12 +96,54 @@ def draw_network(
             _label_inside_nodes(axes, coordinates, node_labels, shades, size)
         else:
             _label_beside_nodes(axes, coordinates, node_labels, size, outwards=on_circle)
+
     if len(pairs) < len(topology.pairs):
         axes.set_title(f"showing {len(pairs):,} of {len(topology.pairs):,} edges")
     axes.set_aspect("equal")
     _set_view_limits(axes)
     axes.set_axis_off()
-    return nodes if values is not None and np.isfinite(np.asarray(values, dtype=np.float64)).any() else None
+    has_values = values is not None and np.isfinite(np.asarray(values, dtype=np.float64)).any()
+    return nodes if has_values else None
+
+
+def _edge_widths(
+    pairs: npt.NDArray[np.int64], volume: Mapping[tuple[int, int], float] | None, *, is_directed: bool
+) -> npt.NDArray[np.float64]:
+    """Return each edge's line width, which grows with its traffic. Without `volume`, all widths are equal."""
+    if not volume:
+        width = max(0.05, 0.7 * min(1.0, 250 / max(len(pairs), 1)))  # thinner in dense networks
+        return np.full(len(pairs), width)
+    traffic = np.array([volume.get((i, j), 0.0) for i, j in pairs], dtype=np.float64)
+    if not is_directed:
+        traffic += [volume.get((j, i), 0.0) for i, j in pairs]
+    widths: npt.NDArray[np.float64] = 0.3 + 2.7 * traffic / max(traffic.max(initial=0), 1e-300)
+    return widths
+
+
+def _draw_nodes(
+    axes: Axes,
+    coordinates: npt.NDArray[np.float64],
+    values: Sequence[float] | npt.NDArray[np.float64] | None,
+    color_limits: tuple[float, float] | None,
+    size: float,
+    *,
+    has_outline: bool,
+) -> PathCollection:
+    """Draw the nodes as circles with a diameter of `size` points, colored by their values if they have any."""
+    colors: dict[str, Any]
+    if values is None:
+        colors = {"c": "white" if has_outline else COLORS[0]}
+    else:
+        low, high = color_limits or (None, None)
+        colors = {"c": np.asarray(values, dtype=np.float64), "cmap": SEQUENTIAL_COLORMAP, "plotnonfinite": True}
+        colors |= {"vmin": low, "vmax": high}
+    outline_color = "black" if has_outline else "none"
+    nodes = axes.scatter(
+        coordinates[:, 0], coordinates[:, 1], s=size**2, edgecolors=outline_color, linewidths=0.7, zorder=3, **colors
+    )
+    if values is not None:
+        nodes.set_cmap(nodes.get_cmap().with_extremes(bad="white"))
+    return nodes
 
 
 def _strip_common_prefix(names: Sequence[str]) -> Sequence[str]:

@@ -87,6 +87,8 @@ def plot_run_metric(
         references: The baseline accuracies from `measures.baseline_accuracies`, drawn as horizontal lines.
     """
     quantity = QUANTITIES[column]
+
+    # Collect the lines, each as (label, table, column, style).
     peers = peer_curves(run, curve, column)
     series = [
         (name, table, column, {**line(index), "linewidth": 0.8}) for index, (name, table) in enumerate(peers.items())
@@ -98,6 +100,7 @@ def plot_run_metric(
     is_training = column == "train_loss"
     if is_training and curve["validation_loss"].notna().any():
         series.append(("validation loss", curve, "validation_loss", dict(_VALIDATION_STYLE)))
+
     is_positive = not any((table[metric] <= 0).any() for _, table, metric, _ in series)
     is_logarithmic = is_positive and curves.is_logarithmic(column, {"": curves.measured_rows(curve, column)})
     steps = steps_per_round(curve) if is_training and "steps" not in costs else None
@@ -106,7 +109,9 @@ def plot_run_metric(
         for name, table, metric, style in series:
             x_column, y_column = axis_columns(table, cost, metric)
             points = curves.measured_rows(curves.with_missed_rounds(table), metric)
-            x, y = points[x_column] / COST_AXES[cost][1], points[y_column] * quantity.scale
+            _, cost_unit = COST_AXES[cost]
+            x = points[x_column] / cost_unit
+            y = points[y_column] * quantity.scale
             if table is curve:  # a mean over changing peers would jump although no model has changed
                 y = y.mask(y.index.isin(partial_rounds))
             panel.plot(x, y, label=name, markevery=max(1, len(points) // _MARKERS_PER_LINE), **style)
@@ -114,6 +119,7 @@ def plot_run_metric(
         if run.outcome.model is not None:
             mark_saved_model(panel, run.outcome.model, curve, column, cost)
         curves.format_axes(panel, cost, quantity.axis_label, is_logarithmic)
+
     if steps:
         fig.set_figheight(fig.get_figheight() + _TOP_AXIS_INCHES)
         _add_steps_axis(axes[0], steps)

@@ -162,6 +162,7 @@ def _draw_error_bars(
     logarithmic: bool,
     lines: Mapping[str, Mapping[str, Any]],
 ) -> None:
+    """Draw each line's mean ± std against a setting, and annotate the points that have fewer runs than others."""
     positions = _axis_positions(numbers)
     most_runs = max((point.n for by_number in points.values() for point in by_number.values()), default=0)
     for name, by_number in points.items():
@@ -174,9 +175,11 @@ def _draw_error_bars(
         # As in `plot_curves`, bars on a logarithmic axis are about ± std if the std is small, and never go below 0.
         bars = [y - y * np.exp(-spread / y), y * np.exp(spread / y) - y] if logarithmic else [spread, spread]
         panel.errorbar(x, y, yerr=bars if spread.any() else None, label=name, capsize=2, elinewidth=0.8, **lines[name])
+
         for (_, point), position in zip(sorted_points, zip(x, y, strict=True), strict=True):
             if point.n < most_runs:
                 panel.annotate(f"n = {point.n}", position, (3, 3), textcoords="offset points", fontsize=6)
+
     if logarithmic:
         ticks.set_log_scale(panel.yaxis)
     else:

@@ -108,35 +108,44 @@ def plot_topology(prediction: Prediction) -> Figure:
     """
     schedule = prediction.schedule
     if schedule.static:
-        fig, (first, second, third) = panels(3, 2.6)
+        fig, (graph_panel, matrix_panel, eigenvalue_panel) = panels(3, 2.6)
         title(fig, f"{schedule.name}, {schedule.nodes} peers")
-        draw_network(first, schedule.at(0))
-        _draw_matrix(fig, second, mixing_csr(schedule.at(0)))
-        _draw_eigenvalues(third, prediction.eigenvalues)
+        draw_network(graph_panel, schedule.at(0))
+        _draw_matrix(fig, matrix_panel, mixing_csr(schedule.at(0)))
+        _draw_eigenvalues(eigenvalue_panel, prediction.eigenvalues)
         return fig
+    return _plot_time_varying_topology(prediction)
+
+
+def _plot_time_varying_topology(prediction: Prediction) -> Figure:
+    """Plot the graphs of the first rounds above the mean mixing matrix and the eigenvalues."""
+    schedule = prediction.schedule
     rounds = min(schedule.period or _MAX_ROUNDS_SHOWN, _MAX_ROUNDS_SHOWN)
     fig = figure(PAGE, 4.6)
-    narrow = fig.get_figwidth() < _NARROW_WIDTH_INCHES
-    if narrow:
-        fig.set_figheight(1.7 * math.ceil(rounds / 2) + 5)
-    subfigures = fig.subfigures(
-        2, 1, height_ratios=[1.7 * math.ceil(rounds / 2), 4.8] if narrow else [1, 1.35], squeeze=False
-    )
+    is_narrow = fig.get_figwidth() < _NARROW_WIDTH_INCHES
+    if is_narrow:  # two graphs in each row
+        graph_rows, graph_columns = math.ceil(rounds / 2), min(rounds, 2)
+        fig.set_figheight(1.7 * graph_rows + 5)
+        height_ratios = [1.7 * graph_rows, 4.8]
+    else:
+        graph_rows, graph_columns = 1, rounds
+        height_ratios = [1, 1.35]
+    subfigures = fig.subfigures(2, 1, height_ratios=height_ratios, squeeze=False)
     above, below = subfigures[0, 0], subfigures[1, 0]
     period_text = f"repeats every {schedule.period} rounds" if schedule.period else "resampled every round"
     title(fig, f"{schedule.name}, {schedule.nodes} peers, {period_text}")
+
+    # Above: one graph for each round, all with the same node positions.
     coordinates = node_positions(schedule.at(0)) if schedule.nodes <= 2 else circular_layout(schedule.nodes)
-    round_axes = (
-        above.subplots(math.ceil(rounds / 2), min(rounds, 2), squeeze=False)
-        if narrow
-        else above.subplots(1, rounds, squeeze=False)
-    )
+    round_axes = above.subplots(graph_rows, graph_columns, squeeze=False)
     for extra in round_axes.flat[rounds:]:
         extra.set_axis_off()
     for round, axes in enumerate(round_axes.flat[:rounds]):
         draw_network(axes, schedule.at(round), coordinates=coordinates, scale=0.65)
         axes.set_title(f"round {round + 1}")
-    left, right = below.subplots(*((2, 1) if narrow else (1, 2)))
+
+    # Below: the mean mixing matrix and the eigenvalues.
+    left, right = below.subplots(2, 1) if is_narrow else below.subplots(1, 2)
     count = schedule.period or _SAMPLED_ROUNDS
     mean = csr_array(sum(mixing_csr(schedule.at(round)) for round in range(count)) / count)
     _draw_matrix(below, left, mean)

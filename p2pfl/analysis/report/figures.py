@@ -168,6 +168,7 @@ def of_network(run: Measured) -> list[CaptionedFigure]:
 
 
 def _plot_network(run: Measured, subject: str) -> CaptionedFigure:
+    """Plot the graph of a run's first round, with accuracy as node color and uneven traffic as edge width."""
     from p2pfl.analysis.plots import topologies
 
     names, schedule = members(run), schedule_of(run)
@@ -179,6 +180,7 @@ def _plot_network(run: Measured, subject: str) -> CaptionedFigure:
         for sender, receiver, size in measures.volume(run).by_edge.itertuples(index=False)
         if sender in node_index and receiver in node_index
     }
+
     caption = f"The network: {subject}."
     if not has_constant_members(run):
         caption += " This is the graph of all members. It was rebuilt whenever a peer joined or left."
@@ -193,6 +195,7 @@ def _plot_network(run: Measured, subject: str) -> CaptionedFigure:
         caption += (
             " Edge width shows the traffic." if is_traffic_uneven else " All edges carried about the same traffic."
         )
+
     figure = topologies.plot_network(
         schedule.at(0),
         np.asarray(accuracy, dtype=np.float64) if accuracy.count() else None,

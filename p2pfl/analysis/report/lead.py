@@ -48,18 +48,24 @@ def find_leads(study: Study, family: Sequence[Comparison]) -> list[Lead]:
         if not leaders:
             continue
         leader, *ties = leaders
-        others = sorted((group for group in measured if group is not leader), key=lambda g: -study.score(g))
-        p_values, doubtful = {}, []
+        others = [group for group in measured if group is not leader]
+        others.sort(key=lambda group: -study.score(group))  # best first
+
+        p_values: dict[str, float | None] = {}
+        unbeaten: list[RunGroup] = []  # the groups that are not significantly behind the leader
         for group in others:
             test = tests.get((within, group.label, leader.label))
-            p = p_values[group.label] = None if test is None else test.holm_p
+            p = None if test is None else test.holm_p
+            p_values[group.label] = p
             is_behind = test is not None and study.quantity.sign * test.difference < 0
             if p is None or p >= _LEVEL or not is_behind:
-                doubtful.append(group)
-        rival = doubtful[0] if doubtful else max(others, key=lambda g: p_values[g.label] or 0.0, default=None)
-        p = None if rival is None else p_values[rival.label]
-        is_significant = bool(others) and not doubtful and not ties
-        leads.append(Lead(leader, tuple(ties), rival, p, is_significant, runner_up=next(iter(others), None)))
+                unbeaten.append(group)
+
+        rival = unbeaten[0] if unbeaten else max(others, key=lambda group: p_values[group.label] or 0.0, default=None)
+        rival_p = None if rival is None else p_values[rival.label]
+        is_significant = bool(others) and not unbeaten and not ties
+        runner_up = others[0] if others else None
+        leads.append(Lead(leader, tuple(ties), rival, rival_p, is_significant, runner_up))
     return leads
 
 

@@ -118,16 +118,31 @@ class SweepOverview:
         for group in self._cells:
             values = pd.Series(group.final_observations(self.study.ranking_metric), dtype=float)
             runs = len(group.final_values(self.study.ranking_metric))
+
+            # Look up the test against the reference group, unless this group is the reference.
             reference = self._references[group.within]
             against = None if reference is None or reference is group else reference.label
             test = tests.get((*group.key, against or "")) if against is not None else None
             low, high = test.interval if test and test.interval else (math.nan, math.nan)
+
             row: dict[str, Any] = dict(zip(self.study.labels, (group.label, *group.within, group.at), strict=False))
-            row |= {"display_name": self.study.display(group.label), "seeds": group.seed_count, "runs": runs}
-            row |= {"failed": group.failed, "metric": self.study.ranking_metric, "mean": values.mean()}
-            row |= {"std": values.std(), "is_best": group.key in self._best_keys, "against": against}
-            row |= {"pairs": test.n if test else 0, "difference": test.difference if test else math.nan}
-            row |= {"low": low, "high": high, "t_p": test and test.t_p, "holm_p": test and test.holm_p}
+            row |= {
+                "display_name": self.study.display(group.label),
+                "seeds": group.seed_count,
+                "runs": runs,
+                "failed": group.failed,
+                "metric": self.study.ranking_metric,
+                "mean": values.mean(),
+                "std": values.std(),
+                "is_best": group.key in self._best_keys,
+                "against": against,
+                "pairs": test.n if test else 0,
+                "difference": test.difference if test else math.nan,
+                "low": low,
+                "high": high,
+                "t_p": test.t_p if test else None,
+                "holm_p": test.holm_p if test else None,
+            }
             row |= self._rounds_to_target(group) | self.study.settings_of(group)
             rows.append(row | {"missing": group.missing} | self.study.missing_records_cell(group))
         return pd.DataFrame(rows).astype({"t_p": float, "holm_p": float})

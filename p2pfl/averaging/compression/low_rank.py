@@ -27,6 +27,8 @@ def low_rank(layout: ModelLayout, rank: int = 2) -> Compressor:
     """
     if rank < 1:
         raise RecipeError(f"low-rank: rank must be at least 1, got {rank}. Use, for example, rank=2.")
+
+    # View each tensor as a matrix, and factorize it only if the factors have fewer elements than the matrix.
     shapes = [(shape[0] if shape else 1, prod(shape[1:])) for _, shape in layout.tensors]
     factorized = [rank * (rows + columns) < rows * columns for rows, columns in shapes]
     count = sum(
@@ -67,9 +69,8 @@ def low_rank(layout: ModelLayout, rank: int = 2) -> Compressor:
             if right is None or previous_q is None or random_q is None:
                 left.copy_(tensor)
                 continue
-            initial_q = torch.where(
-                previous_q.any(0), previous_q, random_q
-            )  # power iteration cannot recover from a zero column
+            # Power iteration cannot recover from a zero column, so such a column restarts from random values.
+            initial_q = torch.where(previous_q.any(dim=0), previous_q, random_q)
             left.copy_(torch.linalg.qr(tensor @ initial_q).Q)
             torch.mm(tensor.T, left, out=right)
         return quantize_vector(sent, _BITS, key), {"sent": sent}

@@ -55,6 +55,11 @@ def change_ranked(layout: ModelLayout, fraction: float = 0.1, bits: int = 32) ->
 
 
 def _make_top_k_compressor(name: str, layout: ModelLayout, fraction: float, bits: int) -> Compressor:
+    """Build a compressor that sends a fraction of the elements, as quantized values followed by their indices.
+
+    It selects by the change since an element was last sent if the memory has those values, and otherwise by the values
+    themselves. Elements that were not sent decode to NaN.
+    """
     check_bits(name, bits)
     size = layout.size
     count = count_from_fraction(name, fraction, size)
@@ -79,6 +84,7 @@ def _make_top_k_compressor(name: str, layout: ModelLayout, fraction: float, bits
         return out.fill_(math.nan).index_copy_(0, torch.from_numpy(indices), decoded)
 
     def transmit_rows(rows: Array, memory: Memory, keys: Iterable[int], common_key: int) -> ReceivedRows:
+        """Encode and decode one vector per row at once, and update the memory in place."""
         last_sent = memory["sent"].numpy() if memory else None
         indices = _top_k_of_rows(rows if last_sent is None else rows - last_sent, count)
         index = np.arange(len(rows))[:, np.newaxis], indices

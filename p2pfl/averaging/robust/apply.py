@@ -58,33 +58,39 @@ def aggregate_vectors(
         return mix(local, 1.0, [(0.0, vector) for vector in vectors], out)
 
     def losses(combinations: Tensor) -> Tensor:
+        """Return the loss of each linear combination of the models, given one row of coefficients for each."""
         assert loss is not None, f"rule {rule.name} needs a loss function"
-        scratch, loss_values = torch.empty_like(local), []
-        for local_coefficient, *neighbor_coefficients in _merge_placeholder_coefficients(
-            combinations, missing
-        ).tolist():
+        scratch = torch.empty_like(local)
+        loss_values: list[float] = []
+        merged = _merge_placeholder_coefficients(combinations, missing)
+        for local_coefficient, *neighbor_coefficients in merged.tolist():
             mix(local, local_coefficient, list(zip(neighbor_coefficients, vectors, strict=True)), scratch)
             loss_values.append(loss(scratch))
         return torch.tensor(loss_values, dtype=torch.float64)
 
     squared_distances = _pairwise_squared_distances(local, vectors)
     distance = float(squared_distances[0, 1:].mean())
+
+    # A copy of the local model, at index 0, is the placeholder for each missing neighbor.
     indices = [0] * missing + list(range(len(squared_distances)))
     squared_distances = squared_distances[indices][:, indices]
     local_weights = [local_weight / (1 + missing)] * (1 + missing)
     weights = torch.tensor([*local_weights, *(weight for weight, _ in received)], dtype=torch.float64)
+
     coefficients = None
     if rule.coefficients is not None:
-        norm = torch.tensor(finite_and_norm(local)[1], dtype=torch.float64)
-        coefficients = _merge_placeholder_coefficients(
-            rule.coefficients(RuleInputs(squared_distances, weights, norm, round, losses)), missing
-        )
+        _, local_norm = finite_and_norm(local)
+        norm = torch.tensor(local_norm, dtype=torch.float64)
+        rule_inputs = RuleInputs(squared_distances, weights, norm, round, losses)
+        coefficients = _merge_placeholder_coefficients(rule.coefficients(rule_inputs), missing)
     if rule.elementwise is None:
         assert coefficients is not None, (
             f"rule {rule.name} defines neither a coefficients function nor an elementwise function"
         )
         local_coefficient, *neighbor_coefficients = coefficients[0].tolist()
         return mix(local, local_coefficient, list(zip(neighbor_coefficients, vectors, strict=True)), out)
+
+    # Apply an elementwise rule block by block, so that whole models are never stacked.
     weights = weights.to(local.dtype).unsqueeze(-1)
     for start in range(0, local.numel(), _BLOCK_SIZE):
         part = slice(start, start + _BLOCK_SIZE)

@@ -31,6 +31,7 @@ def update_released_keys(plan: Plan, cells: Sequence[Cell], out: Path) -> list[C
     folders = [folder for root in (out, out / BASELINES_DIR) for folder in root.glob("*-*/")]
     unobserved = [folder for folder in folders if _is_unobserved(folder) and not is_run_folder_locked(folder)]
     if unobserved and any(job.objects or job.functions for job in _jobs(cells)):
+        # Plan the sweep again with that release's hashing, and pair each job with its current form if the keys differ.
         named_files = OpenedFiles(MAX_READ_BYTES)
         released_cells = list(plan.cells(out, partial(_ReleasedHasher, named_files)))
         pairs = [(old, new) for old, new in zip(_jobs(released_cells), _jobs(cells), strict=True) if old.key != new.key]
@@ -38,6 +39,7 @@ def update_released_keys(plan: Plan, cells: Sequence[Cell], out: Path) -> list[C
             new_digests = {digest for old, new in pairs for _, digest in new.identity.items() - old.identity.items()}
             _record_named_files(unobserved, named_files.states, new_digests)
         _update_records(unobserved, pairs)
+
     by_key = {record.key: str(folder) for folder in folders if (record := read_record(folder))}
 
     def locate(job: SweepJob) -> SweepJob:
@@ -45,7 +47,12 @@ def update_released_keys(plan: Plan, cells: Sequence[Cell], out: Path) -> list[C
             return job
         return msgspec.structs.replace(job, folder=by_key.get(job.key, job.folder))
 
-    return [replace(c, job=locate(c.job), baselines={k: locate(v) for k, v in c.baselines.items()}) for c in cells]
+    located: list[Cell] = []
+    for cell in cells:
+        job = locate(cell.job)
+        baselines = {name: locate(baseline) for name, baseline in cell.baselines.items()}
+        located.append(replace(cell, job=job, baselines=baselines))
+    return located
 
 
 def _is_unobserved(folder: Path) -> bool:

@@ -255,6 +255,17 @@ class _Table(msgspec.Struct):
 _HEART_AGE_COLUMN = _Column("number", "age", 55.0, 17.5)
 
 
+def _describe_form(table: _Table, dataset: str) -> dict[str, Any]:
+    """Describe the form in which the user enters one table row, with a field for each input column."""
+    is_heart_dataset = dataset == _HEART_DATASET and table.columns[0] == _HEART_AGE_COLUMN
+    units = {name: {"unit": printable(unit)} for name, unit in table.units}
+    fields = [_describe_field(column, is_heart_dataset) | units.get(column.name, {}) for column in table.columns]
+    form: dict[str, Any] = {"kind": "table", "target": table.target, **units.get(table.target, {}), "fields": fields}
+    if is_heart_dataset:
+        form |= {"examples": True, "caution": _MEDICAL_DISCLAIMER}
+    return form
+
+
 def _describe_inputs(model: _ModelEntry) -> dict[str, Any]:
     """Describe the inputs that a model accepts, in the format of `InferenceClient.describe_models`."""
     metadata, file = model.metadata, str(model.file)
@@ -269,7 +280,8 @@ def _describe_inputs(model: _ModelEntry) -> dict[str, Any]:
         }
     from p2pfl.learning.inference.drawings import STYLES  # imports NumPy, which is only needed once there is a model
 
-    style = STYLES.get(metadata.data.partition(":")[0])
+    dataset, _, _ = metadata.data.partition(":")
+    style = STYLES.get(dataset)
     if (kind == "image" or style) and len(metadata.input_shape) == 3:
         channels, height, width = metadata.input_shape
         return {
@@ -285,20 +297,7 @@ def _describe_inputs(model: _ModelEntry) -> dict[str, Any]:
         with suppress(msgspec.ValidationError):
             table = msgspec.convert(metadata.preparation, _Table)
             if len(table.columns) <= _MAX_FORM_COLUMNS:
-                has_declared_range = (
-                    metadata.data.partition(":")[0] == _HEART_DATASET and table.columns[0] == _HEART_AGE_COLUMN
-                )
-                units = {name: {"unit": printable(unit)} for name, unit in table.units}
-                return {
-                    "kind": "table",
-                    "target": table.target,
-                    **units.get(table.target, {}),
-                    "fields": [
-                        _describe_field(column, has_declared_range) | units.get(column.name, {})
-                        for column in table.columns
-                    ],
-                    **({"examples": True, "caution": _MEDICAL_DISCLAIMER} if has_declared_range else {}),
-                }
+                return _describe_form(table, dataset)
         instructions = (
             f"This model has more than {_MAX_FORM_COLUMNS} input columns, too many for a form. To get predictions, run:"
         )
@@ -307,7 +306,7 @@ def _describe_inputs(model: _ModelEntry) -> dict[str, Any]:
         return {"kind": "next word", "labels": []}  # the labels would be the entire vocabulary
     if kind == "text":
         return {"kind": "text"}
-    if metadata.data.partition(":")[0] == _VOICES_DATASET:
+    if dataset == _VOICES_DATASET:
         return {"kind": "confusion"}
     return {
         "kind": "other",

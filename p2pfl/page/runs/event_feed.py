@@ -100,6 +100,7 @@ class EventFeed:
                 self(buffered_event)
 
     def _handle(self, event: RunEvent) -> None:
+        """Update the view with one event. `local_index` is the view's index of the peer that emitted the event."""
         if isinstance(event, Listening):
             local_index = self._register_peer(event.peer, printable(event.name), event.seat)
         else:
@@ -146,12 +147,8 @@ class EventFeed:
             case RoundsSkipped():
                 self._view.add_notice(event_message(event), event.time_s, peer=local_index)
             case IsolationChanged(isolated=isolated):
-                self._set_problem(
-                    local_index,
-                    "alone",
-                    local_index,
-                    "training alone, without averaging with any other peer" if isolated else "",
-                )
+                problem = "training alone, without averaging with any other peer" if isolated else ""
+                self._set_problem(local_index, "alone", local_index, problem)
             case Warned(text=text, reason=reason):
                 is_global = reason == NOT_ENCRYPTED  # every peer emits this warning
                 if text not in self._global_warnings:

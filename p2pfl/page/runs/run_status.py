@@ -131,12 +131,15 @@ class StatusReader:
         return self._status
 
     def _read(self, written: float) -> RunStatus:
+        """Read the status from the run's files, of which the newest was modified at the Unix time `written`."""
         settings, recipe_warning = self._read_document(RECIPE_FILE, self._run.read_settings)
         summary, summary_warning = self._read_document(SUMMARY_FILE, self._run.read_summary)
         simulated = self._stamps[ROUNDS_FILE] is not None
         rows = read_last_rows(self.folder / (ROUNDS_FILE if simulated else METRICS_FILE))
         final_state = self._final_state(summary)
         self._has_ended = final_state is not None
+
+        # The slowest peer sets the progress, and the latest rows give the time that is left.
         peer_rows = _last_row_per_peer(rows)
         done = min((int(row["round"]) + 1 for row in peer_rows), default=0)
         durations = [to_finite_float(row.get("wall_time_s")) or 0.0 for row in rows[-50:]]
@@ -145,6 +148,7 @@ class StatusReader:
         left_s = None
         if durations and rounds and not self._has_ended:
             left_s = sum(durations) / len(durations) * (rounds - done)
+
         kind, title, names = self._identify(simulated, settings, summary)
         recipe_stamp = self._stamps[RECIPE_FILE]
         status = RunStatus(
@@ -217,23 +221,26 @@ class StatusReader:
     def _identify(
         self, simulated: bool, settings: Mapping[str, Any], summary: Mapping[str, Any]
     ) -> tuple[RunKind, str, tuple[str, ...]]:
+        """Return the kind of the run, its title, and the names of its peers if a demo or LAN run has them all."""
         topology = str(summary.get("topology") or settings.get("topology") or "")
         topology = printable(strip_directories("topology", topology))[:40]
-        topology = f" on {topology}" if topology and not topology.startswith("graph:") else ""
+        on_topology = f" on {topology}" if topology and not topology.startswith("graph:") else ""
         if simulated:
             peers = _to_count(summary.get("peers") or settings.get("peers"))
-            return "simulation", f"{peers:,} simulated peers{topology}", ()
+            return "simulation", f"{peers:,} simulated peers{on_topology}", ()
+
         first_events = _parse_events(_read_head(self._run.event_files()))
         # Peers are keyed by seat, because a peer's ID can change during a run.
         by_seat = {event.seat: printable(event.name) for event in first_events if event.event == "Listening"}
         peers = _to_count(summary.get("peers")) or len(by_seat)
         names = tuple(by_seat.get(str(seat), "") for seat in range(peers))
         if read_machines(self.folder, summary):
-            title = f"{pluralize(peers, 'live peer')}{topology}" if peers else printable(self.folder.name)
+            title = f"{pluralize(peers, 'live peer')}{on_topology}" if peers else printable(self.folder.name)
             return "lan", title, names if all(names) else ()
         if len(by_seat) > 1 or "alone_by_peer" in summary:
-            title = parse_display_terms(summary).get("title") or f"demo of {peers} peers{topology}"
+            title = parse_display_terms(summary).get("title") or f"demo of {peers} peers{on_topology}"
             return "demo", title, names if all(names) and settings else ()
+
         name = summary.get("peer") or next(iter(by_seat.values()), "") or self.folder.name
         network = summary.get("network")
         return "peer", printable(f"{name} in network {network}" if network else str(name)), ()

@@ -78,11 +78,14 @@ class MetricsTableReader:
         return (round - self._last_round) % self.round_stride == 0
 
     def _add_lines(self, lines: bytes) -> None:
+        """Parse CSV lines into columns of floats for the view, and skip rows without a valid round and peer."""
         width = len(self._header)
         rows = [row for row in parse_csv_lines(lines) if len(row) == width]
         if not rows or not {"round", "peer"} <= set(self._header):
             return
-        table = dict(zip(self._header, zip(*rows, strict=True), strict=True))
+        cells_by_column = zip(*rows, strict=True)
+        table = dict(zip(self._header, cells_by_column, strict=True))
+
         index_by_name = {name: self._peer_index(name) for name in dict.fromkeys(table["peer"])}
         indices = {name: math.nan if index is None else float(index) for name, index in index_by_name.items()}
         columns = {
@@ -95,6 +98,8 @@ class MetricsTableReader:
             cells = None if column in ignored_columns else table.get(self._source_columns.get(column, column))
             if cells is not None and column not in columns and any(cells):
                 columns[column] = _parse_floats(cells)
+
+        # NaN marks an invalid round or peer, and is the only value that differs from itself.
         is_valid = [
             index == index and round == round for index, round in zip(columns["peer"], columns["round"], strict=True)
         ]

@@ -265,14 +265,7 @@ class RunView:
         Args:
             cursor: The cursor returned by the previous call, or None for a full snapshot.
         """
-        while self._deferred:
-            with self._lock:
-                deferred, self._deferred = self._deferred, {}
-            for compute in deferred:
-                try:
-                    compute()
-                except Exception as error:  # the rest of the view can still be displayed
-                    self.report_error(error)
+        self._run_deferred()
         with self._lock:
             if cursor is None or cursor.epoch != self._epoch:
                 cursor = RunViewCursor(self._epoch, moves=self._transfer_count)
@@ -280,16 +273,18 @@ class RunView:
             else:
                 is_snapshot = False
             new_cursor = RunViewCursor(
-                self._epoch,
-                self._version,
-                len(self._links),
-                len(self._columns["round"]),
-                self._transfer_count,
-                self._notice_count,
+                epoch=self._epoch,
+                version=self._version,
+                links=len(self._links),
+                cells=len(self._columns["round"]),
+                moves=self._transfer_count,
+                notices=self._notice_count,
             )
             if new_cursor == cursor:
                 return None, cursor
-            moves, notices = self._transfer_count - cursor.moves, self._notice_count - cursor.notices
+
+            new_moves = self._transfer_count - cursor.moves
+            new_notices = self._notice_count - cursor.notices
             update = RunViewUpdate(
                 whole=is_snapshot,
                 run={key: self._run[key] for key, version in self._run_versions.items() if version > cursor.version},
@@ -299,13 +294,24 @@ class RunView:
                     if version > cursor.version
                 },
                 links=tuple(self._links[cursor.links :]),
-                moves=list(self._transfers)[-moves:] if moves else (),
-                notices=list(self._notices)[-notices:] if notices else (),
+                moves=list(self._transfers)[-new_moves:] if new_moves else (),
+                notices=list(self._notices)[-new_notices:] if new_notices else (),
             )
             new_rows = {column: stored[cursor.cells :] for column, stored in self._columns.items()}
         # Convert outside the lock. Otherwise, opening a page late in a run would block training.
         update.cells = {column: values for column, stored in new_rows.items() if (values := _compact_column(stored))}
         return update, new_cursor
+
+    def _run_deferred(self) -> None:
+        """Run the deferred computations outside the lock, including any that are added meanwhile."""
+        while self._deferred:
+            with self._lock:
+                deferred, self._deferred = self._deferred, {}
+            for compute in deferred:
+                try:
+                    compute()
+                except Exception as error:  # the rest of the view can still be displayed
+                    self.report_error(error)
 
     def subscribe(self, callback: Callable[[], None]) -> Callable[[], None]:
         """Register a callback that runs after each change, in any thread. Return a function that unregisters it."""

@@ -2,7 +2,7 @@
 
 from collections.abc import Mapping, Sequence
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 from p2pfl.errors import ModelError
 from p2pfl.storage.models.model_metadata import MODEL_METADATA_KEY, peek_model_metadata
@@ -62,19 +62,22 @@ def _newest_model(
     checkpoints = _rounds_of(folder, CHECKPOINTS_DIR)
     if not checkpoints:
         return None
-    rounds_done = max(done for _, done, _ in checkpoints.values())
+    rounds_done = max(saved.rounds_done for saved in checkpoints.values())
     common = {
-        file: round
-        for file, (round, done, is_agreed) in _rounds_of(folder, MODELS_DIR).items()
-        if is_agreed and done >= rounds_done
+        file: saved.round
+        for file, saved in _rounds_of(folder, MODELS_DIR).items()
+        if saved.is_agreed and saved.rounds_done >= rounds_done
     }
     if common:  # its scores are measured only at the very end
         return SavedModel("common", max(common.values()), files=tuple(common))
-    newest = {file: round for file, (round, done, _) in checkpoints.items() if done == rounds_done}
+
+    newest = {file: saved.round for file, saved in checkpoints.items() if saved.rounds_done == rounds_done}
     round = max(newest.values())
     is_smoothed = bool(settings.get("stop_after"))
     if is_smoothed and not is_simulated:  # the rounds have scored a moving average instead
         return SavedModel("own", round, files=tuple(newest))
+
+    # Take the scores from the table rows of the checkpoint's round. The tables count rounds from 0.
     rows = [row for row in rows if int(row["round"]) + 1 == round]
     if len(checkpoints) > 1:  # a demo
         rows = [row for row in rows if f"{CHECKPOINTS_DIR}/{row['peer']}{MODEL_SUFFIX}" in newest]
@@ -83,11 +86,19 @@ def _newest_model(
     if is_simulated and "accuracy" in scores:
         scores["accuracy"] = Score(scores["accuracy"].mean, _to_float(rows[-1].get("worst_accuracy", "")))
     accuracies = {peer: each["accuracy"] for peer, each in values.items() if peer and "accuracy" in each}
-    return SavedModel("own", round, scores, tuple(newest), accuracies)
+    return SavedModel("own", round, scores, files=tuple(newest), accuracies=accuracies)
 
 
-def _rounds_of(folder: Path, subfolder: str) -> dict[str, tuple[int, int, bool]]:
-    """Return the round of each file's weights, the rounds of its run, and whether the members agreed on it."""
+class _FileRounds(NamedTuple):
+    """What a model file records about its progress."""
+
+    round: int  # the round that the weights are from
+    rounds_done: int  # the rounds that the run had completed
+    is_agreed: bool  # whether the members agreed on this model
+
+
+def _rounds_of(folder: Path, subfolder: str) -> dict[str, _FileRounds]:
+    """Return the progress recorded in each readable model file of a subfolder, by path relative to `folder`."""
     found = {}
     for file in sorted((folder / subfolder).glob(f"*{MODEL_SUFFIX}")):
         if file.stem.endswith(".previous"):
@@ -97,7 +108,9 @@ def _rounds_of(folder: Path, subfolder: str) -> dict[str, tuple[int, int, bool]]
         except ModelError, OSError:
             continue
         if metadata is not None and metadata.round:
-            found[f"{subfolder}/{file.name}"] = metadata.round, metadata.rounds_done, bool(metadata.result_of)
+            found[f"{subfolder}/{file.name}"] = _FileRounds(
+                metadata.round, metadata.rounds_done, is_agreed=bool(metadata.result_of)
+            )
     return found
 
 

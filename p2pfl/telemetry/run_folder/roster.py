@@ -20,7 +20,7 @@ from p2pfl.telemetry.csv_text import read_records
 from p2pfl.telemetry.run_folder.folder import RunFolder
 from p2pfl.telemetry.run_folder.outcome import Outcome, early_end
 from p2pfl.telemetry.run_folder.outcome_from_summary import read_outcome
-from p2pfl.telemetry.run_folder.sweep_plan import SweepCommand, read_plan
+from p2pfl.telemetry.run_folder.sweep_plan import SweepCall, SweepCommand, read_plan
 from p2pfl.telemetry.run_folder.sweep_record import SweepRecord, read_record
 
 RunState: TypeAlias = Literal["finished", "missing", "running", "unfinished", "diverged", "failed"]
@@ -129,6 +129,7 @@ class Roster:
         ]
 
     def _describe_state(self, state: RunState, shorten: Callable[[str, str], str] | None) -> str:
+        """Return a sentence such as "Missing (2 runs): topology=star.", or "" if no run is in the state."""
         entries = [entry for entry in self.entries if entry.state == state]
         count = sum(not entry.is_baseline for entry in entries)
         names = []
@@ -141,6 +142,7 @@ class Roster:
             names.append("settings not recorded")
         if not names:
             return ""
+
         counts = {"run": count, "baseline run": sum(entry.is_baseline for entry in entries)}
         size = ", ".join(pluralize(number, noun) for noun, number in counts.items() if number)
         return f"{state.capitalize()} ({size}): {format_names(names, _MAX_NAMES)}."
@@ -158,9 +160,16 @@ class Roster:
         varied = self.varied or self.axes or list(grid[0].settings)[:1]
         others = [entry for entry in grid if entry.state != state]
         for keys in _subsets(varied):
-            taken = set() if len(keys) == len(varied) else {_values(entry, keys) for entry in others}
-            found.update(values for entry in unnamed if (values := _values(entry, keys)) not in taken)
-            unnamed = [entry for entry in unnamed if _values(entry, keys) in taken]
+            # Values that a run in another state has too are ambiguous, unless there is no setting left to add.
+            ambiguous = set() if len(keys) == len(varied) else {_values(entry, keys) for entry in others}
+            still_unnamed: list[RosterEntry] = []
+            for entry in unnamed:
+                values = _values(entry, keys)
+                if values in ambiguous:
+                    still_unnamed.append(entry)
+                else:
+                    found[values] += 1
+            unnamed = still_unnamed
             if not unnamed:
                 break
         return found
@@ -198,23 +207,36 @@ def read_roster(
         except (OSError, csv.Error) as error:
             warn(f"cannot read {sweep / SWEEP_RESULTS_FILE} ({error}), so runs that only it lists are not counted")
         for call in plan.calls:
-            command = call.command if _refers_to(call.command, sweep) else None
-            for run in call.runs:
-                folder = _run_folder(sweep, run.folder)
-                name = f"baseline {run.baseline}" if run.baseline else folder.name
-                settings = call.settings_of(run)
-                entry = RosterEntry(folder, name, settings, run.identity, run.labels, bool(run.baseline), True, command)
-                if folder not in entries or settings:
-                    entries[folder] = entry
+            for entry in _planned_entries(sweep, call):
+                if entry.folder not in entries or entry.settings:
+                    entries[entry.folder] = entry
     for folder in folders:
         is_baseline = folder.parent.name == BASELINES_DIR
         entries.setdefault(folder, RosterEntry(folder, folder.relative_to(root).as_posix(), is_baseline=is_baseline))
+
     current = [found for entry in entries.values() if (found := _with_state(entry))]
     unlisted = 0
     for sweep, plan in plans.items():
         known = sum(not entry.is_baseline and entry.folder.is_relative_to(sweep) for entry in current)
         unlisted += count_unlisted_runs(plan.runs, plan.calls, known)
     return Roster(tuple(current), tuple(dict.fromkeys(axes)), unlisted)
+
+
+def _planned_entries(sweep: Path, call: SweepCall) -> Iterator[RosterEntry]:
+    """Yield an entry for each run that one call of a sweep has planned."""
+    command = call.command if _refers_to(call.command, sweep) else None
+    for run in call.runs:
+        folder = _run_folder(sweep, run.folder)
+        yield RosterEntry(
+            folder,
+            name=f"baseline {run.baseline}" if run.baseline else folder.name,
+            settings=call.settings_of(run),
+            identity=run.identity,
+            labels=run.labels,
+            is_baseline=bool(run.baseline),
+            is_planned=True,
+            command=command,
+        )
 
 
 def _entries_of_results(sweep: Path) -> Iterator[RosterEntry]:
