@@ -206,6 +206,7 @@ class Invitation:
     # Methods that run in the background thread
 
     def _run(self, opened: "Future[tuple[asyncio.AbstractEventLoop, asyncio.Event]]") -> None:
+        """Serve the invitation, and report an error through `opened` or, once that is resolved, through `state`."""
         try:
             asyncio.run(self._serve(opened))
         except Exception as error:
@@ -216,34 +217,34 @@ class Invitation:
                 opened.set_exception(error)
 
     async def _serve(self, opened: "Future[tuple[asyncio.AbstractEventLoop, asyncio.Event]]") -> None:
-        loop, ended = asyncio.get_running_loop(), asyncio.Event()
+        """Listen for joining machines and announce the invitation on the LAN, until it ends or expires.
+
+        Once the codes can be used, `opened` receives this thread's event loop and the event that ends the invitation.
+        """
+        loop = asyncio.get_running_loop()
+        ended = asyncio.Event()
         hosts = listening_hosts(self._interface)
         listeners = _bind_listeners(hosts) if self._member_port is None else bind_listeners(hosts, self._member_port)
         try:
-            port = local_port(next(iter(listeners.values())))
+            port = local_port(next(iter(listeners.values())))  # all listeners have the same port
             own_hosts = advertised_addresses(list_interfaces(self._interface))
             self.addresses = tuple(join_address(host, port) for host in own_hosts)
-            async with (
-                MdnsDiscovery(
-                    None, ignore, ignore, interface=self._interface, service_type=INVITATION_SERVICE_TYPE
-                ) as discovery,
-                AsyncExitStack() as stack,
-            ):
-                await asyncio.sleep(_NUMBER_SCAN_S)
-                code, long_code = self._draw_codes(discovery)
-                tickets = Tickets()
-                guests = self._create_acceptor(long_code, ended)
-                await stack.enter_async_context(guests.open(()))
-                has_member = bool(self._peer or self._member_port or local_members(self.network))
-                if address := await self._open_to_other_sites(stack, long_code.ticket, guests):
-                    self.line = f"{long_code}@{address}"
-                if not has_member and (self.note or not address):
-                    stack.callback(asyncio.create_task(self._use_late_member(long_code, guests)).cancel)
-                tickets.standing[long_code.ticket] = lambda sock: guests.adopt(sock, "")
-                await stack.enter_async_context(self._create_acceptor(code, ended, tickets).open(listeners.values()))
-                announced_addresses = tuple(join_address(host.partition("%")[0], port) for host in hosts)
-                label = (long_code.hint + secrets.token_hex(8))[:16]
-                await discovery.announce(Announcement(label, str(code.number), announced_addresses))
+            discovery = MdnsDiscovery(
+                network=None,
+                on_found=ignore,
+                warn=ignore,
+                interface=self._interface,
+                service_type=INVITATION_SERVICE_TYPE,
+            )
+            async with discovery, AsyncExitStack() as stack:
+                await asyncio.sleep(_NUMBER_SCAN_S)  # learn which numbers other invitations use
+                short_code, long_code = self._draw_codes(discovery)
+
+                tickets = await self._accept_long_code(stack, long_code, ended)
+                acceptor = self._create_acceptor(short_code, ended, tickets)
+                await stack.enter_async_context(acceptor.open(listeners.values()))
+                await discovery.announce(_build_announcement(short_code.number, long_code.hint, hosts, port))
+
                 self.expires_at = time.time() + self._lifetime_s
                 opened.set_result((loop, ended))
                 await self._wait_until_over(ended)
@@ -252,6 +253,27 @@ class Invitation:
                 listener.close()
             if self.state == "open":
                 self.state = "used" if self.newcomer_names else "over"
+
+    async def _accept_long_code(self, stack: AsyncExitStack, code: InvitationCode, ended: asyncio.Event) -> Tickets:
+        """Accept attempts with the long code until `stack` closes, and set `line` if other sites can connect.
+
+        Returns:
+            The tickets with which the invitation's own port passes on the connections that are meant for this code.
+        """
+        tickets = Tickets()
+        guests = self._create_acceptor(code, ended)
+        await stack.enter_async_context(guests.open(()))  # no listeners, because it is handed its connections
+
+        has_member = bool(self._peer or self._member_port or local_members(self.network))
+        address = await self._open_to_other_sites(stack, code.ticket, guests)
+        if address:
+            self.line = f"{code}@{address}"
+        if not has_member and (self.note or not address):
+            waiting_for_member = asyncio.create_task(self._use_late_member(code, guests))
+            stack.callback(waiting_for_member.cancel)
+
+        tickets.standing[code.ticket] = lambda sock: guests.adopt(sock, host="")
+        return tickets
 
     def _draw_codes(self, discovery: MdnsDiscovery) -> tuple[InvitationCode, InvitationCode]:
         """Return the short and the long code, with a number that no other open invitation on the LAN has."""
@@ -299,22 +321,30 @@ class Invitation:
         reached = await stack.enter_async_context(
             accept_guests(ticket, members, credentials, guests, self._interface, failures.append)
         )
-        stack.callback(asyncio.create_task(_follow_key_changes(credentials)).cancel)
+        following_keys = asyncio.create_task(_follow_key_changes(credentials))
+        stack.callback(following_keys.cancel)
+
         problem = "".join(f"The invitation cannot use {without_period(failure)}. " for failure in failures[:3])
-        own = self.addresses[0]
-        if not reached and (self._peer or (self._announce and not self._member_port)):
+        own_address = self.addresses[0]
+        needs_member = self._peer or (self._announce and not self._member_port)
+        if needs_member and not reached:
             raise NetworkError(f"{problem}Start a member with an open port first, or pass its address with --peer.")
+
+        # Prefer the announced address, then the port of the future member, then a running member.
         if self._announce:
             port = self._member_port or min(split_address(address)[1] for address in reached)
             return self._announce if parse_host(self._announce) else join_address(self._announce.strip("[]"), port)
-        if address := own if self._member_port else choose_address(reached) or self._peer:
+        address = own_address if self._member_port else (choose_address(reached) or self._peer)
+        if address:
             return address
-        if is_public(own) and not failures:
+
+        # Without a member, only the invitation's own port is left.
+        if is_public(own_address) and not failures:
             self.note = (
-                f"No peer is running here, so this line needs {own} to be open. To use the peer's port, "
+                f"No peer is running here, so this line needs {own_address} to be open. To use the peer's port, "
                 f"start the peer first, or invite with --port {DEFAULT_PORT}."
             )
-            return own
+            return own_address
         self.note = (
             f"{problem}To invite another site, run p2pfl network invite with --peer HOST:PORT of a member that other "
             "sites can dial, or with --announce HOST:PORT if they can dial this machine. If a peer with an open port "
@@ -434,6 +464,14 @@ async def _follow_key_changes(credentials: TlsCredentials) -> None:
         await asyncio.sleep(_POLL_INTERVAL_S)
         with suppress(UsageError):  # a damaged key file is reported when the key is handed over
             credentials.set_key_ring(load_key_ring(credentials.ring.name) or credentials.ring)
+
+
+def _build_announcement(number: int, hint: str, hosts: Sequence[str], port: int) -> Announcement:
+    """Return an invitation's announcement on the LAN, under a random name that starts with the long code's `hint`."""
+    hosts_without_scope = [host.partition("%")[0] for host in hosts]
+    addresses = tuple(join_address(host, port) for host in hosts_without_scope)
+    name = (hint + secrets.token_hex(8))[:16]
+    return Announcement(peer=name, network=str(number), addresses=addresses)
 
 
 def _bind_listeners(hosts: Sequence[str]) -> dict[str, socket.socket]:

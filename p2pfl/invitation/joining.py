@@ -118,9 +118,12 @@ async def _redeem_code(
             f"the code {code} has already been tried on this machine, and a code can be tried only {limit}. "
             f"{_NEW_CODE_HINT}"
         )
+
+    # Before each step, `failure` is set to what an error in that step would mean.
     exchange = Invitee(str(code), channel.local_certificate, channel.remote_certificate, os.urandom)
     failure = "the invitation has expired or was used by another machine"
-    failure += ", or too many attempts have failed" if code.is_group else ""
+    if code.is_group:
+        failure += ", or too many attempts have failed"
     try:
         await channel.send(exchange.make_opening())
         proof = exchange.make_proof(await channel.receive())
@@ -135,6 +138,7 @@ async def _redeem_code(
         handover = msgspec.msgpack.decode(exchange.decrypt_secret(await channel.receive()), type=NetworkKeyMessage)
     except (EOFError, OSError, ProtocolError, msgspec.MsgspecError) as error:
         raise UsageError(f"{failure}. {_retry_hint(code)}") from error
+
     if handover.refused not in ("", "banned"):
         raise UsageError(f"this machine was refused, because {printable(handover.refused)}. {_NEW_CODE_HINT}")
     if handover.refused:
@@ -142,6 +146,8 @@ async def _redeem_code(
             f"this peer is banned from network {inviter.network!r}. To join as a new peer, first run  "
             f"{command_line('network remove', inviter.network)}  on this machine. {_NEW_CODE_HINT}"
         )
+
+    # Store the key, unless that would overwrite another key of the same name without permission.
     stored = None if replace else load_key_ring(inviter.network)
     if stored is not None and stored.key != KeyRing.of_token(handover.token).key:
         if not code.is_group:
@@ -154,6 +160,8 @@ async def _redeem_code(
         with suppress(ProtocolError):  # skip an admission with an invalid signature, which no peer would accept
             verify_admission(handover.admission, ring.name)
             store_admissions(ring.name, (handover.admission,))
+
+    # Remember the address that the user has given, for connecting to the network later.
     if given and not handover.is_member_port and split_address(given)[1] == split_address(address)[1]:
         given = join_address(split_address(given)[0], DEFAULT_PORT)  # the invitation's own port is about to close
     if given:

@@ -80,17 +80,26 @@ def model_origin(run: RunState) -> ModuleOrigin:
 
 
 def _build_result(run: RunState, outcome: RunOutcome) -> Result:
-    peer, learner = run.config, run.driver.learner
+    """Fine-tune if requested, save the final model, and collect everything that the run returns to its caller."""
+    peer = run.config
+    learner = run.driver.learner
     inherited = _inherited_origin(run)  # saving may replace the file that the run has started from
     vector = _final_vector(run)
     tuned = _fine_tune(run, outcome, vector)
-    vector, evaluation = tuned or (vector, _evaluate_if_changed(run))
+    evaluation: Evaluation | None
+    if tuned:
+        vector, evaluation = tuned
+    else:
+        evaluation = _evaluate_if_changed(run)
+
     # Like the checkpoint, the file records how far the run has come, which includes skipped rounds.
     reached_round = outcome.round if run.core is None or not run.history else run.core.round
     saved_model = _save(run, vector, reached_round)
     run.model_file = saved_model.file
     for extension in run.extensions.values():
         extension.on_model_saved(vector, outcome)
+
+    # Hand the module back to the caller, marked with the runs that it was trained in.
     module = getattr(learner, "model", None)
     tally = run.counters.totals(run.isolation.mixed_rounds)
     trained = trained_module(learner)
@@ -99,6 +108,7 @@ def _build_result(run: RunState, outcome: RunOutcome) -> Result:
         add_origin(trained, inherited)
     if isinstance(learner, TorchLearner):
         learner.release_model(restores_device=peer.training.restores_device)
+
     full_vector = vector
     if learner is not None and vector is not None:
         full_vector = complete_vector(learner.layout, vector)

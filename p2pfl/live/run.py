@@ -117,9 +117,12 @@ class LivePeerRun:
         self._activity = "waiting"
         self._has_named_other_run = False
         self._other_runs: dict[str, str] = {}  # a description of one peer of each run, by the run's name
+
+        # In both thread counts, 0 means that PyTorch's own number stays as it is.
         threads = min(torch.get_num_threads(), default_thread_limit() or torch.get_num_threads())
         self._available_threads = threads if config.share_cores else 0
         state.threads = threads if threads < torch.get_num_threads() else 0
+
         self._earlier_addresses = self._load_known_addresses()
         builder = self._builder = RunBuilder(state, self._exchange, required_settings)
         self.checkpoints = RunCheckpoints(state)
@@ -129,12 +132,12 @@ class LivePeerRun:
             _PlaceholderCore(),
             transport,
             WorkerHooks(
-                builder.build,
-                builder.mask_scales,
-                lambda: state.gate,
-                lambda: state.threads,
-                builder.defer_error,
-                builder.release_weights,
+                prepare=builder.build,
+                add_scales=builder.mask_scales,
+                releases=lambda: state.gate,
+                threads=lambda: state.threads,
+                defer=builder.defer_error,
+                release_init=builder.release_weights,
             ),
             sink=tee(self._on_event, self._notify_sinks),
             status=self._status_json,
@@ -143,6 +146,7 @@ class LivePeerRun:
             origins=access.origins,
             clearance=builder.message_logger.clearance,
         )
+
         self._lockout = LockoutMonitor(
             LockoutDetector(config.connection.network, members, self._is_linked_or_needed),
             self.driver.stop,
@@ -247,8 +251,11 @@ class LivePeerRun:
         for text, reason in warnings:
             driver.reporter.warn(text, reason)
         warnings.clear()
+
+        # Connect to the addresses that are already known.
         for address in (*connection.peers, *self._earlier_addresses):
-            driver.handle(PeerDiscovered("", (address,), address in connection.peers))
+            driver.handle(PeerDiscovered(peer="", addresses=(address,), is_user_specified=address in connection.peers))
+
         discovery = self._discovery = DiscoveryService(
             access,
             driver.handle,
@@ -276,6 +283,7 @@ class LivePeerRun:
             group.create_task(discovery.run(connection.make_discovery(access)))
 
     def _core_config(self) -> CoreConfig:
+        """Return the configuration of the protocol: this peer's member record, and its conditions for joining a run."""
         peer = self._config
         access = self._access
         wait_s = self._config.connection.wait_s
@@ -300,11 +308,11 @@ class LivePeerRun:
         return CoreConfig(
             member,
             LobbyConfig(
-                self._required_settings,
-                custom_code_flags(self.state.proposed_settings),
-                self._builder.missing_code_flags,
-                wait_until,
-                wait_s or 0.0,
+                required_settings=self._required_settings,
+                custom_code_flags=custom_code_flags(self.state.proposed_settings),
+                missing_code_flags=self._builder.missing_code_flags,
+                wait_until=wait_until,
+                wait_s=wait_s or 0.0,
             ),
             swim=SwimConfig() if peer.connection.process is None else SWIM_IN_SHARED_PROCESS,
             settings_error=peer_settings_error,

@@ -55,7 +55,9 @@ def write_summary(
 
 
 def _build_summary(peer: Peer, result: Result, files: RunFolderSink | None, *, encrypted: bool) -> PeerSummary:
-    recipe = build_network_recipe(files.settings if files is not None and files.settings else result.settings)
+    """Return the JSON summary of a peer's run. `files` is the writer of the run folder, if there is one."""
+    settings = files.settings if files is not None and files.settings else result.settings
+    recipe = build_network_recipe(settings)
     outcome = result.outcome
     tally = result.tally
     summary: PeerSummary = {

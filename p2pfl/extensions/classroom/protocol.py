@@ -180,33 +180,50 @@ class RunControl(ProtocolExtension):
         if running is not None:  # it names no opener if its starter had not received the opener's notice
             own.opener = running.opener or (own.opener if self._components.table.me.since == running.start else "")
             own.heard = "started" if own.opener else ""
-        elif ranks := [(not n.is_followed, n.started_ms, peer) for peer, n in notices.items() if n.order]:
-            own.opener = min(ranks)[-1]
+        else:
+            # A claimant that a member already follows wins, and otherwise the first to have started.
+            claimants = [peer for peer, notice in notices.items() if notice.order]
+            if claimants:
+                own.opener = min(
+                    claimants, key=lambda peer: (not notices[peer].is_followed, notices[peer].started_ms, peer)
+                )
+
         order = notices[own.opener].order if own.opener in notices else ""
         if order == "ended" or (order and running is None):
-            own.heard, self._ended_at = order, now if order == "ended" else inf
-        name = own.opener and self._components.disseminator.display_name(own.opener)
-        if own.order and own.opener != self._me:
-            own.order, cause = "", f"{name} has opened the run" if name else "the run has already started"
+            own.heard = order
+            self._ended_at = now if order == "ended" else inf
+
+        name = self._components.disseminator.display_name(own.opener) if own.opener else ""
+        if own.order and own.opener != self._me:  # this peer's own claim has lost
+            own.order = ""
+            cause = f"{name} has opened the run" if name else "the run has already started"
             return [f"{cause}, so this peer cannot start or end it. To open a separate run, add --run NAME."]
         own.is_followed |= any(notice.opener == self._me for notice in notices.values() if notice is not own)
-        return [f"{name} has {own.heard} the run"] if own.heard not in (before, "", "held") else []
+        if own.heard in (before, "", "held"):
+            return []
+        return [f"{name} has {own.heard} the run"]
 
     def _claim_part(self, notices: dict[PeerId, _RunNotice], members: dict[PeerId, MemberRecord], now: float) -> str:
         """Update this peer's claim, settle it once it has lasted, and return an error message if it cannot succeed."""
-        own, (part, parts) = self._own, _choose_partition(self._me, notices, members)
+        own = self._own
+        part, parts = _choose_partition(self._me, notices, members)
         has_company = len(members) > 1 or own.order or self._lifecycle.settings.get("min_peers") == 1
         # A resumed peer needs its model even while it is alone, to fetch or serve the result of its run.
-        is_waiting = not (own.is_settled or has_company or own.is_resumed) if parts else self._lobby.running is None
+        may_claim = own.is_settled or has_company or own.is_resumed
+        is_waiting = not may_claim if parts else self._lobby.running is None
         if is_waiting or (part, parts) != (own.part, own.parts):
             own.part = part
             own.parts = parts
             own.is_settled = False
             self._claimed_at = inf
         self._claimed_at = inf if is_waiting else min(self._claimed_at, now)
-        is_unheard = any(peer not in notices and not is_index(member.seat) for peer, member in members.items())
-        if now < self._claimed_at + (_MAX_SPREAD_S if is_unheard or not parts else _SPREAD_S):
+
+        # Leave time for a stronger claim to arrive.
+        lacks_notice = any(peer not in notices and not is_index(member.seat) for peer, member in members.items())
+        delay_s = _MAX_SPREAD_S if lacks_notice or not parts else _SPREAD_S
+        if now < self._claimed_at + delay_s:
             return ""
+
         if not parts:
             return "the run has started, and no member states the number of partitions. Pass --part I/N, or --data."
         if self._role.parts not in (0, parts):

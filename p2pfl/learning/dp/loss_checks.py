@@ -43,26 +43,31 @@ def check_loss_decomposes(step: BatchLoss, examples: Examples, batch_size: int) 
     For sequences and masks, the mean may be weighted by each sample's number of scored positions.
     """
     spread = torch.linspace(0, len(examples) - 1, min(len(examples), _CHECKED_SAMPLES), dtype=torch.float64).long()
-    groups = -(-len(spread) // max(batch_size, _MIN_GROUP_SIZE))
-    for indices in (spread[start::groups] for start in range(groups)):
+    group_count = math.ceil(len(spread) / max(batch_size, _MIN_GROUP_SIZE))
+    for group in range(group_count):
+        # Compute the loss of each sample alone, and then of the same outputs joined into one batch.
+        indices = spread[group::group_count]
         with torch.no_grad():
             samples = [step.prepare(*examples.batch(index[None])) for index in indices]
             parts = [(step.forward(*sample), *sample) for sample in samples]
             states = global_rng_states()
             losses, counts = torch.tensor([_loss_and_count(step, *part) for part in parts], dtype=torch.float64).T
             try:
-                whole = float(
-                    step.compute(*(concatenate(p, [1] * len(parts)) for p in zip(*parts, strict=True))).mean()
-                )
+                batch = [concatenate(values, [1] * len(parts)) for values in zip(*parts, strict=True)]
+                whole = float(step.compute(*batch).mean())
             except Exception:  # samples of different sizes do not form a batch
                 continue
         if states != global_rng_states() or math.isnan(whole):  # a random loss cannot be compared
             continue
-        candidates = [float(x) for x in (losses.nanmean(), losses.nansum(), (losses * counts).nansum() / counts.sum())]
+
+        mean = float(losses.nanmean())
+        total = float(losses.nansum())
+        weighted_mean = float((losses * counts).nansum() / counts.sum())
+        candidates = (mean, total, weighted_mean)
         if not any(math.isclose(whole, candidate, rel_tol=_RELATIVE_TOLERANCE) for candidate in candidates):
             raise ModelError(
                 "sample-level differential privacy computes the loss of each sample on its own, but this loss combines "
-                f"the samples of a batch: it is {whole:.4g} for a batch, and {candidates[0]:.4g} on average for the "
+                f"the samples of a batch: it is {whole:.4g} for a batch, and {mean:.4g} on average for the "
                 "same samples alone. Use a loss that is a mean over samples, or set dp_unit = peer. For class weights, "
                 "pass nn.CrossEntropyLoss(weight=…) itself as the loss."
             )

@@ -48,9 +48,13 @@ def render_strokes(strokes: Sequence[Stroke], dataset_name: str) -> npt.NDArray[
     image = np.zeros((1, style.size, style.size), dtype=np.uint8)
     if not any(len(stroke) for stroke in strokes):
         return image
+
+    # Draw at a higher resolution, scaled so that the strokes just fit on a square canvas.
     points = np.array([point for stroke in strokes for point in stroke], dtype=np.float64)
-    low, extent = points.min(axis=0), np.ptp(points, axis=0)
-    line_width, longest = style.line_width * _SUPERSAMPLING, float(extent.max())
+    low = points.min(axis=0)
+    extent = np.ptp(points, axis=0)
+    line_width = style.line_width * _SUPERSAMPLING
+    longest = float(extent.max())
     scale = (style.box_size * _SUPERSAMPLING - line_width) / longest if longest else 1.0
     side = round(style.box_size * _SUPERSAMPLING)
     canvas = Image.new("L", (side, side))
@@ -61,6 +65,8 @@ def render_strokes(strokes: Sequence[Stroke], dataset_name: str) -> npt.NDArray[
         draw.line(canvas_points, fill=255, width=round(line_width), joint="curve")
         for x, y in canvas_points:  # round line caps
             draw.ellipse((x - line_width / 2, y - line_width / 2, x + line_width / 2, y + line_width / 2), fill=255)
+
+    # Put the drawing's center in the middle of an area three images wide, so that any shift stays inside it.
     padded = np.zeros((3 * style.size * _SUPERSAMPLING,) * 2, dtype=np.float32)
     center = np.full(2, side / 2)
     ink = np.asarray(canvas, dtype=np.float32)
@@ -69,6 +75,8 @@ def render_strokes(strokes: Sequence[Stroke], dataset_name: str) -> npt.NDArray[
         center = np.array([ink.sum(axis=1) @ coordinates, ink.sum(axis=0) @ coordinates]) / ink.sum()
     top, left = (round(1.5 * style.size * _SUPERSAMPLING - coordinate) for coordinate in center)
     padded[top : top + side, left : left + side] = ink
+
+    # Cut out the middle, and average each block of pixels into one.
     crop = slice(style.size * _SUPERSAMPLING, 2 * style.size * _SUPERSAMPLING)
     pixels = padded[crop, crop].reshape(style.size, _SUPERSAMPLING, style.size, _SUPERSAMPLING).mean(axis=(1, 3))
     image[0] = np.clip(np.rint(pixels), 0, 255).astype(np.uint8)

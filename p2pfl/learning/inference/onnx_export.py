@@ -79,17 +79,30 @@ def _encode(columns: list[torch.Tensor], table: TablePreprocessing) -> torch.Ten
 
 
 def _word_keys(texts: torch.Tensor, slots: int) -> torch.Tensor:
-    """Trace `word_keys`. The traced shapes have one word per row, and `_convert` removes them."""
-    options: dict[str, Any] = {"mark": 0, "mincharnum": 1, "pad_value": "", "tokenexp": WORD_PATTERN}
-    shape = (texts.shape[0], 1)
+    """Return the hashes of the first `slots` words of each text, padded with zeros to the shape [rows, slots].
+
+    This is `word_keys` of the table encoding, expressed in ONNX operators.
+    """
+    # The number of words is unknown while tracing, so declare one per row. `_convert` later removes this shape.
+    placeholder_shape = (texts.shape[0], 1)
+    tokenizer_options: dict[str, Any] = {"mark": 0, "mincharnum": 1, "pad_value": "", "tokenexp": WORD_PATTERN}
     words = symbolic(
-        f"com.microsoft::{_TOKENIZER}", [_lowercase(texts)], options, dtype=texts.dtype, shape=shape, version=1
+        f"com.microsoft::{_TOKENIZER}",
+        [_lowercase(texts)],
+        tokenizer_options,
+        dtype=texts.dtype,
+        shape=placeholder_shape,
+        version=1,
     )
-    keys = _hash(words).long()
-    return torch.cat([keys, keys.new_zeros(texts.shape[0], slots)], 1)[:, :slots]
+    hashes = _hash(words).long()
+
+    # Padding and then cutting gives exactly `slots` columns for any number of words.
+    padding = hashes.new_zeros(texts.shape[0], slots)
+    return torch.cat([hashes, padding], dim=1)[:, :slots]
 
 
 def _lowercase(texts: torch.Tensor) -> torch.Tensor:
+    """Trace the ONNX operator that converts texts to lowercase."""
     options: dict[str, Any] = {"case_change_action": "LOWER", "locale": "C"}
     return symbolic(f"::{_LOWERCASE}", [texts], options, dtype=texts.dtype, shape=texts.shape)
 
@@ -181,27 +194,46 @@ def export_onnx(model: predict.SavedModel) -> tuple[bytes, float]:
 
 
 def _convert(pipeline: _Pipeline, feed: dict[str, Any]) -> bytes:
+    """Trace the pipeline on `feed`, an example array for each input name, and return the serialized ONNX model."""
+    # PyTorch has no strings, so integer zeros stand in for a column of texts.
     example = [torch.tensor(np.zeros(len(each), int) if each.dtype == object else each) for each in feed.values()]
-    sizes = [dict(enumerate(["batch"] if pipeline.table else ["batch", "height", "width"]))] * len(feed)
+    dynamic_axes = {0: "batch"} if pipeline.table else {0: "batch", 1: "height", 2: "width"}
+    sizes = [dynamic_axes] * len(feed)
     with suppress_warnings(), contextlib.redirect_stderr(io.StringIO()):  # a failed trace prints its graph
         program: Any = torch.onnx.export(pipeline, (example,), dynamic_shapes=(sizes,), opset_version=18, verbose=False)
-    model, graph = program.model, program.model.graph
-    outputs = [unused_name(name, feed) for name in (["label", "probabilities"] if graph.outputs[1:] else ["value"])]
-    for value, name in zip([*graph.inputs, *graph.outputs], [*feed, *outputs], strict=True):
-        is_string = feed[name].dtype == object if name in feed else name in outputs[:-1]
-        value.name, value.dtype = name, ir.DataType.STRING if is_string else value.dtype
+    model = program.model
+    _name_inputs_and_outputs(model.graph, feed)
+
     has_words = pipeline.table is not None and pipeline.table.word_width > 0
-    for node in graph:
+    for node in model.graph:
         if node.op_type in (_LOWERCASE, _TOKENIZER):
             node.outputs[0].dtype = ir.DataType.STRING
         for value in node.outputs:
-            value.shape = None if has_words and not value.is_graph_output() else value.shape
+            if has_words and not value.is_graph_output():
+                value.shape = None  # it may derive from the placeholder shape in `_word_keys`
+
     ir.passes.common.NameFixPass()(model)  # a column may have the name of a tensor
     ir.passes.common.ClearMetadataAndDocStringPass()(model)  # the exporter records local paths and source code
     model.metadata_props["classes"] = json.dumps(pipeline.facts.labels)
     if pipeline.facts.protection:
         model.metadata_props["privacy"] = str(pipeline.facts.protection)
     return bytes(program.model_proto.SerializeToString())
+
+
+def _name_inputs_and_outputs(graph: Any, feed: dict[str, Any]) -> None:
+    """Name the inputs and outputs of a traced graph, and give the string type to text columns and the label."""
+    is_classifier = len(graph.outputs) > 1
+    preferred_names = ["label", "probabilities"] if is_classifier else ["value"]
+    output_names = [unused_name(name, feed) for name in preferred_names]
+    string_names = {name for name, values in feed.items() if values.dtype == object}
+    if is_classifier:
+        label_name, _ = output_names
+        string_names.add(label_name)
+
+    for value, name in zip([*graph.inputs, *graph.outputs], [*feed, *output_names], strict=True):
+        value.name = name
+        if name in string_names:
+            value.dtype = ir.DataType.STRING
 
 
 def _random_rows(table: TablePreprocessing) -> Iterator[tuple[dict[str, Any], Any]]:

@@ -243,6 +243,11 @@ def _import_builder(spec: str) -> Builder:
 
 
 def _call_builder(function: Builder, spec: str, shape: tuple[int, ...], outputs: int, seed: int) -> nn.Module:
+    """Call the function that builds a model, with the arguments that its signature asks for.
+
+    The usual call is `function(shape, outputs)`. A function may instead name the inputs that it needs, or take none.
+    `spec` names the function in error messages.
+    """
     signature = read_signature(function)
     inputs: dict[str, Any] = {"input_shape": shape, "outputs": outputs, "seed": seed, "memory": {}}
     required = required_parameters(function)
@@ -250,6 +255,7 @@ def _call_builder(function: Builder, spec: str, shape: tuple[int, ...], outputs:
     unnamed = [name for name in required if name not in inputs]
     has_other_order = bool(named.keys() & {"seed", "memory"}) or required == ["outputs", "input_shape"]
     asks_by_name = has_other_order or not _accepts_arguments(signature, shape, outputs)
+
     if asks_by_name and required and not unnamed:
         model = function(**named)
     elif asks_by_name and len(required) > 2 and {*required[2:]} <= {"seed", "memory"}:
@@ -362,12 +368,14 @@ def _build_resnet20(shape: tuple[int, ...], outputs: int, options: Mapping[str, 
 
 
 def _build_tabm(shape: tuple[int, ...], outputs: int, options: Mapping[str, str]) -> nn.Module:
+    """Build a TabM model for table rows, wrapped in the layers for gates, words, codes and log link in `options`."""
     from p2pfl.learning.models.tabm import LOG_CODE_GAIN, TabM, WithCodes, WithGates, WithLogLink, WithWords
 
     if len(shape) != 1:
         raise ModelError(f"model tabm needs the rows of a table, but the input shape is {list(shape)}. Use cnn or mlp.")
-    sizes = {"hidden": "80", "layers": "3", "members": "4"}
-    hidden, layers, members = (parse_model_width(name, options.get(name, size)) for name, size in sizes.items())
+    hidden = parse_model_width("hidden", options.get("hidden", "80"))
+    layers = parse_model_width("layers", options.get("layers", "3"))
+    members = parse_model_width("members", options.get("members", "4"))
     if members.bit_count() != 1:
         raise ModelError(f"members={members} is not a power of two. Use a value such as members=8.")
     codes = parse_model_width("codes", options["codes"]) if "codes" in options else 0
@@ -375,6 +383,7 @@ def _build_tabm(shape: tuple[int, ...], outputs: int, options: Mapping[str, str]
     if codes + words > shape[0]:
         given = " with ".join(f"{name}={options[name]}" for name in ("codes", "words") if name in options)
         raise ModelError(f"{given} exceeds the {shape[0]} inputs of a row. Remove the option.")
+
     columns = max(1, shape[0] - codes - words)
     has_log_link = "log" in options
     model: nn.Module = TabM(columns, outputs, hidden, layers, members, _parse_dropout(options), has_log_link)
@@ -386,7 +395,8 @@ def _build_tabm(shape: tuple[int, ...], outputs: int, options: Mapping[str, str]
     model = WithWords(model, words, outputs) if words else model
     if not has_log_link:
         return WithCodes(model, codes, outputs) if codes else model
-    if not 0 < (mean := try_parse_float(options["log"]) or 0) < math.inf:
+    mean = try_parse_float(options["log"]) or 0
+    if not 0 < mean < math.inf:
         raise ModelError(f"log={options['log']} is not a positive number. Remove the option.")
     return WithLogLink(WithCodes(model, codes, outputs, LOG_CODE_GAIN) if codes else model, mean)
 

@@ -89,17 +89,20 @@ class PretrainedModel(nn.Module):
         return features
 
     def _cached_features(self, images: torch.Tensor, views: list[int]) -> torch.Tensor:
+        """Return the frozen backbone's features for one view of each image, and compute only those not yet cached."""
         # Loading a model overwrites even frozen weights, so their checksums are part of the key.
         weights = (*self.backbone.parameters(), *self.backbone.buffers())
         identity = (self._size, self._augment, images.shape[1:], torch.is_autocast_enabled("cpu"))
-        key = (*identity, *torch.stack([tensor.sum() for tensor in weights]).tolist())
-        cache = self._cache = _CACHES.setdefault(key, _FeatureCache())
+        checksums = torch.stack([tensor.sum() for tensor in weights]).tolist()
+        cache = self._cache = _CACHES.setdefault((*identity, *checksums), _FeatureCache())
+
         digests = [hashlib.sha256(image.contiguous().numpy()).digest() for image in images]
         keys = list(zip(digests, views, strict=True))
         found = {key: cache[key] for key in keys if key in cache}
         missing = [row for row, key in enumerate(keys) if key not in found]
         for start in range(0, len(missing), _CHUNK):
-            rows = (missing[start : start + _CHUNK] * _CHUNK)[:_CHUNK]
+            chunk = missing[start : start + _CHUNK]
+            rows = (chunk * _CHUNK)[:_CHUNK]  # repeat a short chunk until it has the full size
             features = self._features(images[rows], [views[row] for row in rows])
             found.update(zip([keys[row] for row in rows], features, strict=True))
         if len(cache) * self.head.in_features < _MAX_CACHED_VALUES:
@@ -161,6 +164,7 @@ def build_pretrained(
             f"model {name} does not support size={size}, which is too small or does not divide into its patches. Use "
             f"size={supported}."
         )
+
     source = {"file": file, "custom_load": False} if downloads else {}
     backbone: Any = timm.create_model(name, downloads, pretrained_cfg_overlay=source, num_classes=0)
     _freeze(backbone, unfreeze)

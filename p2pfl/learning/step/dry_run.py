@@ -110,6 +110,7 @@ def trial_batch(examples: Examples, batch_size: int) -> tuple[Any, Any]:
 def _try_training(
     trial: BatchLoss, examples: Examples, batch_size: int, buffers: Buffers, labels: Sequence[str]
 ) -> DryRun:
+    """Run the forward pass, the loss and the gradient on one batch, and explain a failure in the user's terms."""
     model = trial.model.train()
     inputs, targets = trial.prepare(*trial_batch(examples, batch_size))
     frozen = {name: parameter.clone() for name, parameter in model.named_parameters() if not parameter.requires_grad}
@@ -137,11 +138,13 @@ def _try_training(
         if len(frozen) < len(list(model.parameters())):
             raise ModelError(f"the gradient of the loss cannot be computed: {_first_error_line(error)}") from error
     return DryRun(
-        any(not torch.equal(find_tensor(model, name), values) for name, values in frozen.items()),
-        not trial.passes_targets and all(isinstance(part, torch.Tensor) for part in (inputs, outputs, targets)),
-        trial.own_loss(outputs, targets) is not None,
-        frozenset(id(node.variable) for node in graph_nodes(loss) if hasattr(node, "variable")),
-        is_reentrant(loss),
+        modifies_frozen=any(not torch.equal(find_tensor(model, name), values) for name, values in frozen.items()),
+        maps_tensor_to_tensor=(
+            not trial.passes_targets and all(isinstance(part, torch.Tensor) for part in (inputs, outputs, targets))
+        ),
+        returns_loss=trial.own_loss(outputs, targets) is not None,
+        loss_parameters=frozenset(id(node.variable) for node in graph_nodes(loss) if hasattr(node, "variable")),
+        is_reentrant=is_reentrant(loss),
     )
 
 

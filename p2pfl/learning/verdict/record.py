@@ -107,17 +107,22 @@ def conclusion_of(verdict: Verdict) -> Conclusion:
     first = next(iter(verdict.scores))
     other = "alone" if verdict.versus_alone else "trivial"
     finding = (_VERSUS_ALONE if verdict.versus_alone else _VERSUS_TRIVIAL)[difference.outcome]
-    ours, theirs = (format_metric(metric, verdict.scores[name][metric]) for name in (first, other))
+    ours = format_metric(metric, verdict.scores[first][metric])
+    theirs = format_metric(metric, verdict.scores[other][metric])
     groups = f" in {pluralize(verdict.groups, 'group')}" if verdict.groups < verdict.rows else ""
+
     unit = "" if metric in (MAE, "AUC") else " points"
     estimate = f"difference {_format_difference(metric, difference.value)}{unit}"
     if difference.low is not None and difference.high is not None:
-        low, high = (_format_difference(metric, end) for end in (difference.low, difference.high))
+        low = _format_difference(metric, difference.low)
+        high = _format_difference(metric, difference.high)
         estimate += f", 95 % confidence interval {low} to {high}"
+
     details = f"{metric} {ours} against {theirs}"
     if other == "alone":
         details += " alone"
     details += f" on {pluralize(verdict.rows, 'test row')}{groups} ({estimate})."
+
     has_trained_together = first != "alone"
     if has_trained_together and verdict.versus_alone is None:
         details += " It has not been compared with training alone."

@@ -112,9 +112,13 @@ class Scoreboard:
         has_auc = is_binary and min(test_counts, default=0) >= _MIN_AUC_ROWS
         is_balanced = self._weights_classes_equally(test_counts, is_binary)
         metric = self._choose_metric(is_balanced, has_auc)
-        names = sorted(self._results, key=["together", "personalized", "alone", "trivial"].index)
+
+        display_order = ["together", "personalized", "alone", "trivial"]
+        names = sorted(self._results, key=display_order.index)
         scored = {name: self._score(name, metric, positive, has_auc) for name in names}
         scores = {name: metrics for name, (_, metrics) in scored.items()}
+
+        # For the comparison, find the group (unit) and the stratum of each sample that has a score.
         groups = sample_groups(test, self._metadata.preparation)
         units = groups if self._is_regression else groups[(test.targets != NO_CLASS).nonzero()[:, 0]]
         strata = test.targets if is_balanced else torch.zeros_like(units)
@@ -123,7 +127,10 @@ class Scoreboard:
             strata = strata[test.targets < 2]
 
         def versus(name: str) -> Difference:
-            changes = scored[first][0] - scored[name][0]
+            """Return how the first model differs from the model `name` on the same test samples."""
+            first_sample_scores, _ = scored[first]
+            other_sample_scores, _ = scored[name]
+            changes = first_sample_scores - other_sample_scores
             error = scores[name].get(MAE)
             return paired_difference(changes, units, strata, is_auc=metric == "AUC", error=error)
 

@@ -154,11 +154,12 @@ class NetworkAccess:
             load_ledger_states(network) if self._ring_watch is not None else {}
         )
         self.current_ledgers: Callable[[], Mapping[PeerId, SignedLedgerHead]] = lambda: self.ledgers
+
+        # Choose the identity, and the incarnation number with which it starts.
         if isinstance(identity, Identity):
-            self.identity, self.incarnation = (
-                identity,
-                (max(last_incarnation, 0) // _INCARNATIONS_PER_START + 1) * _INCARNATIONS_PER_START,
-            )
+            earlier_starts = max(last_incarnation, 0) // _INCARNATIONS_PER_START
+            self.identity = identity
+            self.incarnation = (earlier_starts + 1) * _INCARNATIONS_PER_START
         elif isinstance(identity, LockedIdentity):
             self._locked_identity = identity
         elif identity is not None or use_stored_identity:
@@ -168,9 +169,12 @@ class NetworkAccess:
             )
             self._locked_identity = self._acquired_identity
         else:
-            self.identity, self.incarnation = Identity(secrets.token_bytes(SECRET_BYTES)), _INCARNATIONS_PER_START
+            self.identity = Identity(secrets.token_bytes(SECRET_BYTES))
+            self.incarnation = _INCARNATIONS_PER_START
         if self._locked_identity is not None:
-            self.identity, self.incarnation = self._locked_identity.identity, self._locked_identity.incarnation
+            self.identity = self._locked_identity.identity
+            self.incarnation = self._locked_identity.incarnation
+
         self.ring = key
         self._active_ring = self._derive_active_ring()
         self.credentials = (

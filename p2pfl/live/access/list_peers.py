@@ -183,21 +183,28 @@ async def query_peers(
         tasks = []
         unknown_count = 0
         for entry in candidates:
-            access = next(
-                (access for access in networks if entry.network in {key.tag for key in access.ring.keys}), None
-            )
+            access = _find_network_by_tag(entry.network, networks)
             if access is not None:
                 tasks.append(group.create_task(_query_encrypted(entry.addresses, entry.peer, access, context)))
-            elif len(entry.peer) == _ALIAS_LENGTH:
+            elif len(entry.peer) == _ALIAS_LENGTH:  # an encrypted network whose key is not among `networks`
                 unknown_count += 1
             elif network in (None, entry.network):
                 tasks.append(group.create_task(_query_unencrypted(entry.addresses, entry.peer, entry.network, context)))
         tasks += [group.create_task(_query_address(address, networks, context)) for address in addresses]
+
     rows = [task.result() for task in tasks]
     selected = [entry for entry in rows if not entry.answered or network in (None, entry.network)]
     network_names = {entry.network for entry in candidates if len(entry.peer) != _ALIAS_LENGTH}
     other_networks = sorted((network_names | {entry.network for entry in rows if entry.answered}) - {network})
     return PeerScan(merge_duplicates(add_linked_peers(selected, networks)), other_networks, unknown_count)
+
+
+def _find_network_by_tag(tag: str, networks: Sequence[KnownNetwork]) -> KnownNetwork | None:
+    """Return the first network that has a key with the announced `tag`, or None."""
+    for network in networks:
+        if tag in {key.tag for key in network.ring.keys}:
+            return network
+    return None
 
 
 async def _query_encrypted(

@@ -433,7 +433,7 @@ class ComputeWorker:
     def _mix_and_evaluate(
         self, learner: Learner, averaging: PeerAverager, effect: Mix, out: Vector, full_buffer: Vector | None
     ) -> Mixed:
-        """Do the work of `mix`, in the worker thread."""
+        """Average the local and the received models, then load and evaluate the result. Runs in the worker thread."""
         start_time = time.perf_counter()
         forger = self.forger
         if forger is not None:
@@ -443,6 +443,8 @@ class ComputeWorker:
             self._recovery.record_recovery()
         elif effect.neighbors or effect.total is not None:
             self._recovery.check_average(effect.round, averaging.shared.layout, averaging.shared.extract(mixed))
+
+        # The moving average over the rounds, if there is one, is evaluated in place of this round's result.
         candidate = None
         if self.moving_average is not None and effect.evaluate:
             candidate = self.moving_average.update(mixed if averaging.average is None else averaging.average)

@@ -156,18 +156,24 @@ class DataMessageLogger:
 @lru_cache(maxsize=8)
 def _local_schema_contents(encoded: bytes, has_fingerprint: bool, resumed: bool) -> tuple[_Content, ...]:
     """Return the kinds of information that a peer reveals by sending its local schema."""
-    local_schema = (
-        decode_peer_schema(encoded) if encoded not in (b"", UNSPECIFIED_SCHEMA) else PeerSchema("array", "regression")
-    )
+    if encoded in (b"", UNSPECIFIED_SCHEMA):
+        local_schema = PeerSchema("array", "regression")
+    else:
+        local_schema = decode_peer_schema(encoded)
     is_declared = local_schema.decided and not resumed
-    parts = {
-        "column names": local_schema.columns or local_schema.texts,
-        "categories": any(column.categories for column in local_schema.columns),
-        "guessed column types": local_schema.dates
+    has_guessed_types = (
+        local_schema.dates
         or local_schema.open_task
         or local_schema.texts
         or local_schema.spare_texts
-        or any(c.traits for c in local_schema.columns),
+        or any(column.traits for column in local_schema.columns)
+    )
+
+    # Each description is listed if its value is truthy.
+    parts = {
+        "column names": local_schema.columns or local_schema.texts,
+        "categories": any(column.categories for column in local_schema.columns),
+        "guessed column types": has_guessed_types,
         "that the target is never negative": local_schema.target_shape,
         "that the target is skewed": local_schema.target_shape == "skewed",
         "that the table is small": local_schema.is_small,
@@ -181,10 +187,10 @@ def _local_schema_contents(encoded: bytes, has_fingerprint: bool, resumed: bool)
         _FINGERPRINT: has_fingerprint,
     }
     schema = _Content("schema", ", ".join(name for name, present in parts.items() if present))
-    scales = _Content(
-        "scales",
-        "" if is_declared else format_names([*local_schema.scales], _MAX_COLUMN_NAMES, overflow_label="more columns"),
-    )
+    scaled_columns = ""
+    if not is_declared:
+        scaled_columns = format_names([*local_schema.scales], _MAX_COLUMN_NAMES, overflow_label="more columns")
+    scales = _Content("scales", scaled_columns)
     return tuple(content for content in (schema, scales) if content.columns)
 
 

@@ -308,6 +308,7 @@ class LearnerSetup:
         return self._build({**settings, "buffers": "mix"}, include_frozen)
 
     def _build(self, settings: Settings, include_frozen: bool) -> tuple[Prepared, Learner]:
+        """Build the learner for the network's settings, and the `Prepared` that describes it to the protocol."""
         recipe = build_network_recipe(settings)
         if recipe.steps and "epochs" in settings:
             raise RecipeError("the network's settings specify both epochs and steps. Set only one of the two.")
@@ -317,17 +318,21 @@ class LearnerSetup:
         frozen = _exclude_frozen(learner, recipe, include_frozen, isinstance(self.model, nn.Module | HasSchema))
         averaging = build_averaging(recipe, learner.layout, self.seat, num_samples=sample_count)
         check_step_correction(learner, recipe, averaging)
+
         hides_size = recipe.privacy is not None and recipe.privacy.unit == "peer"
         if hides_size and self.resumed is None:
             check_steps_hidden(recipe)
         if averaging.method.rule is not None and averaging.method.rule.asks_losses:
             check_supports_local_loss(learner, averaging.method.rule.name)
+
+        # Load the model that training starts from.
         vector, saved = self._load_initial_state(learner, averaging, recipe)
         averaging.store_private_tensors(vector)
         shared = averaging.shared  # other peers see only the shared layers, and the rest may differ
         if not include_frozen:  # the frozen weights now come from the checkpoint, if there is one
             frozen = replace(frozen, digest=frozen_parameters_digest(learner.layout.frozen))
         frozen = _with_frozen_buffers(frozen, learner, shared.layout)
+
         prepared = Prepared(
             settings=settings,
             fingerprint=structs.replace(recipe, common_model=False).fingerprint,  # the agreement compares that

@@ -164,35 +164,48 @@ class IsolationDetector:
         senders = [peer for peer, reason in self._round_outcomes.items() if not reason]
         self._neighbors.update(dict.fromkeys(self._round_outcomes, event.round))
         if len(self._neighbors) > _MAX_TRACKED:
-            self._neighbors = {
-                p: round for p, round in self._neighbors.items() if round > event.round - _MAX_ROUNDS_WITHOUT_NEIGHBOR
-            }
-        for peer in senders:
-            self._silent.pop(peer, None)
-            self._mark_resolved(peer, "in")
-        for peer in (peer for peer, lost in self._departed.items() if lost):
-            self._round_outcomes.setdefault(peer, "missing")
-        for peer, reason in self._round_outcomes.items():
-            if reason:
-                reason = "late" if reason == "missing" and peer in self._late else reason
-                self._silent.setdefault(peer, _Streak(now)).add(reason, event.round)
-        for peer, reason in self._declined.items():
-            self._refusing.setdefault(peer, _Streak(now)).add(reason, event.round)
-        for peer in [peer for peer, streak in self._refusing.items() if streak.last_round < event.round - 1]:
-            del self._refusing[peer]
-            self._mark_resolved(peer, "out")
-        if event.bytes_sent:
-            self._unfetched = None
-            self._mark_resolved("", "out")
-        elif senders and self.offers > self._offers_before:
-            self._unfetched = self._unfetched or _Streak(now)
-            self._unfetched.add("", event.round)
-        self._offers_before = self.offers
+            cutoff_round = event.round - _MAX_ROUNDS_WITHOUT_NEIGHBOR
+            self._neighbors = {peer: last for peer, last in self._neighbors.items() if last > cutoff_round}
+
+        self._track_incoming_models(senders, event.round, now)
+        self._track_outgoing_models(event, now, has_received=bool(senders))
+
         expected_models = bool(self._round_outcomes or event.neighbors or self._member_count == 1)
         self._round_outcomes = {}
         self._declined = {}
         self._late = set()
-        self._update_isolation(bool(senders), expected_models, event.round, now)
+        self._update_isolation(mixed=bool(senders), expected_models=expected_models, round=event.round, now=now)
+
+    def _track_incoming_models(self, senders: list[PeerId], round: int, now: float) -> None:
+        """End the failure streaks of `senders`, and extend those of the neighbors whose model was not accepted."""
+        for peer in senders:
+            self._silent.pop(peer, None)
+            self._mark_resolved(peer, "in")
+        for peer, has_vanished in self._departed.items():
+            if has_vanished:
+                self._round_outcomes.setdefault(peer, "missing")
+        for peer, reason in self._round_outcomes.items():
+            if reason == "missing" and peer in self._late:
+                reason = "late"
+            if reason:
+                self._silent.setdefault(peer, _Streak(now)).add(reason, round)
+
+    def _track_outgoing_models(self, event: RoundFinished, now: float, *, has_received: bool) -> None:
+        """Update the streaks of rounds in which a peer declined this peer's model, or no peer downloaded it."""
+        for peer, reason in self._declined.items():
+            self._refusing.setdefault(peer, _Streak(now)).add(reason, event.round)
+        no_longer_refusing = [peer for peer, streak in self._refusing.items() if streak.last_round < event.round - 1]
+        for peer in no_longer_refusing:
+            del self._refusing[peer]
+            self._mark_resolved(peer, direction="out")
+
+        if event.bytes_sent:
+            self._unfetched = None
+            self._mark_resolved(peer="", direction="out")
+        elif has_received and self.offers > self._offers_before:
+            self._unfetched = self._unfetched or _Streak(now)
+            self._unfetched.add(reason="", round=event.round)
+        self._offers_before = self.offers
 
     def _update_isolation(self, mixed: bool, expected_models: bool, round: int, now: float) -> None:
         """Update the isolation state according to whether the round averaged with another peer."""

@@ -71,26 +71,37 @@ class LinkMonitor:
         for poll in count():
             await asyncio.sleep(_POLL_INTERVAL_S)
             links = self._links()
-            for link in (link for link in links if link not in previous):
-                seeds = ()
+            new_links = [link for link in links if link not in previous]
+            for link in new_links:
+                seeds = ()  # a member is reachable, so the warning about the seeds no longer applies
                 self._emit(LinkChanged(link.id, link.kind, link.forwarder, link.address, peer=self._me))
                 if cause := _CAUSES.get(link.kind):
                     tell_once(f"the link to {link.name} is {format_path(link.kind, link.forwarder)} ({cause})")
             self._report_moves(links)
-            paths, linked = paths_of(self._transport), {link.id for link in links}
-            for forwarder in {link.forwarder for link in previous if link.forwarder and link.id not in linked}:
+
+            paths = paths_of(self._transport)
+            for forwarder in _lost_forwarders(previous, links):
                 if paths and not paths.has_forwarders:
-                    lost = format_names(sorted(link.name for link in previous if link.forwarder == forwarder))
-                    text = (
-                        f"this peer is cut off from {lost}, because {forwarder} no longer forwards between them. "
-                        f"They reconnect when {forwarder} returns. A second member with an open port prevents this."
-                    )
-                    self._emit(Warned(peer=self._me, text=text))
+                    self._warn_of_lost_forwarder(forwarder, previous)
             previous = set(links)
-            overdue = sorted(seeds) if poll == _UNREACHABLE_POLLS and not (paths and paths.has_forwarders) else ()
-            if distant := [address for address in overdue if not is_lan_host(await resolve_host(address))]:
-                text = f"no member is reachable at {format_names(distant)}. Across sites, {OPEN_PORT_ADVICE}"
-                self._emit(Warned(peer=self._me, text=text))
+            if poll == _UNREACHABLE_POLLS and not (paths and paths.has_forwarders):
+                await self._warn_of_unreachable_seeds(seeds)
+
+    def _warn_of_lost_forwarder(self, forwarder: str, previous: Iterable[ReportedLink]) -> None:
+        """Warn that this peer is cut off from the peers whose `previous` links went through `forwarder`."""
+        lost = format_names(sorted(link.name for link in previous if link.forwarder == forwarder))
+        text = (
+            f"this peer is cut off from {lost}, because {forwarder} no longer forwards between them. "
+            f"They reconnect when {forwarder} returns. A second member with an open port prevents this."
+        )
+        self._emit(Warned(peer=self._me, text=text))
+
+    async def _warn_of_unreachable_seeds(self, seeds: Iterable[str]) -> None:
+        """Warn that no member is reachable at those user-provided addresses that are outside the LAN."""
+        distant = [address for address in sorted(seeds) if not is_lan_host(await resolve_host(address))]
+        if distant:
+            text = f"no member is reachable at {format_names(distant)}. Across sites, {OPEN_PORT_ADVICE}"
+            self._emit(Warned(peer=self._me, text=text))
 
     def _report_moves(self, links: Iterable[ReportedLink]) -> None:
         """Name each peer whose models come from another host address than before."""
@@ -117,3 +128,9 @@ class LinkMonitor:
             address = paths.download_address(peer)[:MAX_TEXT_LENGTH] if paths else ""
             links.append(ReportedLink(name, peer, kind, known.get(forwarder, forwarder[:8]), address))
         return links
+
+
+def _lost_forwarders(previous: Iterable[ReportedLink], current: Iterable[ReportedLink]) -> set[str]:
+    """Return the names of the forwarders of the `previous` links to peers that have no `current` link."""
+    linked = {link.id for link in current}
+    return {link.forwarder for link in previous if link.forwarder and link.id not in linked}

@@ -100,7 +100,7 @@ async def probe_peer(
 ) -> PeerProbeResult:
     """Probe a peer address with a TCP connection, then with TLS using the local network keys, then without TLS."""
     tcp: PortState = "open"
-    if await proxy_for(address, not peer):
+    if await proxy_for(address, is_user_address=not peer):
         try:
             (await open_socket(address, interface, is_user_address=not peer)).close()
         except ProxyError as error:
@@ -113,13 +113,11 @@ async def probe_peer(
         return PeerProbeResult(
             address, peer, tag, tcp, why="nothing is listening on this port" if tcp == "closed" else "no answer"
         )
+
+    # The port is open. Try the keys with the announced tag, or else all keys, and finally no TLS (None).
     explanation = "this machine has no network key"
     symptom: ConnectionSymptom = ""
-    matching = [
-        candidate_credentials
-        for candidate_credentials in credentials
-        if tag in {key.tag for key in candidate_credentials.ring.keys}
-    ]
+    matching = [candidate for candidate in credentials if tag in {key.tag for key in candidate.ring.keys}]
     result = PeerProbeResult(address, peer, tag, tcp)
     for attempt in (*(matching or credentials), None):
         try:
@@ -233,69 +231,75 @@ def check_reachability(
             by_peer.setdefault(result.peer or result.address, []).append(result)
     for peer_results in by_peer.values():
         reached = next((probe for probe in peer_results if probe.member), None)
-        if reached is not None:
-            findings += _check_clock_offset(reached)
-            findings += (item for each in peer_results for item in check_transfers(each.address, each.failed_transfers))
-            if not reached.peer and parse_host(reached.address) in local_addresses:
-                text = (
-                    f"{_SEED_ORIGIN}, but it belongs to this machine, so connections to other machines were not tested"
-                )
-                findings.append(note("own address", reached.address, text, _OWN_ADDRESS_FIX))
+        if reached is None:
+            findings += _explain_unreachable_peer(peer_results, local_addresses)
             continue
-        best = min(peer_results, key=lambda probe: ("open", "closed", "proxy", "silent", UNKNOWN_NAME).index(probe.tcp))
-        host, port = split_address(best.address)
-        seed_prefix = "" if best.peer else f"{_SEED_ORIGIN}, "
-        if best.tcp == UNKNOWN_NAME:
-            fix = "check the spelling of the host name, or use the IP address instead"
-            findings.append(problem("unknown name", best.address, f"{seed_prefix}but {best.cause}", fix))
-        elif best.tcp == "proxy":
-            findings.append(problem("proxy", best.address, best.cause, best.fix))
-        elif seed_prefix and best.tcp == "closed" and parse_host(best.address) in local_addresses:
-            text = f"{_SEED_ORIGIN}, but it belongs to this machine, and nothing is listening on port {port}"
-            findings.append(problem("own address", best.address, text, _OWN_ADDRESS_FIX))
-        elif seed_prefix and best.tcp == "silent" and not is_on_local_subnet(host):
-            text = f"{seed_prefix}but TCP connections get no response"
-            fix = (
-                "this address is private, so it only works within its site or a VPN. Pass a member's public address."
-                if is_lan_host(host)
-                else f"at that site, let TCP port {port} through the router and the firewall. If this site requires a "
-                "proxy, set HTTPS_PROXY."
-            )
-            findings.append(problem("firewall", best.address, text, fix))
-        elif best.tcp == "silent":
-            text = (
-                f"{seed_prefix or 'the peer was discovered by multicast, '}but TCP connections get no response. A "
-                "firewall on that machine or in between is probably blocking them."
-            )
-            findings.append(problem("firewall", best.address, text, f"on that machine, {firewall_instructions(port)}"))
-        elif best.tcp == "closed":
-            text = (
-                f"{seed_prefix or 'a peer announced this address, '}but the connection was refused. The peer is not "
-                "running, or a firewall rejects the connection."
-            )
-            first_step = "check the port and start the peer" if seed_prefix else "restart the peer"
-            fix = f"{first_step}. If it is already running, allow TCP port {port} in that machine's firewall."
-            findings.append(problem("nobody listens", best.address, text, fix))
-        elif best.symptom == "no answer":
-            text = (
-                "the port is open, but the TLS handshake or the first request stalls. Either the peer is frozen, or "
-                "the path drops large packets."
-            )
-            findings.append(problem("stalled", best.address, text, f"if the peer is running, {PACKET_SIZE_FIX}"))
-        elif best.symptom == "other program":
-            text = (
-                f"{seed_prefix or 'a peer announced this address, '}but a program other than p2pfl is listening on "
-                "the port"
-            )
-            fix = "check that the port matches the one that the peer prints at startup"
-            findings.append(problem("other program", best.address, text, fix))
-        elif seed_prefix or best.symptom != "other network":
-            text = f"the port is open, but the peer does not accept this machine as a member: {best.why}"
-            fix = (
-                "compare the output of 'p2pfl network list' on both machines. To install a newer key, run 'p2pfl "
-                "network join --replace FILE'."
-            )
-            findings.append(problem("not a member", best.address, text, fix))
+        findings += _check_clock_offset(reached)
+        for probe in peer_results:
+            findings += check_transfers(probe.address, probe.failed_transfers)
+        if not reached.peer and parse_host(reached.address) in local_addresses:
+            text = f"{_SEED_ORIGIN}, but it belongs to this machine, so connections to other machines were not tested"
+            findings.append(note("own address", reached.address, text, _OWN_ADDRESS_FIX))
+    return findings
+
+
+def _explain_unreachable_peer(probes: Sequence[PeerProbeResult], local_addresses: Collection[str]) -> list[Finding]:
+    """Return at most one finding that explains why all probes of a peer failed, from the probe that got furthest."""
+    findings: list[Finding] = []
+    furthest_first = ("open", "closed", "proxy", "silent", UNKNOWN_NAME)
+    best = min(probes, key=lambda probe: furthest_first.index(probe.tcp))
+    host, port = split_address(best.address)
+    seed_prefix = "" if best.peer else f"{_SEED_ORIGIN}, "
+    if best.tcp == UNKNOWN_NAME:
+        fix = "check the spelling of the host name, or use the IP address instead"
+        findings.append(problem("unknown name", best.address, f"{seed_prefix}but {best.cause}", fix))
+    elif best.tcp == "proxy":
+        findings.append(problem("proxy", best.address, best.cause, best.fix))
+    elif seed_prefix and best.tcp == "closed" and parse_host(best.address) in local_addresses:
+        text = f"{_SEED_ORIGIN}, but it belongs to this machine, and nothing is listening on port {port}"
+        findings.append(problem("own address", best.address, text, _OWN_ADDRESS_FIX))
+    elif seed_prefix and best.tcp == "silent" and not is_on_local_subnet(host):
+        text = f"{seed_prefix}but TCP connections get no response"
+        fix = (
+            "this address is private, so it only works within its site or a VPN. Pass a member's public address."
+            if is_lan_host(host)
+            else f"at that site, let TCP port {port} through the router and the firewall. If this site requires a "
+            "proxy, set HTTPS_PROXY."
+        )
+        findings.append(problem("firewall", best.address, text, fix))
+    elif best.tcp == "silent":
+        text = (
+            f"{seed_prefix or 'the peer was discovered by multicast, '}but TCP connections get no response. A "
+            "firewall on that machine or in between is probably blocking them."
+        )
+        findings.append(problem("firewall", best.address, text, f"on that machine, {firewall_instructions(port)}"))
+    elif best.tcp == "closed":
+        text = (
+            f"{seed_prefix or 'a peer announced this address, '}but the connection was refused. The peer is not "
+            "running, or a firewall rejects the connection."
+        )
+        first_step = "check the port and start the peer" if seed_prefix else "restart the peer"
+        fix = f"{first_step}. If it is already running, allow TCP port {port} in that machine's firewall."
+        findings.append(problem("nobody listens", best.address, text, fix))
+    elif best.symptom == "no answer":
+        text = (
+            "the port is open, but the TLS handshake or the first request stalls. Either the peer is frozen, or "
+            "the path drops large packets."
+        )
+        findings.append(problem("stalled", best.address, text, f"if the peer is running, {PACKET_SIZE_FIX}"))
+    elif best.symptom == "other program":
+        text = (
+            f"{seed_prefix or 'a peer announced this address, '}but a program other than p2pfl is listening on the port"
+        )
+        fix = "check that the port matches the one that the peer prints at startup"
+        findings.append(problem("other program", best.address, text, fix))
+    elif seed_prefix or best.symptom != "other network":
+        text = f"the port is open, but the peer does not accept this machine as a member: {best.why}"
+        fix = (
+            "compare the output of 'p2pfl network list' on both machines. To install a newer key, run 'p2pfl "
+            "network join --replace FILE'."
+        )
+        findings.append(problem("not a member", best.address, text, fix))
     return findings
 
 

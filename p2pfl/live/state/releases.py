@@ -45,7 +45,10 @@ def open_release_gate(
         UsageError: If the data's privacy budget is spent, or the data has a budget and the run adds no noise.
     """
     release = peer.release
-    plan, examples = getattr(learner, "plan", None), getattr(learner, "own_examples", None)
+    plan = getattr(learner, "plan", None)
+    examples = getattr(learner, "own_examples", None)
+
+    # Identify the data, because its privacy budget spans all runs that use it.
     files = set(loaded_paths(examples, getattr(learner, "training_examples", None)))
     dataset_name = _name_dataset(peer, learner, files)
     if release.dataset and name_of(release.dataset) != release.dataset:
@@ -58,19 +61,21 @@ def open_release_gate(
         store_row_hashes(dataset_name, () if examples is None else (examples,), spends=has_noise)
     _check_budgets_apply(dataset_name, files)
     ledger = Ledger()
-    for text in filter(None, (ledger.shared_budget_note(dataset_name), ledger.separate_budget_hint(dataset_name))):
-        warn(text)
+    for text in (ledger.shared_budget_note(dataset_name), ledger.separate_budget_hint(dataset_name)):
+        if text:
+            warn(text)
+
+    # The initial model may have been trained in earlier runs, whose restrictions still apply.
     check_initial_model(peer, dataset_name)
     if (module := trained_module(learner)) is not None:
         known_runs = module_provenance(module)
         check_may_leave(known_runs)
         provenance.adopt(known_runs)
+
     pretrained = peer.pretrained
-    account = (
-        Account(ledger, dataset_name, access.peer, release.run_name, plan, own=pretrained)
-        if plan and has_noise
-        else None
-    )
+    account = None
+    if plan and has_noise:
+        account = Account(ledger, dataset_name, access.peer, release.run_name, plan, own=pretrained)
     gate = ReleaseGate(
         ReleaseSource(dataset_name, release.run_name, peer.connection.network, peer.name, access.encrypted, pretrained),
         account=account,
@@ -86,28 +91,34 @@ def open_release_gate(
         # The folder's final model, which may be served or continued, can be newer than its checkpoint.
         if peer.output.files is not None and (saved := peer.output.files.saved_metadata()) is not None:
             provenance.adopt(saved.origin)
+
     may_only_need_result = peer.checkpoint is not None and peer.checkpoint.settings.get("common_model")
     if (refusal := gate.refusal()) and not may_only_need_result:  # each round asks the gate again
         raise UsageError(refusal)
+
     if plan is None or account is None:
-        if ledger.releases_for(dataset_name):
-            warn(
-                f"earlier runs protected {dataset_name} with differential privacy, but this run adds no noise, so its "
-                "models may reveal the training samples. "
-                "Add --epsilon to protect them."
-            )
-        elif limits():
-            warn(
-                f"{dataset_name} does not match any dataset that has a privacy limit on this machine, so it is trained "
-                "without differential privacy. If it is a modified copy of such a dataset, stop now and "
-                "restart with --epsilon."
-            )
+        _warn_of_missing_noise(ledger, dataset_name, warn)
         return prepared, gate
     if plan.rounds and (warning := account.warning(max(1, plan.rounds - prepared.round))):
         warn(warning)
     if repeat_warning := account.again(prepared.round):
         warn(repeat_warning)
     return replace(prepared, ledger=account.hash_chain_suffix), gate
+
+
+def _warn_of_missing_noise(ledger: Ledger, dataset_name: str, warn: Callable[[str], None]) -> None:
+    """Warn if a run without noise trains on data that is, or may be, meant to have differential privacy."""
+    if ledger.releases_for(dataset_name):
+        warn(
+            f"earlier runs protected {dataset_name} with differential privacy, but this run adds no noise, so its "
+            "models may reveal the training samples. Add --epsilon to protect them."
+        )
+    elif limits():
+        warn(
+            f"{dataset_name} does not match any dataset that has a privacy limit on this machine, so it is trained "
+            "without differential privacy. If it is a modified copy of such a dataset, stop now and "
+            "restart with --epsilon."
+        )
 
 
 def _name_dataset(peer: PeerConfig, learner: Learner, files: Collection[str]) -> str:

@@ -112,6 +112,8 @@ async def run_query[T](
         )
     if ring is None and transport is None:
         ring = require_key_ring(network or default_network() or "home")
+
+    # Queries run in an auxiliary network, whose keys are derived from those of the training network.
     auxiliary_ring = None if ring is None else ring.beside(PURPOSE)
     auxiliary_network = PURPOSE if auxiliary_ring is None else auxiliary_ring.name
     peer_name = name or socket.gethostname().partition(".")[0] or "peer"
@@ -123,15 +125,18 @@ async def run_query[T](
             await asyncio.to_thread(_check_has_no_budget, frame_as_file(query.frame))
 
     def record(tracker: ParticipantTracker, me: PeerId) -> None:
+        """Record the query and its group of peers, and pass the release of the totals through the gate."""
         queried_groups.record_query(auxiliary_network, query.columns, tracker.group)
         if ring is not None and transport is None:
             others = {peer: name for peer, name in tracker.group.items() if peer != me}
             gate = ReleaseGate(ReleaseSource(dataset_name, network=ring.name, peer=peer_name))
             gate.release("totals", others, columns=query.description, samples=query.rows, summed=len(tracker.group))
 
-    runs: list[SumRun[T]] = []
+    runs: list[SumRun[T]] = []  # holds only the latest attempt
 
     async def run_sum(tracker: ParticipantTracker, remaining_s: float | None) -> Result:
+        """Make one attempt to compute the sum with the other peers."""
+
         def use_forwarders(event: RunEvent) -> None:
             if isinstance(event, Listening) and ring is not None and transport is None:
                 members = [*local_members(ring.name), *remote_members(ring.name)]

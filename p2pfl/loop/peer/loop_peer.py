@@ -126,13 +126,16 @@ class LoopPeer:
             raise UsageError("every must be a whole number of at least 1, and result_wait_s must not be negative.")
         every = int(every)  # a NumPy integer cannot be sent as a setting
         self._every = None if is_default else every
+
         options = {key: value for key, value in options.items() if value is not None}
-        options |= {"dataset": name_of(str(frame_as_file(options["dataset"])))} if "dataset" in options else {}
+        if "dataset" in options:
+            options["dataset"] = name_of(str(frame_as_file(options["dataset"])))
         weighting = options.get("weighting", "")
         if weighting == "adaptive":  # no value of the recipe's setting; the loops agree on it through their notices
             del options["weighting"]
         check_options(options)
         FLAG.check(share_init=options.get("share_init"))
+
         self._model = as_module(model)
         self._group = self._find_process_group()
         name = name or socket.gethostname().partition(".")[0] or "peer"
@@ -142,6 +145,8 @@ class LoopPeer:
         self.tell = self._output.tell
         this = weakref.proxy(self)  # a reference cycle would delay the warning about an unused peer
         self.optimizers = OptimizerWatcher(self._model, optimizer, lambda steps: this._after_step(steps), self.warn)
+
+        # The learner presents the user's training loop to an ordinary `Peer`.
         defaults = default_settings(self._model, every)
         self._learner = LoopLearner(self._model, defaults, self.optimizers)
         self._roster = self._learner.roster
@@ -157,6 +162,7 @@ class LoopPeer:
             self._model, self._peer, self._learner, self._output, out, page, result_wait_s, is_encrypted
         )
         self._member = create_member(setup, self._group)
+
         self._epochs = EpochPreparation(self._model, self.optimizers, self._member, self.pace, self.tell)
         self._late_steps = LateSteps(self._learner, self.pace)
         self._saved_files = SavedFiles(self._model, self._epochs.averaged_epoch)

@@ -121,14 +121,16 @@ class MdnsSockets:
         carrier_came_up = any(
             self._carrier_up_counts.get(name, -1) < count for name, count in carrier_up_counts.items()
         )
-        joining = (
-            _join_group(
-                responder, [address for address in index_by_address if (":" in address) == (version == 6)], replugged
-            )
-            for version, responder in self._responders.items()
-        )
+
+        # There is one responder per IP version.
+        joining = []
+        for version, responder in self._responders.items():
+            addresses = [address for address in index_by_address if (":" in address) == (version == 6)]
+            joining.append(_join_group(responder, addresses, replugged))
         working = {address for joined in await asyncio.gather(*joining) for address in joined}
-        self._joined, self._carrier_up_counts = index_by_address, carrier_up_counts
+        self._joined = index_by_address
+        self._carrier_up_counts = carrier_up_counts
+
         if (carrier_came_up or reannounce) and not added:  # adding an interface makes the library announce by itself
             await self._reannounce()
         return added or carrier_came_up, sum(_multicast_addresses(nic)[0] in working for nic in up)

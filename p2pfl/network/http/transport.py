@@ -241,10 +241,12 @@ class HttpTransport:
             connection.idle_since = loop.time()
 
     async def _serve_link(self, request: web.Request) -> web.StreamResponse:
+        """Upgrade a request to a WebSocket, and serve it as a control link or a forwarder link until it closes."""
+        is_control = request.path != _FORWARD_PATH
         response = web.WebSocketResponse(
             max_msg_size=self._limits.max_message_bytes + 1,  # aiohttp also rejects messages of exactly the limit
             compress=False,
-            heartbeat=self._limits.heartbeat_for(request.path != _FORWARD_PATH),
+            heartbeat=self._limits.heartbeat_for(is_control),
             timeout=CLOSE_TIMEOUT_S,
         )
         try:
@@ -253,7 +255,7 @@ class HttpTransport:
             return error_response(503, "the connection was closed")  # aiohttp cannot finish a half-prepared WebSocket
         connection = self._connection_for(request)
         peer, context = (connection.peer, connection.context) if connection is not None else ("", None)
-        signals, is_control = request.headers.get(SIGNALS_HEADER), request.path != _FORWARD_PATH
+        signals = request.headers.get(SIGNALS_HEADER)
         is_forwarded = signals == "forwarded"
         source = request.get_extra_info("peername")  # None if the client has already closed the connection
         host = host_with_scope(source) if source else request.remote or ""

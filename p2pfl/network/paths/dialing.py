@@ -32,17 +32,21 @@ async def connect_to_peer(transport: Transport, peer: PeerId, addresses: Sequenc
     paths = paths_of(transport)
     if paths is None:
         return await connect_to_any(transport, addresses, expected_peer=peer)
-    last_kind = path.kind if (path := paths.path_to(peer)) is not None else None
+    last_path = paths.path_to(peer)
+    last_kind = None if last_path is None else last_path.kind
     may_be_near = last_kind != "forwarded" and any(is_on_local_subnet(parse_host(address)) for address in addresses)
     direct = asyncio.create_task(connect_to_any(transport, addresses, expected_peer=peer))
     attempts = [direct]
     try:
+        # Give the direct attempt a head start, and then try a forwarder as well if that can help.
         await asyncio.wait(attempts, timeout=None if may_be_near else _HEAD_START_S)
         error = direct.exception() if direct.done() else None
         has_exited = isinstance(error, Unreachable) and error.refused and last_kind == "direct"
         needs_other_path = (error is not None or not direct.done()) and not has_exited
         if needs_other_path and paths.has_forwarders and not paths.has_direct_link(peer):
             attempts.append(asyncio.create_task(_connect_and_verify(transport, indirect_address(peer), peer)))
+
+        # The first attempt that succeeds wins.
         while attempts:
             await asyncio.wait(attempts, return_when=asyncio.FIRST_COMPLETED)
             attempt = next(task for task in attempts if task.done())
@@ -120,16 +124,21 @@ async def connect_to_any(
                 await link.close("not needed")
             raise
     if link is None:
-        reason = next((failure.reason for failure in failures if failure.reason != "unreachable"), "unreachable")
-        refused = all(failure.refused for failure in failures)
-        answered = any(failure.answered for failure in failures)
-        first, *others = failures
-        detail = "; ".join([first.detail, *map(str, others)]).replace(".; ", "; ")  # some end with a period
-        symptom: ConnectionSymptom = "" if others else first.symptom
-        raise Unreachable(
-            detail, address=first.address, refused=refused, answered=answered, reason=reason, symptom=symptom
-        )
+        raise _combine_failures(failures)
     return link
+
+
+def _combine_failures(failures: Sequence[Unreachable]) -> Unreachable:
+    """Return one error that describes the failed attempts at all addresses of a peer."""
+    reason = next((failure.reason for failure in failures if failure.reason != "unreachable"), "unreachable")
+    refused = all(failure.refused for failure in failures)
+    answered = any(failure.answered for failure in failures)
+    first, *others = failures
+    detail = "; ".join([first.detail, *map(str, others)]).replace(".; ", "; ")  # some end with a period
+    symptom: ConnectionSymptom = "" if others else first.symptom
+    return Unreachable(
+        detail, address=first.address, refused=refused, answered=answered, reason=reason, symptom=symptom
+    )
 
 
 def dialable_addresses(addresses: Sequence[str], transport: Transport, subnet_only: bool = False) -> list[str]:

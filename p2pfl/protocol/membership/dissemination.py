@@ -102,15 +102,54 @@ class Disseminator:
                 the peer that starts the run.
         """
         effects: list[Effect] = []
-        me = before = self._table.me
-        for record in (r for r in records if r.peer == me.peer):
-            self.duplicate_addresses = (
-                tuple(a for a in record.addresses if a not in me.addresses) or self.duplicate_addresses
-            )
-            if trusted and record.incarnation < me.incarnation and max_first_round is not None:
-                record = msgspec.structs.replace(record, incarnation=me.incarnation)  # the sender's copy is stale
+        before = self._table.me
+        for record in records:
+            if record.peer != before.peer:
+                continue
+            foreign_addresses = tuple(address for address in record.addresses if address not in before.addresses)
+            if foreign_addresses:
+                self.duplicate_addresses = foreign_addresses
+            if trusted and record.incarnation < before.incarnation and max_first_round is not None:
+                record = msgspec.structs.replace(record, incarnation=before.incarnation)  # the sender's copy is stale
             effects += self._handle_record_about_self(record, max_first_round, now)
-        others = [record for record in records if record.peer != me.peer]
+
+        others = [record for record in records if record.peer != before.peer]
+        accepted, notifications = self._screen_records(others, sender, now, trusted=trusted)
+        effects += notifications
+        previous = {record.peer: self._table.get(record.peer) for record in accepted}
+        changed = self._table.merge(accepted)
+        for member in changed:
+            effects += self._handle_changed_member(member, previous[member.peer], now)
+        if sender in previous:
+            effects += self._notify_if_dead(sender, now)
+
+        # Pass on what was new to this peer.
+        updated = tuple(self._table.get(member.peer) or member for member in changed)
+        if updated:
+            effects += self._contacts.disseminate(MembershipUpdate(updated), exclude=sender)
+        local_record_changed = self._table.me != before
+        was_granted_first_round = local_record_changed and self._table.me.incarnation == before.incarnation
+        if was_granted_first_round:
+            effects += self._contacts.broadcast(MembershipUpdate((self._table.me,)), exclude=sender)
+
+        reincarnated: list[PeerId] = []
+        for member in changed:
+            old = previous[member.peer]
+            if old is not None and member.incarnation > old.incarnation:
+                reincarnated.append(member.peer)
+        return MembershipChanges(
+            effects,
+            has_changes=bool(changed) or local_record_changed,
+            local_record_changed=local_record_changed,
+            previous_record=before,
+            reincarnated=reincarnated,
+        )
+
+    def _screen_records(
+        self, others: Sequence[MemberRecord], sender: PeerId, now: float, *, trusted: bool
+    ) -> tuple[list[MemberRecord], list[Effect]]:
+        """Return the records about other peers that may be merged, and notifications for the peers of doubtful ones."""
+        effects: list[Effect] = []
         accepted: list[MemberRecord] = []
         max_change_round = self._max_change_round()
         for record in others:
@@ -134,37 +173,23 @@ class Disseminator:
                 accepted.append(record)
             elif record.state not in DEPARTED_STATES and record.addresses and not self._table.is_large:
                 self._links.dial_once(record.peer, record.addresses, now)
-        previous = {record.peer: self._table.get(record.peer) for record in accepted}
-        changed = self._table.merge(accepted)
-        for member in changed:
-            old = previous[member.peer]
-            if member.state in DEPARTED_STATES:
-                effects += self._handle_departure(member, old)
-                continue
-            if self._table.is_large:
-                effects += self._contacts.report_joined(member)
-                if member.since != self._presumed_dead.get(member.peer):  # it has rejoined, perhaps without a link
-                    self._presumed_dead.pop(member.peer, None)
-            if member.addresses and self._is_dialed(member.peer):
-                self._links.add_target(member.peer, member.addresses, now, is_member=True)
-                if old is not None and old.state in DEPARTED_STATES:
-                    self._links.retry(member.peer, now)
-        if sender in previous:
-            effects += self._notify_if_dead(sender, now)
-        updated = tuple(self._table.get(member.peer) or member for member in changed)
-        if updated:
-            effects += self._contacts.disseminate(MembershipUpdate(updated), exclude=sender)
-        local_record_changed = self._table.me != before
-        if (
-            local_record_changed and self._table.me.incarnation == before.incarnation
-        ):  # a first round was granted; announce it
-            effects += self._contacts.broadcast(MembershipUpdate((self._table.me,)), exclude=sender)
-        reincarnated = [
-            m.peer for m in changed if (old := previous[m.peer]) is not None and m.incarnation > old.incarnation
-        ]
-        return MembershipChanges(
-            effects, bool(changed) or local_record_changed, local_record_changed, before, reincarnated
-        )
+        return accepted, effects
+
+    def _handle_changed_member(self, member: MemberRecord, old: MemberRecord | None, now: float) -> list[Effect]:
+        """React to a member's new record by handling its departure, or by dialing it if a link is needed."""
+        effects: list[Effect] = []
+        if member.state in DEPARTED_STATES:
+            effects += self._handle_departure(member, old)
+            return effects
+        if self._table.is_large:
+            effects += self._contacts.report_joined(member)
+            if member.since != self._presumed_dead.get(member.peer):  # it has rejoined, perhaps without a link
+                self._presumed_dead.pop(member.peer, None)
+        if member.addresses and self._is_dialed(member.peer):
+            self._links.add_target(member.peer, member.addresses, now, is_member=True)
+            if old is not None and old.state in DEPARTED_STATES:
+                self._links.retry(member.peer, now)
+        return effects
 
     def _is_dialed(self, peer: PeerId) -> bool:
         """Return whether a member is a dial target. In a large network, `overlay` chooses the targets."""

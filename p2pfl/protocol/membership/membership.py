@@ -212,18 +212,7 @@ class MembershipLayer:
             return self.handover.handle_remote_change(message, link, now) if isinstance(message, KeyChange) else []
         peer = self.links.remote_peer(link)
         if peer is None:
-            if not isinstance(message, Hello):
-                return self.messenger.reject(link, ProtocolError("no hello"))
-            effects, outcome = self.messenger.handle_hello(link, message, now)
-            if link in self.links.bridges:
-                return [*(Send(link, change) for change in self.key_changes_for(link)), *effects]
-            if isinstance(outcome, IdentityLost):
-                return [*effects, *self._fail(outcome.reason)]
-            if outcome is None:
-                return effects
-            self.overlay.handle_hello(message)
-            effects += on_handshake(outcome)
-            return effects + (self.gossip.list_keys(message.me.peer) if message.digest != self.gossip.digest else [])
+            return self._receive_hello(link, message, now, on_handshake)
         if peer in self.rotation.banned:
             return []  # the message may have been sent before the ban closed the connection
         match message:
@@ -246,6 +235,27 @@ class MembershipLayer:
                     ),
                 )
         return deliver(peer)
+
+    def _receive_hello(
+        self, link: LinkId, message: Message, now: float, on_handshake: Callable[[HelloAccepted], list[Effect]]
+    ) -> list[Effect]:
+        """Handle a message on a link that has not completed the handshake, and reject it unless it is a hello."""
+        if not isinstance(message, Hello):
+            return self.messenger.reject(link, ProtocolError("no hello"))
+        effects, outcome = self.messenger.handle_hello(link, message, now)
+        if link in self.links.bridges:
+            key_changes = [Send(link, change) for change in self.key_changes_for(link)]
+            return [*key_changes, *effects]
+        if isinstance(outcome, IdentityLost):
+            return [*effects, *self._fail(outcome.reason)]
+        if outcome is None:
+            return effects
+
+        self.overlay.handle_hello(message)
+        effects += on_handshake(outcome)
+        if message.digest != self.gossip.digest:
+            return effects + self.gossip.list_keys(message.me.peer)
+        return effects
 
     def verify_records(self, records: Iterable[MemberRecord], sender: PeerId, now: float) -> list[MemberRecord]:
         """Verify received member records within the sender's signature budget, and return those that may be merged.

@@ -52,43 +52,46 @@ class RoundFactory:
         rounds: RoundMachine
 
         def reachable(peer: PeerId) -> bool:
+            """Return whether the current round should wait for a peer."""
             has_finished = not is_pairwise and self._progress.is_done_before(peer, rounds.round)
             return not has_finished and self._disseminator.should_wait_for(
                 peer, MAX_ROUND if is_pairwise else rounds.round, is_first_round=rounds.round == running.start
             )
 
         def finished_peers() -> frozenset[PeerId]:
+            """Return the peers that have finished the run before the current round."""
             return frozenset(
                 peer for peer, _ in self._progress.reported_rounds if self._progress.is_done_before(peer, rounds.round)
             )
 
         frozen = replace(prepared.frozen, digest=running.frozen)  # by the first round, the peer has the run's values
+        prepared_for_run = replace(
+            prepared,
+            vector=None,
+            secure_average=None,
+            members_changed=running.anew,
+            fingerprint=run_recipe_id(running),
+            frozen=frozen,
+        )
         context = RoundContext(
-            self._table.me.peer,
-            self._config.member.instance,
-            replace(
-                prepared,
-                vector=None,
-                secure_average=None,
-                members_changed=running.anew,
-                fingerprint=run_recipe_id(running),
-                frozen=frozen,
-            ),
-            self._table.view,
-            self._messenger.send,
-            reachable,
-            self._config.withholds_from,
-            self._table.may_participate,
-            self._sync_views,
-            lambda: self._introducer.unreachable_by_peer,
-            lambda: self._introducer.unlinked_peers,
-            running.places,
-            running.unlinked,
-            lambda: self._table.is_large,
-            self._layer.overlay.needs_link,
-            lambda: self._table.other_active_peers,
-            self.history,
-            finished_peers if prepared.rules.is_open_ended else frozenset,
+            me=self._table.me.peer,
+            instance=self._config.member.instance,
+            prepared=prepared_for_run,
+            view=self._table.view,
+            send=self._messenger.send,
+            reachable=reachable,
+            withholds=self._config.withholds_from,
+            takes_part=self._table.may_participate,
+            on_view_mismatch=self._sync_views,
+            unreachable_by_peer=lambda: self._introducer.unreachable_by_peer,
+            unlinked_peers=lambda: self._introducer.unlinked_peers,
+            placement=running.places,
+            unlinked_seats=running.unlinked,
+            is_large=lambda: self._table.is_large,
+            is_linked=self._layer.overlay.needs_link,
+            active_peers=lambda: self._table.other_active_peers,
+            history=self.history,
+            finished_peers=finished_peers if prepared.rules.is_open_ended else frozenset,
             is_connected=self._messenger.is_connected,
             working=self._working,
             tally=self.tally,

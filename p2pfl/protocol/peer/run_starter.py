@@ -112,13 +112,12 @@ class RunStarter:
         # What a user has stated takes precedence over what another peer only has from its checkpoint.
         stated = {member.peer: self._stated_names(member.peer, settings) for member, settings in requests}
         all_stated = {name for names in stated.values() for name in names}
-        return [
-            (
-                member,
-                {name: settings[name] for name in settings if name in stated[member.peer] or name not in all_stated},
-            )
-            for member, settings in requests
-        ]
+        effective_requests: list[tuple[MemberRecord, Settings]] = []
+        for member, settings in requests:
+            overridden = all_stated.difference(stated[member.peer])
+            remaining = {name: value for name, value in settings.items() if name not in overridden}
+            effective_requests.append((member, remaining))
+        return effective_requests
 
     def _stated_names(self, peer: PeerId, settings: Settings) -> set[str]:
         """Return which of a peer's settings its user is known to have stated."""

@@ -67,7 +67,9 @@ def _explain_state(peer: PeerComponents, phase: str) -> str:
 
 
 def _explain_lobby(peer: PeerComponents) -> str:
-    lobby, me = peer.lobby, peer.table.me.peer
+    """Return a message that names the first thing that a peer in the lobby is still waiting for."""
+    lobby = peer.lobby
+    me = peer.table.me.peer
     others = (member.peer for member in peer.table if member.state in ("lobby", "member") and member.peer != me)
     found = [other for other in others if peer.introducer.is_present(other)]
     missing_count = _min_peers(peer) - 1 - len(found)

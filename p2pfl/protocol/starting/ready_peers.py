@@ -49,13 +49,19 @@ class ReadyPeers:
         return max(groups.values(), key=len)  # the groups are in the order of their lowest seats
 
     def describe_run(self, chosen: Sequence[PeerId], unreachable: UnreachableByPeer, is_merged: bool) -> RunDescriptor:
-        """Return the description of a run with the chosen members. `is_merged` is as in `SchemaNegotiation`."""
-        prepared, ready = self.prepared, {peer: self.ready[peer] for peer in chosen}
+        """Return the description of a run with the chosen members.
+
+        `is_merged` is whether the agreed data schema differs from the local schema of at least one member.
+        """
+        prepared = self.prepared
+        ready = {peer: self.ready[peer] for peer in chosen}
         rounds = {message.round for message in ready.values()}
         start_round = max(rounds)
         members = [(member.peer, member.seat) for member in self.members if member.peer in ready]
         seats = tuple(seat for _, seat in members)
         is_in_sync = prepared.seats == tuple(sorted(seats)) and len(rounds) == 1
+
+        # Arrange the members in the topology so that those that cannot connect are not neighbors, if possible.
         placement: tuple[str, ...] = ()
         unlinked: tuple[tuple[str, str], ...] = ()
         with suppress(UsageError):  # the caller rejects a run whose topology is invalid
@@ -63,21 +69,22 @@ class ReadyPeers:
             placement = choose_placement(lambda r: topology(start_round + r), members, unreachable)
             if prepared.rules.secure and not prepared.rules.totals:
                 unlinked = unlinked_seats(topology(start_round), members, placement, unreachable)
+
         running = RunDescriptor(
             # With the defaults, a later peer that requests another value is notified even if no user set that value.
-            prepared.effective_settings or self.settings,
-            prepared.fingerprint,
-            prepared.layout,
-            prepared.tensors,
-            start_round,
-            start_round > 0 and not is_in_sync,
-            prepared.init,
-            prepared.local_schema.common if prepared.local_schema is not None else b"",
-            is_merged,
-            placement,
-            unlinked if len(unlinked) <= MAX_UNLINKED_PAIRS else (),
-            prepared.frozen.digest,
-            dict(prepared.code),
+            settings=prepared.effective_settings or self.settings,
+            fingerprint=prepared.fingerprint,
+            layout=prepared.layout,
+            tensors=prepared.tensors,
+            start=start_round,
+            anew=start_round > 0 and not is_in_sync,
+            init=prepared.init,
+            meaning=prepared.local_schema.common if prepared.local_schema is not None else b"",
+            joined=is_merged,
+            places=placement,
+            unlinked=unlinked if len(unlinked) <= MAX_UNLINKED_PAIRS else (),
+            frozen=prepared.frozen.digest,
+            code=dict(prepared.code),
             buffers=prepared.frozen.buffers,
             revision=prepared.frozen.revision,
             size=len(chosen),

@@ -100,6 +100,8 @@ class SchemaNegotiation:
             self._warn(text, CHECK_DATA)
         if not agreement.common and not has_enough_peers:
             return NegotiationStep()
+
+        # Some column scales come from a secure sum over the members.
         if agreement.summed:
             if not is_stable:
                 return NegotiationStep(should_wait=True)
@@ -111,18 +113,20 @@ class SchemaNegotiation:
             if isinstance(sum_result, MaskScales):
                 return NegotiationStep(sum_request=sum_result)
             if sum_result is None:
-                return NegotiationStep()
+                return NegotiationStep()  # contributions are still missing
             if sum_result:
                 return NegotiationStep()  # the result must be sent to the other peers first
-            agreement = _merge_schemas(local_schema, members, allow_sums=False)
-        if local_index in agreement.requested_scales and not set(agreement.requested_scales[local_index]) <= set(
-            self._requested_columns
-        ):
-            self._requested_columns = tuple(
-                sorted({*self._requested_columns, *agreement.requested_scales[local_index]})
-            )
-            return NegotiationStep()
-        self.is_merged, self._agreed_schema = agreement.is_merged, agreement.common
+            agreement = _merge_schemas(local_schema, members, allow_sums=False)  # the sum cannot be computed
+
+        # The agreement may need the scales of columns that this peer has not been asked for yet.
+        if local_index in agreement.requested_scales:
+            needed_columns = set(agreement.requested_scales[local_index])
+            if not needed_columns.issubset(self._requested_columns):
+                self._requested_columns = tuple(sorted(needed_columns.union(self._requested_columns)))
+                return NegotiationStep()
+
+        self.is_merged = agreement.is_merged
+        self._agreed_schema = agreement.common
         return NegotiationStep(agreement.common, refused_indices=frozenset(refused))
 
     def record_refusal(self, member_name: str, refusal: str) -> None:

@@ -113,12 +113,14 @@ def link_local_peers(network: str, identity: Identity, name: str) -> None:
         admitted = set(group_by_admitted_peer(stored))
         by_time = sorted(stored, key=lambda record: record.at)
         linkable = [record.peer for record in by_time if record.peer in names]
-        anchor = linkable[-1] if linkable else min(names)
+        anchor = linkable[-1] if linkable else min(names)  # the peer to which the others are linked
+
         records = []
         for peer in sorted(names.keys() - find_machine_peers(stored, anchor)):
             way: AdmissionMethod = "machine" if anchor in admitted and peer not in admitted else "sibling"
             records.append(_sign(network, anchor, names[anchor], load_identity(peer), names[peer], "sibling"))
             records.append(_sign(network, peer, names[peer], load_identity(anchor), names[anchor], way))
+
         known = {(record.peer, record.by) for record in stored}
         if new := [record for record in records if (record.peer, record.by) not in known]:
             _merge_and_store(network, new, prefer_new=True)

@@ -29,24 +29,18 @@ def record_joined_network(code: str, network: str) -> None:
 
 
 def _record_attempt(code: str, network: str) -> bool:
-    """Store the outcome of trying an invitation code, and return False if the code had already been used."""
+    """Store the outcome of trying an invitation code, and return False if the code had already been used.
+
+    `network` is the name of the network that was joined, or "" for an attempt that has not succeeded.
+    """
     file = _codes_file()
     with file.locked() as stored:
         tried = stored or {}
         is_new = code not in tried
-        if is_new or network:
-            file.write(
-                dict(
-                    [
-                        (code, network),
-                        *(
-                            (other_code, other_network)
-                            for other_code, other_network in tried.items()
-                            if other_code != code
-                        ),
-                    ][:_MAX_STORED_CODES]
-                )
-            )
+        if is_new or network:  # a repeated attempt must not erase the network that an earlier one joined
+            earlier_entries = [(other, joined) for other, joined in tried.items() if other != code]
+            newest_first = [(code, network), *earlier_entries]
+            file.write(dict(newest_first[:_MAX_STORED_CODES]))
     return is_new
 
 

@@ -37,12 +37,16 @@ def read_weights(path: Path, layout: ModelLayout) -> dict[str, torch.Tensor]:
     model_names = _as_saved(_without_wrappers([*expected, *layout.rest]), stored_names)
     weights: dict[str, torch.Tensor] = {}
     for bare_name, stored_name in stored_names.items():
-        name, tensor = model_names.get(bare_name), stored[stored_name]
+        name = model_names.get(bare_name)
+        tensor = stored[stored_name]
         if name is None and tensor.is_floating_point():
             raise ModelError(f"{path} contains the tensor {stored_name[:64]!r}, but the model does not. Check --model.")
-        tied = layout.rest.get(name or "")
-        if (name := tied if isinstance(tied, str) else name) not in expected:
+        tied_to = layout.rest.get(name or "")
+        if isinstance(tied_to, str):  # the model has the same tensor under another name
+            name = tied_to
+        if name not in expected:
             continue  # a counter, such as that of BatchNorm
+
         target = expected[name]
         if tensor.shape != target.shape or tensor.is_floating_point() != target.is_floating_point():
             raise ModelError(
