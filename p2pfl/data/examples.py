@@ -403,25 +403,27 @@ def assemble(name: str, train: Pair, test: Pair, labels: Sequence[str] = ()) -> 
             f"{name} has {len(x_train)} training and {pluralize(len(x_test), 'test sample')}. Provide at least 1 of "
             "each."
         )
+
     has_named_classes = bool(labels)
-    if y_train.dtype.kind in "US" and y_test.dtype.kind in "US":
+    if y_train.dtype.kind in "US" and y_test.dtype.kind in "US":  # strings become indices into their sorted values
         has_named_classes = False
         names, inverse = np.unique(np.concatenate([y_train, y_test]), return_inverse=True)
         labels = [str(label) for label in names]
         y_train, y_test = inverse[: len(y_train)], inverse[len(y_train) :]
-    has_classes = y_train.dtype.kind in "biu"
+
+    has_classes = y_train.dtype.kind in "biu"  # booleans or integers
     if has_classes != (y_test.dtype.kind in "biu"):
         raise DataError(
             f"{name}: the training and test targets have different types. Use integers for both or floats for both."
         )
     task: Task = "classification" if has_classes else "regression"
     convert_targets = _convert_class_targets if has_classes else _convert_regression_targets
-    parts = [
-        Examples(torch.from_numpy(x), torch.from_numpy(convert_targets(name, y)))
-        for x, y in ((x_train, y_train), (x_test, y_test))
-    ]
+    train_set = Examples(torch.from_numpy(x_train), torch.from_numpy(convert_targets(name, y_train)))
+    test_set = Examples(torch.from_numpy(x_test), torch.from_numpy(convert_targets(name, y_test)))
+
+    # A model has one output per class, or per column of the regression targets.
     if task == "classification":
-        outputs = 1 + max(int(part.targets.max()) for part in parts)
+        outputs = 1 + max(int(train_set.targets.max()), int(test_set.targets.max()))
         if labels and len(labels) < outputs:
             raise DataError(
                 f"{name} has class indices up to {outputs - 1} but only {pluralize(len(labels), 'class name')}. "
@@ -430,18 +432,19 @@ def assemble(name: str, train: Pair, test: Pair, labels: Sequence[str] = ()) -> 
         labels = tuple(labels) or tuple(str(index) for index in range(outputs))
         outputs = len(labels)
     else:
-        outputs, labels = parts[0].targets.shape[1], ()
-        if parts[1].targets.shape[1] != outputs:
+        outputs, labels = train_set.targets.shape[1], ()
+        if test_set.targets.shape[1] != outputs:
             raise DataError(
                 f"{name}: the training and test targets have different numbers of columns. Use the same number for "
                 "both."
             )
+
     shape = tuple(x_train.shape[1:])
     preparation: dict[str, JSON] = {"kind": "array", "shape": list(shape)}
     if x_train.dtype == np.uint8 and len(shape) == 3:
         preparation = {"kind": "image", "channels": shape[0], "height": shape[1], "width": shape[2]}
     measured: frozenset[Measured] = frozenset(["classes"] if labels and not has_named_classes else [])
-    return Data(name, parts[0], parts[1], task, shape, outputs, tuple(labels), preparation, measured=measured)
+    return Data(name, train_set, test_set, task, shape, outputs, tuple(labels), preparation, measured=measured)
 
 
 def convert_batch(name: str, inputs: Array, targets: Array) -> tuple[torch.Tensor, torch.Tensor | None]:

@@ -106,16 +106,19 @@ def with_fold(data: Data, fold: Fold) -> Data:
             f"{data.name} is not a table, so it has no column {fold.column!r}. Remove by={fold.column} from the fold "
             "setting."
         )
+
     pooled = data.train.followed_by(data.test) if len(data.test) else data.train
     order = np.random.default_rng(derive_seed(0, "folds")).permutation(len(pooled))
-    groups = pooled.held_by.numpy() if pooled.held_by is not None and data.holders else None
-    split = (
-        replace(fold, whole=True).split(data.name, order, rows.groups) if rows else fold.split(data.name, order, groups)
-    )
-    train, test = (np.sort(positions) for positions in split)
+    owners = pooled.held_by.numpy() if pooled.held_by is not None and data.holders else None
+    if rows:  # each group of the table stays on one side
+        train, test = replace(fold, whole=True).split(data.name, order, rows.groups)
+    else:
+        train, test = fold.split(data.name, order, owners)
+
     notes = data.notes
-    if groups is not None and fold.whole:
-        test_owners = ", ".join(data.holders[index] for index in np.unique(groups[test]).tolist())
+    if owners is not None and fold.whole:
+        test_owners = ", ".join(data.holders[index] for index in np.unique(owners[test]).tolist())
         notes = (*notes, f"the test set consists of data owners that no peer trains on: {test_owners}")
-    train_part, test_part = (pooled.subset(torch.from_numpy(positions)) for positions in (train, test))
+    train_part = pooled.subset(torch.from_numpy(np.sort(train)))
+    test_part = pooled.subset(torch.from_numpy(np.sort(test)))
     return replace(data, train=train_part, test=test_part, notes=notes, fold=fold.name)

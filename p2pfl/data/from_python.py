@@ -35,6 +35,7 @@ from p2pfl.data.scanning import Scan, read_arrays, scan_samples
 from p2pfl.data.tokenized import wrap_tokenizer_output
 from p2pfl.errors import DataError
 from p2pfl.lazy_torch import on_cpu
+from p2pfl.types import JSON
 
 _MAX_TEST_STREAM_ITEMS = 100_000  # a test stream with more items is assumed to be endless
 _MAX_EXACT_FLOAT32_INT = 1 << 24  # float32 represents all integers up to this value exactly
@@ -69,16 +70,35 @@ def to_data(train: Data | Any, test: Any = None, name: str = "own", *, needs_cla
         DataError: If the samples have an unsupported format or invalid values.
     """
     if isinstance(train, Data):
-        return train if test is None else replace(train, test=to_data(train.train, test, train.name).test)
-    if is_array_pair(train) and is_array_pair(test) and all(hasattr(pair[0], "columns") for pair in (train, test)):
-        is_reordered = {*train[0].columns} == {*test[0].columns} and train[0].columns.is_unique
-        test = (test[0][train[0].columns], test[1]) if is_reordered else test
-    sources = {"train": train} if test is None else {"train": train, "test": test}
-    scans = [_scan(role, source, needs_classes) for role, source in sources.items()]
-    data = _standard_data(name, scans[0], scans[-1]) or _lazy_data(name, scans[0], scans[-1])
-    for part, source in zip((data.train, data.test), sources.values(), strict=False):
-        part.rows = source.rows if isinstance(source, Examples) else None  # keeps groups together in validation
-    return data if test is not None else replace(data, test=data.train.subset(torch.arange(0)))
+        if test is None:
+            return train
+        return replace(train, test=to_data(train.train, test, train.name).test)
+
+    # Without test samples, the training samples take their place until the form of the data is known.
+    test = _with_columns_ordered_like(train, test)
+    train_scan = _scan("train", train, needs_classes)
+    test_scan = train_scan if test is None else _scan("test", test, needs_classes)
+    data = _standard_data(name, train_scan, test_scan) or _lazy_data(name, train_scan, test_scan)
+
+    # Samples from a table keep their source rows, so that validation can keep their groups together.
+    data.train.rows = train.rows if isinstance(train, Examples) else None
+    if test is None:
+        return replace(data, test=data.train.subset(torch.arange(0)))
+    data.test.rows = test.rows if isinstance(test, Examples) else None
+    return data
+
+
+def _with_columns_ordered_like(train: Any, test: Any) -> Any:
+    """Return `test` with its input columns in the order of `train`, if both are DataFrames with the same columns."""
+    if not is_array_pair(train) or not is_array_pair(test):
+        return test
+    train_inputs, _ = train
+    test_inputs, test_targets = test
+    if not hasattr(train_inputs, "columns") or not hasattr(test_inputs, "columns"):
+        return test
+    if set(train_inputs.columns) == set(test_inputs.columns) and train_inputs.columns.is_unique:
+        return test_inputs[train_inputs.columns], test_targets
+    return test
 
 
 def loaded_paths(*sources: object) -> frozenset[str]:
@@ -124,9 +144,13 @@ def to_learner_datasets(train: Any, test: Any) -> LearnerDatasets:
         DataError: If the samples have an unsupported format or invalid values.
     """
     if isinstance(train, Data):
-        train, test = train.train, train.test if test is None and len(train.test) else test
+        if test is None and len(train.test):
+            test = train.test
+        train = train.train
     if isinstance(test, Data):
         test = test.test
+
+    # Pairs of arrays are converted together, so that they number their classes alike.
     pairs = [part for part in (train, test) if is_array_pair(part)]
     labels: tuple[str, ...] = ()
     if all(_is_valid_tensor_pair(pair) for pair in pairs):
@@ -138,11 +162,13 @@ def to_learner_datasets(train: Any, test: Any) -> LearnerDatasets:
         converted = [data.train, data.test]
         if _is_string_array(_to_target_array("the targets", pairs[0][1])):
             labels = data.labels
-    parts = [
-        converted.pop(0) if is_array_pair(part) else None if part is None else to_examples(role, part)
-        for role, part in (("train", train), ("test", test))
-    ]
-    return LearnerDatasets(parts[0], parts[1], labels)
+
+    def as_examples(role: str, source: Any) -> Examples | None:
+        if is_array_pair(source):
+            return converted.pop(0)
+        return None if source is None else to_examples(role, source)
+
+    return LearnerDatasets(as_examples("train", train), as_examples("test", test), labels)
 
 
 def to_examples(role: str, source: Any) -> Examples:
@@ -153,21 +179,24 @@ def to_examples(role: str, source: Any) -> Examples:
     """
     if isinstance(source, Examples):
         return source
-    source, settings = _unwrap_dataloader(source) if isinstance(source, DataLoader) else (source, LoaderSettings())
+    settings = LoaderSettings()
+    if isinstance(source, DataLoader):
+        source, settings = _unwrap_dataloader(source)
     source = wrap_tokenizer_output(source)
     if _are_nested_arrays(source):
         return _tensor_examples(source)
+
     has_indices = hasattr(source, "__getitem__") and hasattr(source, "__len__")
     if not isinstance(source, IterableDataset) and (not has_indices or _is_array(source) or isinstance(source, str)):
         raise DataError(
             f"{role}: cannot read samples from an object of type {type(source).__name__}. Provide a Dataset that "
             "defines __len__, an IterableDataset, or an (inputs, targets) pair."
         )
-    values = source.values() if isinstance(source, dict) else source if isinstance(source, list) else ()
-    if any(isinstance(item, Dataset | DataLoader) for item in islice(values, 1)):
+    if _is_collection_of_datasets(source):
         raise DataError(f"{role} is a collection of datasets. To simulate one peer per dataset, pass it as clients=.")
+
     examples = LazyExamples.wrap(source, settings)
-    if role == "test" and examples.is_stream and not examples.period:
+    if role == "test" and examples.is_stream and not examples.period:  # an evaluation must know where to stop
         length = sum(1 for _ in islice(source, _MAX_TEST_STREAM_ITEMS + 1))
         if length > _MAX_TEST_STREAM_ITEMS:
             raise DataError(
@@ -176,6 +205,14 @@ def to_examples(role: str, source: Any) -> Examples:
             )
         examples = examples.with_period(length)
     return examples
+
+
+def _is_collection_of_datasets(source: Any) -> bool:
+    """Return whether `source` is a list or dict whose first item is a Dataset or a DataLoader."""
+    if not isinstance(source, dict | list):
+        return False
+    items = source.values() if isinstance(source, dict) else source
+    return isinstance(next(iter(items), None), Dataset | DataLoader)
 
 
 def with_stream_length(examples: Examples, samples_per_round: int) -> Examples:
@@ -195,6 +232,7 @@ def with_stream_length(examples: Examples, samples_per_round: int) -> Examples:
 
 
 def _scan(role: str, source: Any, needs_classes: bool) -> Scan:
+    """Read the inputs and targets of samples in any supported format. `role` is "train" or "test"."""
     if is_array_pair(source):
         inputs = _to_array(f"the inputs of {role}", source[0])
         targets = _to_target_array(f"the targets of {role}", source[1])
@@ -214,12 +252,13 @@ def _standard_data(name: str, train: Scan, test: Scan) -> Data | None:
         data = assemble(name, (train.inputs, train.targets), (test.inputs, test.targets))
         data.train.given, data.test.given = train.given, test.given
         return data
+
+    # The samples cannot be copied into memory. The first input, with a placeholder target, shows their shape.
     inputs_only = assemble(name, (train.inputs[:1], np.zeros(1)), (test.inputs[:1], np.zeros(1)))
     data = _assemble_targets(name, train, test)
-    train_part, test_part = (
-        _converted_on_demand(name, scan, part.targets, train.reason or test.reason)
-        for scan, part in ((train, data.train), (test, data.test))
-    )
+    reason = train.reason or test.reason
+    train_part = _converted_on_demand(name, train, data.train.targets, reason)
+    test_part = _converted_on_demand(name, test, data.test.targets, reason)
     return replace(
         data, train=train_part, test=test_part, input_shape=inputs_only.input_shape, preparation=inputs_only.preparation
     )
@@ -251,18 +290,21 @@ def _lazy_data(name: str, train: Scan, test: Scan) -> Data:
     if train.given is None or test.given is None:
         raise DataError(f"{name}: the training and test samples have different forms, because {reason}")
     has_nan_targets = _has_nan_targets(train) or _has_nan_targets(test)
-    parts = [replace(given, reason=reason, has_nan_targets=has_nan_targets) for given in (train.given, test.given)]
+    train_part = replace(train.given, reason=reason, has_nan_targets=has_nan_targets)
+    test_part = replace(test.given, reason=reason, has_nan_targets=has_nan_targets)
     shape = (1,) if train.inputs is None else tuple(train.inputs.shape[1:]) or (1,)
-    data = Data(name, parts[0], parts[1], "regression", shape, 1, (), {"kind": "array", "shape": list(shape)})
+    preparation: dict[str, JSON] = {"kind": "array", "shape": list(shape)}
+    data = Data(name, train_part, test_part, "regression", shape, outputs=1, labels=(), preparation=preparation)
     if train.targets is None or test.targets is None:
         return data
-    if train.has_classes and test.has_classes and not any(part.is_stream for part in parts):
+
+    # The task is classification only if the class of every sample is known, which rules out streams.
+    if train.has_classes and test.has_classes and not (train_part.is_stream or test_part.is_stream):
         classes = _assemble_targets(name, train, test)
-        train_part, test_part = (
-            replace(part, targets=indexed.targets, replaces_targets=_is_string_array(train.targets))
-            for part, indexed in zip(parts, (classes.train, classes.test), strict=True)
-        )
-        return replace(classes, train=train_part, test=test_part, input_shape=shape, preparation=data.preparation)
+        has_class_names = _is_string_array(train.targets)
+        train_part = replace(train_part, targets=classes.train.targets, replaces_targets=has_class_names)
+        test_part = replace(test_part, targets=classes.test.targets, replaces_targets=has_class_names)
+        return replace(classes, train=train_part, test=test_part, input_shape=shape, preparation=preparation)
     if _is_string_array(train.targets):
         raise DataError(f"{name}: the targets are text, but {reason}. Use class indices as the targets.")
     return replace(data, outputs=max(1, _count_outputs(_to_tensor(train.targets))))

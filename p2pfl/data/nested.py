@@ -52,13 +52,17 @@ def concatenate(batches: Sequence[Any], sizes: Sequence[int]) -> Any:
     if isinstance(first, torch.Tensor):
         if not first.ndim:
             return torch.stack(list(batches))
-        if len({batch.shape[1:] for batch in batches}) == 1:
+        sample_shapes = {batch.shape[1:] for batch in batches}
+        if len(sample_shapes) == 1:
             return first if len(batches) == 1 else torch.cat(list(batches))
-    elif not isinstance(first, tuple | list):
-        return None if first is None else list(batches)
+    elif first is None:
+        return None
+    elif not isinstance(first, tuple | list):  # any other object cannot be split into samples
+        return list(batches)
     elif all(_has_batched_fields(batch, len(first), size) for batch, size in zip(batches, sizes, strict=True)):
         fields = [concatenate(field, sizes) for field in zip(*batches, strict=True)]
-        return type(first)(*fields) if hasattr(first, "_fields") else tuple(fields)
+        is_named_tuple = hasattr(first, "_fields")
+        return type(first)(*fields) if is_named_tuple else tuple(fields)
     return [sample for batch in batches for sample in batch]
 
 

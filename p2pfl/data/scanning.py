@@ -80,26 +80,40 @@ def _scan_stream(examples: LazyExamples) -> Scan:
 
 
 def _scan(examples: LazyExamples, needs_classes: bool) -> Scan:
-    count, collate = len(examples), examples.loader.collate
-    constant = replace(examples, shuffles_like_loader=False)  # the order must not depend on whether a copy is used
+    """Read a dataset that has indices, and find out whether a copy in memory can replace it."""
+    count = len(examples)
+    collate = examples.loader.collate
+    # The order of samples that never change must not depend on whether a copy is used.
+    constant = replace(examples, shuffles_like_loader=False)
     reason = "the DataLoader drops the last batch" if examples.loader.drop_last else ""
+
+    # Tensors are already in memory, and can be read as one batch.
     if collate is None and type(examples.samples) in (TensorDataset, TensorSamples):
         x, y = (part.cpu() if isinstance(part, torch.Tensor) else None for part in examples.batch(torch.arange(count)))
         return Scan(constant, x, y, _irregularity(x, y) or reason)
-    states = global_rng_states()
+
+    # The first sample shows whether the dataset fits in memory. If not, at most its classes are read.
+    rng_states = global_rng_states()
     inputs, targets = read_arrays([examples[0]], collate)
-    has_classes = Scan(None, None, targets).has_classes
-    if count * sum(array.nbytes for array in (inputs, targets) if array is not None) > MAX_CACHED_BYTES:
+    has_classes = Scan(given=None, inputs=None, targets=targets).has_classes
+    sample_bytes = sum(array.nbytes for array in (inputs, targets) if array is not None)
+    if count * sample_bytes > MAX_CACHED_BYTES:
         reason = f"the Dataset is larger than {MAX_CACHED_BYTES >> 20} MiB"
-        if has_classes:
-            inputs, targets = (inputs, _read_all(examples, None)[1]) if needs_classes else (None, None)
-        return Scan(constant if states == global_rng_states() else examples, inputs, targets, reason)
+        if has_classes and needs_classes:
+            _, targets = _read_all(examples, first_input=None)
+        elif has_classes:
+            inputs = targets = None
+        is_random = rng_states != global_rng_states()
+        return Scan(examples if is_random else constant, inputs, targets, reason)
+
     if inputs is not None and collate is not None:  # a collate function may pad the samples to each other
         inputs, targets = read_arrays([examples[index] for index in range(count)], collate)
     elif inputs is not None or has_classes:
         inputs, targets = _read_all(examples, inputs)
-    is_random = states != global_rng_states() or _changes_between_reads(examples)
-    reason = "the Dataset returns different samples in each epoch" if is_random else reason
+
+    is_random = rng_states != global_rng_states() or _changes_between_reads(examples)
+    if is_random:
+        reason = "the Dataset returns different samples in each epoch"
     if targets is not None and targets.dtype.kind == "f":
         targets = torch.from_numpy(targets)
     return Scan(examples if is_random else constant, inputs, targets, _irregularity(inputs, targets) or reason)
@@ -130,8 +144,11 @@ def _changes_between_reads(examples: LazyExamples) -> bool:
 
 
 def _irregularity(inputs: Any, targets: Any) -> str:
-    part = "inputs" if inputs is None else "targets" if targets is None else ""
-    return part and f"the {part} are not one array of the same shape for every sample"
+    """Return a clause that names the part of the samples that is not one array, or "" if both parts are."""
+    if inputs is not None and targets is not None:
+        return ""
+    part = "inputs" if inputs is None else "targets"
+    return f"the {part} are not one array of the same shape for every sample"
 
 
 def read_arrays(samples: list[Any], collate: Collate | None) -> tuple[Any, Any]:

@@ -75,21 +75,31 @@ def unbiased_clip(data: DataProfile) -> float:
     return float(max(5, round(1.55 * sqrt(1 + columns))))
 
 
-def _for_tables(data: DataProfile, is_private: bool) -> dict[str, Setting]:
+def _for_private_tables(data: DataProfile) -> dict[str, Setting]:
+    """Choose a linear model and its training settings for a table with differential privacy."""
     is_regression = data.outputs == 1
+    choices: dict[str, Setting] = {"model": "logistic", "lr": 0.3 if is_regression else 1.0, "batch_size": 128}
+    if not data.is_current:
+        return choices
+    clip = unbiased_clip(data)
+    lr = min(0.05, 50 / clip**2) if is_regression else 7.5 / clip**2
+    return choices | {"lr": float(f"{lr:.2g}"), "clip": clip}
+
+
+def _for_tables(data: DataProfile, is_private: bool) -> dict[str, Setting]:
+    """Choose the model and the training settings for a table."""
     if is_private:
-        private: dict[str, Setting] = {"model": "logistic", "lr": 0.3 if is_regression else 1.0, "batch_size": 128}
-        if not data.is_current:
-            return private
-        clip = unbiased_clip(data)
-        lr = min(0.05, 50 / clip**2) if is_regression else 7.5 / clip**2
-        return private | {"lr": float(f"{lr:.2g}"), "clip": clip}
+        return _for_private_tables(data)
+
+    is_regression = data.outputs == 1
     lr = 0.004 if is_regression else 0.01
     if data.is_current:  # Adam moves every weight by about the same amount, so the outputs move more in a wide table
-        lr = float(f"{lr * min(1, max(0.02, _NARROW_TABLE / data.input_shape[0])):.1g}")
+        width_factor = min(1, max(0.02, _NARROW_TABLE / data.input_shape[0]))
+        lr = float(f"{lr * width_factor:.1g}")
     beta2 = "beta2=0.95," if data.has_hashes and data.is_current else ""  # limits the steps for a rare code or word
     training: dict[str, Setting] = {"optimizer": f"adamw:{beta2}weight_decay=0.2", "lr": lr}
     training |= {"batch_size": 128, "drop_last": True, "steps": 10}
+
     model = "tabm"
     if data.is_current and data.input_shape[0] > _WIDE_TABLE:
         model = f"tabm:gates={round(_GATE_LR / lr)}"
@@ -162,6 +172,7 @@ def _adapt_to_owners(
 def _choices(
     settings: Mapping[str, Any], data: DataProfile, peers: int, owner_samples: Sequence[int] | None
 ) -> dict[str, Setting]:
+    """Return the settings that `auto` proposes for this data and network, given the user's explicit `settings`."""
     choose = {"table": _for_tables, "image": _for_images, "text": _for_text, "chats": _for_text}[data.kind]
     choices = choose(data, _is_private(settings))
     if data.kind == "chats":  # this dataset is encoded for one model
@@ -170,16 +181,19 @@ def _choices(
     choices |= {"topology": "tree" if needs_tree else choose_topology(peers), "rollback": True, "common_model": True}
     choices = {"optimizer": SETTINGS["optimizer"].default, **choices}
     choices["personalize"] = not settings.get("tune")
-    steps = settings.get("steps") if "epochs" in settings or "steps" in settings else choices.get("steps")
+
+    has_explicit_round_length = "epochs" in settings or "steps" in settings
+    steps = settings.get("steps") if has_explicit_round_length else choices.get("steps")
     # With epochs, large peers already count more. With a robust rule, a dishonest peer could claim any sample count.
     if steps and settings.get("robust", "mean") == "mean":
         # If the largest peer dominates the average, the model never predicts the classes that this peer lacks.
         choices |= {"weighting": "peers" if data.has_split_classes else "examples", "exact_average": True}
+
     if "rounds" in settings and "stop_after" in choices:
         choices["stop_after"] = MAX_COUNT  # run all requested rounds, but still keep the best
     if owner_samples is not None:
         choices = _adapt_to_owners(choices, settings, data, owner_samples)
-    if "epochs" in settings or "steps" in settings:
+    if has_explicit_round_length:
         choices = {name: value for name, value in choices.items() if name not in ("epochs", "steps")}
     return choices
 

@@ -49,12 +49,14 @@ def resolve_relative_paths(folder: Path, settings: Mapping[str, Any], *, prefer_
 
 
 def _resolve_setting(folder: Path, key: str, value: Any, prefer_folder: bool) -> Any:
+    """Return a setting's value with the paths in it resolved against `folder`. Any other value stays unchanged."""
     if not isinstance(value, str) or not value or (key not in FOLDER_SETTINGS and "." not in value):
         return value
     if key in ("metrics", "clients") and len(entries := split_names(value)) > 1:
         return join_names(_resolve_setting(folder, key, entry, prefer_folder) for entry in entries)
+
     name, options = split_path(value)
-    if key == "data":
+    if key == "data":  # the options of a dataset may name files too
         options = FILE_OPTION.sub(lambda match: _resolve_path(folder, match[0], prefer_folder) or match[0], options)
         if name in BUILTIN_DATASET_NAMES:
             return name + options

@@ -235,7 +235,27 @@ def _format_bundled_names() -> str:
     return ", ".join(list_files())
 
 
+def _describe_disconnected(topology: Topology) -> str:
+    """Return the error message for a graph that is not connected."""
+    sizes = [str(len(component)) for component in topology.components]
+    sizes_text = ", ".join(sizes if len(sizes) <= 20 else [*sizes[:20], "…"])
+    direction_note = " along its directed edges" if topology.directed else ""
+    # A header that was read as an edge forms a component of two nodes.
+    pair = [topology.labels[node] for node in topology.components[-1]] if topology.labels else []
+    header_hint = f" If {','.join(pair)} is a header, write from,to instead." if len(pair) == 2 else ""
+    return (
+        f"the graph is not connected{direction_note}. Its components have {sizes_text} nodes. Add edges that "
+        f"connect them.{header_hint}"
+    )
+
+
 def _read_topology(path: Path, nodes: int | None, connected: bool) -> Topology:
+    """Read a topology file in the format of its extension, and name the file in every error.
+
+    Args:
+        nodes: The number of nodes that the graph must have, if any.
+        connected: Whether the graph must be connected.
+    """
     suffix = path.suffix.lower()
     try:
         readers = {
@@ -246,15 +266,7 @@ def _read_topology(path: Path, nodes: int | None, connected: bool) -> Topology:
         topology = readers.get(suffix, read_table)(path)
         _warn_about_similar_names(path, topology.labels or ())
         if connected and not topology.connected:
-            sizes = [str(len(component)) for component in topology.components]
-            sizes_text = ", ".join(sizes if len(sizes) <= 20 else [*sizes[:20], "…"])
-            direction_note = " along its directed edges" if topology.directed else ""
-            pair = [topology.labels[node] for node in topology.components[-1]] if topology.labels else []
-            header_hint = f" If {','.join(pair)} is a header, write from,to instead." if len(pair) == 2 else ""
-            raise TopologyError(
-                f"the graph is not connected{direction_note}. Its components have {sizes_text} nodes. Add edges that "
-                f"connect them.{header_hint}"
-            )
+            raise TopologyError(_describe_disconnected(topology))
         return topology if nodes is None else named.check_node_count(topology, nodes)
     except FileNotFoundError as error:
         raise TopologyError(
@@ -293,6 +305,7 @@ def _parse_toml_file(path: Path) -> _TopologyFile:
 
 
 def _read_toml_topology(path: Path) -> Topology:
+    """Read a topology from a TOML file that lists either undirected `edges` or directed `arcs`."""
     file = _parse_toml_file(path)
     if (file.edges is None) == (file.arcs is None):
         raise TopologyError("the file must define exactly one of 'edges' (undirected) and 'arcs' (directed)")
@@ -302,18 +315,18 @@ def _read_toml_topology(path: Path) -> Topology:
             "the value of 'directed' contradicts the edge list. Use 'edges' with directed = false, or 'arcs' with "
             "directed = true."
         )
+
     key: Literal["arcs", "edges"] = "arcs" if directed else "edges"
     pairs = (file.arcs if directed else file.edges) or []
     node_indices = _node_indices(file, pairs)
     for index, pair in enumerate(pairs):
         for node in pair:
             if node not in node_indices:
-                detail = (
-                    f"the nodes are {', '.join(map(str, node_indices))}"
-                    if len(node_indices) <= 20
-                    else (f"the graph has {len(node_indices)} nodes")
-                )
+                detail = f"the graph has {len(node_indices)} nodes"
+                if len(node_indices) <= 20:
+                    detail = f"the nodes are {', '.join(map(str, node_indices))}"
                 raise TopologyError(f"{key}[{index}] refers to unknown node {node!r} ({detail})")
+
     links = tuple((node_indices[i], node_indices[j]) for i, j in pairs)
     if file.edge_weights is not None:
         topology = _build_from_edge_weights(file, len(node_indices), links, directed)

@@ -98,6 +98,7 @@ def read_table(path: Path) -> Topology:
     ]
     if lines and re.fullmatch(r"sep=.", lines[0].text.strip()):  # Excel's delimiter declaration
         del lines[0]
+
     # For compatibility with release 0.1.0, `a,b c` means the nodes `a,b` and `c`, unless the file is clearly delimited.
     words = [line.text.partition("#")[0].split() for line in lines]
     delimited = [sum("," in word or ";" in word for word in line) for line in words]
@@ -105,11 +106,13 @@ def read_table(path: Path) -> Topology:
         any(len(line) != 2 for line in words) or (path.suffix == ".csv" and 1 in delimited)
     )
     lines = [line._replace(cells=_split_cells(line.text, is_delimited)) for line in lines]
+
+    # A table without the header of an edge list may be a matrix.
     columns = _parse_header(lines) if lines else None
     matrix = _parse_matrix(lines) if columns is None else None
     if matrix is not None:
-        names = _split_node_names([line.cells for line in lines])[0] or ()
-        return Topology.from_matrix(matrix, path.stem).with_labels(sorted(names, key=seat_order))
+        names, _ = _split_node_names([line.cells for line in lines])
+        return Topology.from_matrix(matrix, path.stem).with_labels(sorted(names or (), key=seat_order))
     return Topology.from_networkx(_build_graph(lines, columns), name=path.stem)
 
 
@@ -162,15 +165,19 @@ def _parse_matrix(lines: Sequence[_Line]) -> _Matrix | None:
     size = len(rows)
     if size < 2 or {len(row) for row in rows} != {size}:
         return None
-    must_be_matrix = size > _MAX_EDGE_LIST_COLUMNS or len(lines[-1].cells) > size  # the rows start with node names
+
+    # A small square table could also be an edge list. In one that cannot, an empty cell is 0 and text is a mistake.
+    rows_start_with_names = len(lines[-1].cells) > size
+    must_be_matrix = size > _MAX_EDGE_LIST_COLUMNS or rows_start_with_names
     numbers = [[0.0 if must_be_matrix and not cell else _parse_number(cell) for cell in row] for row in rows]
     non_numeric = [(row, column) for row in range(size) for column in range(size) if numbers[row][column] is None]
     if non_numeric:
         if not must_be_matrix or 2 * len(non_numeric) > size * size:
             return None
         row, column = non_numeric[0]
-        line = lines[row - size]
+        line = lines[row - size]  # counted from the end, because a header may precede the rows
         raise TopologyError(f"line {line.number}: the matrix entry {rows[row][column]!r} is not a number")
+
     matrix = np.array(numbers, dtype=np.float64)
     if size <= _MAX_EDGE_LIST_COLUMNS and not _looks_like_matrix(matrix, names is not None):
         return None
@@ -183,18 +190,26 @@ def _parse_matrix(lines: Sequence[_Line]) -> _Matrix | None:
 def _split_node_names(rows: list[list[str]]) -> tuple[list[str] | None, list[list[str]]]:
     """Split a table into its node names (None if it has none) and its values, with columns ordered like the rows."""
     body = rows[1:]
-    if not body or {len(row) for row in body} - {len(body), len(body) + 1}:
+    size = len(body)  # the number of nodes, if the first row is a header
+    if not body or any(len(row) not in (size, size + 1) for row in body):
         return None, rows
     header = rows[0]
-    if len(body[0]) == len(body) + 1:  # the rows start with node names
-        names, columns = [row[0] for row in body], header[-len(body) :]
-        column_index = {name.casefold(): index for index, name in enumerate(columns)}
-        has_header = len(header) == len(body) or _parse_number(header[0]) is None
+
+    # If each row starts with the name of its node, the header must list the same names, in any order.
+    if len(body[0]) == size + 1:
+        names = [row[0] for row in body]
+        column_index = {name.casefold(): index for index, name in enumerate(header[-size:])}
+        has_header = len(header) == size or _parse_number(header[0]) is None
         if not has_header or sorted(column_index) != sorted(name.casefold() for name in names):
             return None, rows
-        return names, [[row[1 + column_index[name.casefold()]] for name in names] for row in body]
-    is_numbered_header = len(body) > 2 and header == [str(column_index) for column_index in range(len(body))]
-    return (header, body) if is_numbered_header or any(_parse_number(cell) is None for cell in header) else (None, rows)
+        positions = [1 + column_index[name.casefold()] for name in names]
+        return names, [[row[position] for position in positions] for row in body]
+
+    # Otherwise, the first row is a header if it counts from 0 or contains text.
+    is_numbered_header = size > 2 and header == [str(index) for index in range(size)]
+    if is_numbered_header or any(_parse_number(cell) is None for cell in header):
+        return header, body
+    return None, rows
 
 
 def _looks_like_matrix(matrix: _Matrix, is_named: bool) -> bool:

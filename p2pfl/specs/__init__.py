@@ -204,6 +204,8 @@ def _call_custom_factory(
         parameters = inspect.signature(factory, eval_str=True).parameters
     except NameError, TypeError, ValueError:
         parameters = read_signature(factory).parameters
+
+    # Every parameter that is not a fixed argument is an option. Without an annotation, its default gives the type.
     typed_parameters = {}
     required = []
     for key, parameter in parameters.items():
@@ -214,17 +216,17 @@ def _call_custom_factory(
             typed_parameters[key] = parameter.replace(annotation=_infer_option_type(parameter.default))
         if parameter.default is parameter.empty and parameter.kind in _KEYWORD_KINDS:
             required.append(key)
-    parsed = ParsedSpec(name, parse(f"{component_kind.rpartition(' ')[2]}:{options}").options if options else {})
+
+    # Bind the fixed arguments first, and then the options.
+    kind_word = component_kind.rpartition(" ")[2]  # a name in a spec cannot contain spaces
+    parsed = ParsedSpec(name, parse(f"{kind_word}:{options}").options if options else {})
     values: dict[str, Any] = {key: value for key, value in fixed_arguments.items() if key in parameters}
     unmatched_values = [value for key, value in fixed_arguments.items() if key not in parameters]
     unnamed = [key for key in required if key not in parsed.options and key not in COMMON_INPUTS]
     values |= dict(zip(unnamed, unmatched_values, strict=False))  # bind by position if the user chose other names
-    values |= convert_options(
-        component_kind,
-        parsed,
-        {key: parameter for key, parameter in typed_parameters.items() if key not in values},
-        RecipeError,
-    )
+    unbound = {key: parameter for key, parameter in typed_parameters.items() if key not in values}
+    values |= convert_options(component_kind, parsed, unbound, RecipeError)
+
     missing = [key for key in required if key not in values]
     if missing:
         example_options = ",".join(f"{key}=…" for key in (*parsed.options, *missing))

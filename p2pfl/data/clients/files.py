@@ -34,6 +34,8 @@ def find_clients(entries: Sequence[str]) -> list[Client]:
     paths = [input_path(entry) for entry in entries]
     if len(paths) > 1 or not paths[0].is_dir():
         return _without_tests(paths)
+
+    # The test data may be in a subfolder of its own, next to one with the training data.
     folder = paths[0]
     files = _list_data(folder)
     train_folder, test_folder = _find_train_and_test(files)
@@ -42,6 +44,8 @@ def find_clients(entries: Sequence[str]) -> list[Client]:
         if train_files and all(path.suffix == ".json" for path in train_files):
             return read_leaf_clients(train_files, test_files)
         return _pair_by_name(train_files, test_files)
+
+    # Otherwise, test files are recognized by their names, such as a_test.csv next to a.csv.
     held_out = [path for path in files if _is_held_out(path)]
     if not 0 < len(held_out) < len(files):
         return _without_tests(files)

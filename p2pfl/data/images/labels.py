@@ -125,7 +125,8 @@ def _label_images(
     """List the images that tables label, with the test images last."""
     import pandas as pd
 
-    first, schema = tables[0], tables[0].table.schema
+    first = tables[0]
+    schema = first.table.schema
     if schema.names("time"):
         raise DataError("--time does not apply to images. Move the latest images into a folder test/ instead.")
     labels, test = _read_labels(folder, tables, target, drops_missing)
@@ -136,20 +137,24 @@ def _label_images(
     unlabeled = sum(file not in labels for file in _find_images(folder, _MAX_DEPTH))
     if unlabeled:
         notes.append(f"skipped {pluralize(unlabeled, 'image')} without a label")
+
+    # The images of a group, such as a patient, should all be on the same side of the split.
     group = next(iter(schema.names("group")), "")
     groups = _read_groups(tables)
     if group and not test:
-        test = set(compress(labels, is_test_group(group, np.array([groups[file] for file in labels]))))
+        is_test = is_test_group(group, np.array([groups[file] for file in labels]))
+        test = set(compress(labels, is_test))
     elif group and not private:
         test = _with_whole_groups(test, labels.keys() - test, group, groups, notes)
     elif private and not group and (name := find_group_column(first.table.frame, schema.names("input"))):
         notes.append(
             f"column {name!r} is an ID with repeated values. For a fair test, add --group {shell_quote(name)}."
         )
+
     files = sorted(labels, key=lambda file: (file in test, path_order(file)))
     targets = _convert_labels(target, [labels[file] for file in files], schema.task)
     rows = None
-    if group:
+    if group:  # later splits find the groups in a table with one row per image
         keys = np.array([groups.get(file, 0) for file in files])
         frame = pd.DataFrame({first.column: [file.name for file in files], target: targets, group: keys})
         columns = Column(name=first.column), Column(name=target, role="target"), Column(name=group, role="group")
@@ -245,40 +250,43 @@ def _match_files(path: Path, options: ReadOptions, private: bool, *, is_expected
     """
     table = read_with_schema(path, options, detect_group=not private)
     text = next(table.file.chunks(max(1, len(table.frame)))).fillna("")  # keeps the zeros of "007"
-    index = defaultdict(list)
+    images_by_name = defaultdict(list)
     for file in _find_images(path.parent, _MAX_DEPTH):
         for key in {match_key(file.name), match_key(file.stem)}:
-            index[key].append(file)
+            images_by_name[key].append(file)
 
     def find(cell: str) -> list[Path]:
+        """Return the file at the cell's path, or else the most likely images of that name."""
         cell = cell.replace("\\", "/")
         if _EXTENSION.search(cell):
             named = find_copy(path.parent / cell)
             if os.path.isfile(named):  # noqa: PTH113  # false if too long
                 return [Path(os.path.normpath(named))]
         *folders, name = match_key(cell).split("/")
-        files = index.get(name, [])
-        ranks = [
-            (
-                match_key(file.parent.name) in folders,
-                _is_test(file, path.parent) == _is_test(path, path.parent),
-                not MASKS_NAME.fullmatch(file.parent.name),
-            )
-            for file in files
-        ]
+        files = images_by_name.get(name, [])
+        ranks = []
+        for file in files:
+            is_in_named_folder = match_key(file.parent.name) in folders
+            is_on_side_of_table = _is_test(file, path.parent) == _is_test(path, path.parent)
+            is_mask = MASKS_NAME.fullmatch(file.parent.name)
+            ranks.append((is_in_named_folder, is_on_side_of_table, not is_mask))
         return [file for file, rank in zip(files, ranks, strict=True) if rank == max(ranks)]
 
-    best, best_score = None, 0 if is_expected else len(text) // 2
+    # A column's score is its number of distinct cells that name an image. Text columns come first and win ties.
+    best = None
+    best_score = 0 if is_expected else len(text) // 2
     inputs = [column for column in table.schema.columns if column.role == "input"]
     for column in sorted(inputs, key=lambda column: not is_string_column(table.frame[column.name])):
         cells = text[column.file_name].str.strip().tolist()
         is_plausible = is_expected or is_string_column(table.frame[column.name]) or len(inputs) == 1
-        if is_plausible and any(map(find, cells[:: len(cells) // _PROBED_ROWS + 1])):
-            matches = {cell: find(cell) for cell in set(cells)}
-            score = sum(bool(files or _EXTENSION.search(cell)) for cell, files in matches.items())
-            if score > best_score:
-                best = LabelTable(path, table, column.name, [(cell, matches[cell]) for cell in cells])
-                best_score = score
+        probed_cells = cells[:: len(cells) // _PROBED_ROWS + 1]
+        if not is_plausible or not any(map(find, probed_cells)):
+            continue
+        matches = {cell: find(cell) for cell in set(cells)}
+        score = sum(bool(files or _EXTENSION.search(cell)) for cell, files in matches.items())
+        if score > best_score:
+            best = LabelTable(path, table, column.name, [(cell, matches[cell]) for cell in cells])
+            best_score = score
     return best
 
 

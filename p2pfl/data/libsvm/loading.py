@@ -85,11 +85,18 @@ def load_libsvm(path: Path, options: str, task: Task | None, whole: bool) -> Dat
         files.append(_read_samples(input_path(values["test"])))
     indices = _declared_indices(values["features"], files) if "features" in values else _used_indices(files)
     require_dense_memory(path.name, sum(len(file.labels) for file in files), indices)
-    train, test = files if "test" in values else map(files[0].subset, hold_back(files[0].contents(), whole=whole))
+
+    if "test" in values:
+        train, test = files
+    else:
+        [samples] = files
+        train_positions, test_positions = hold_back(samples.contents(), whole=whole)
+        train, test = samples.subset(train_positions), samples.subset(test_positions)
     (train_targets, test_targets), classes = _to_targets(train, test, task)
     data = assemble(
         path.name, (train.to_dense(indices), train_targets), (test.to_dense(indices), test_targets), classes
     )
+
     measured: set[Measured] = {"classes"} if classes else set()
     if "features" not in values or task is None:
         measured.add("features")
@@ -174,7 +181,14 @@ def _to_targets(train: _Samples, test: _Samples, task: Task | None) -> tuple[lis
 
 
 def _notes(files: Sequence[_Samples], guessed_classes: int) -> Iterator[str]:
-    train, path = files[0], files[0].path
+    """Yield notes about the features, the test set and the labels.
+
+    Args:
+        files: The training file, followed by the test file if there is one.
+        guessed_classes: The number of classes if the task was inferred, or else 0.
+    """
+    train = files[0]
+    path = train.path
     yield from alignment_notes([_used_indices([file]) for file in files])
     if len(files) == 1 and (test_path := path.with_name(f"{path.name}.t")).is_file():
         yield f"a fifth of the samples is held out. To test on {test_path.name}, use --data {path}:test={test_path}."

@@ -34,16 +34,21 @@ class ColumnConflict(Exception):
 def unify_columns(tables: Sequence[Sequence[Column]]) -> list[list[Column]]:
     """Return the tables with each column name and category in the spelling of the first table that has it."""
     headers = unify_spellings([[column.name for column in table] for table in tables])
-    named = [[*zip(header, table, strict=True)] for header, table in zip(headers, tables, strict=True)]
-    lists: dict[str, list[tuple[str, ...]]] = defaultdict(list)
-    for table in named:
-        for name, column in table:
-            lists[name].append(column.categories or ())
-    spelled = {name: iter(unify_spellings(categories)) for name, categories in lists.items()}
-    return [
-        [replace(column, name=name, categories=next(spelled[name]) or column.categories) for name, column in table]
-        for table in named
-    ]
+    category_lists: dict[str, list[tuple[str, ...]]] = defaultdict(list)
+    for header, table in zip(headers, tables, strict=True):
+        for name, column in zip(header, table, strict=True):
+            category_lists[name].append(column.categories or ())
+
+    # The columns are visited in the same order again, so each takes the next respelled list of its name.
+    respelled = {name: iter(unify_spellings(lists)) for name, lists in category_lists.items()}
+    unified: list[list[Column]] = []
+    for header, table in zip(headers, tables, strict=True):
+        columns = [
+            replace(column, name=name, categories=next(respelled[name]) or column.categories)
+            for name, column in zip(header, table, strict=True)
+        ]
+        unified.append(columns)
+    return unified
 
 
 def merge_column(columns: Sequence[Column]) -> Column:
@@ -61,12 +66,14 @@ def merge_column(columns: Sequence[Column]) -> Column:
     ranges = [column.range for column in columns if column.range and column.kind != "bool"]
     if ranges_suggest_different_units(ranges):
         raise ColumnConflict("range")
-    lists = [column.categories or () for column in columns]
-    if columns[0].role == "target" and len(group_by_classes(dict(enumerate(lists)))) > 1:
+    category_lists = [column.categories or () for column in columns]
+    if columns[0].role == "target" and len(group_by_classes(dict(enumerate(category_lists)))) > 1:
         raise ColumnConflict("classes")
+
+    all_categories = {name for names in category_lists for name in names}
     return replace(
         columns[0],
-        categories=tuple(sorted({name for names in lists for name in names})) or None,
+        categories=tuple(sorted(all_categories)) or None,
         low=min((low for low, _ in ranges), default=None),
         high=max((high for _, high in ranges), default=None),
     )
@@ -131,9 +138,11 @@ def pair_values(own: Sequence[str], other: Sequence[str], *, is_suspect: bool = 
     Args:
         is_suspect: Whether to include dissimilar values too. Their counterpart may be `UNKNOWN_VALUE`.
     """
+    # Equally many numbers, such as 0/1 and 1/2, are paired in ascending order.
     if is_suspect and len(own) == len(other) and all(map(_is_finite_number, (*own, *other))):
         by_rank = zip(sorted(own, key=float), sorted(other, key=float), strict=True)
         return {old: new for old, new in by_rank if old != new}
+
     shared = {MISSING, *set(own).intersection(other)}
     extra = [value for value in own if value not in shared]
     lacking = [value for value in other if value not in shared]
@@ -142,7 +151,8 @@ def pair_values(own: Sequence[str], other: Sequence[str], *, is_suspect: bool = 
         unpaired = [value for value in extra if value not in pairs]
         free = [value for value in lacking if value not in pairs.values()]
         is_last_pair = len(unpaired) == len(free) == 1 and len(own) > 1
-        pairs |= dict.fromkeys(unpaired[:_MAX_UNKNOWN_VALUES], free[0] if is_last_pair else UNKNOWN_VALUE)
+        counterpart = free[0] if is_last_pair else UNKNOWN_VALUE
+        pairs |= dict.fromkeys(unpaired[:_MAX_UNKNOWN_VALUES], counterpart)
     return pairs
 
 

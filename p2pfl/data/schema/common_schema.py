@@ -43,12 +43,20 @@ MemberSchemas: TypeAlias = Mapping[int, PeerSchema]  # schemas by member index
 
 
 def build_agreement(members: MemberSchemas, sums: bool, classes: tuple[str, ...]) -> SchemaAgreement:
-    """Return the common schema, or the request for what it lacks. `merge_schemas` describes the arguments."""
+    """Return the common schema of compatible members, or a request for the scales or class counts that it lacks.
+
+    Args:
+        sums: Whether scales and class counts may be computed from a sum over the members' rows.
+        classes: The classes that the network is configured to predict, or () to merge those of the members.
+    """
     schemas = [*members.values()]
     first = schemas[0]
-    decided = next((schema for schema in schemas if schema.decided), None)
-    labels = classes or merge_classes([schema.classes for schema in ([decided] if decided else schemas)])
-    form = (decided or first).form
+    decided = next((schema for schema in schemas if schema.decided), None)  # a schema that is binding for all members
+    deciding_schemas = [decided] if decided else schemas
+    labels = classes or merge_classes([schema.classes for schema in deciding_schemas])
+    text_form = (decided or first).form
+
+    # Tables, texts and tensors each have their own kind of common schema.
     common: AgreedSchema
     if first.kind == "table":
         plan = _plan_scales(members, decided, sums)
@@ -57,13 +65,14 @@ def build_agreement(members: MemberSchemas, sums: bool, classes: tuple[str, ...]
         table = _build_table_preprocessing(members, decided, plan.scales)
         common = replace(table, labels=labels, units=_shared_units(schemas, plan.scales) or msgspec.UNSET)
         is_merged = True
-    elif form is not None:
-        is_hashed = first.is_auto and form.predicts == CLASS and not decided
-        common = TextSchema(labels, replace(form, buckets=WORD_BUCKETS) if is_hashed else form)
-        is_merged = any((schema.classes, schema.form) != (labels, form) for schema in schemas)
+    elif text_form is not None:
+        is_hashed = first.is_auto and text_form.predicts == CLASS and not decided
+        common = TextSchema(labels, replace(text_form, buckets=WORD_BUCKETS) if is_hashed else text_form)
+        is_merged = any((schema.classes, schema.form) != (labels, text_form) for schema in schemas)
     else:
         common, is_merged = _merge_tensor_schemas(schemas, decided, labels)
 
+    # Request a sum of the class counts, unless they are known from an earlier agreement.
     count_names = [CLASS_COUNT + label for label in labels]
     senders = tuple(index for index, schema in members.items() if schema.sums_classes and labels)
     counts = _kept_counts(schemas, count_names)
@@ -71,9 +80,11 @@ def build_agreement(members: MemberSchemas, sums: bool, classes: tuple[str, ...]
         return SchemaAgreement(b"", is_merged, dict.fromkeys(count_names, senders), senders)
     if counts is None or not senders:
         counts = ()
+
     is_auto_table = first.is_auto and first.kind == "table"
     has_split_classes = is_auto_table and are_classes_split([set(schema.classes) for schema in schemas])
-    return SchemaAgreement(encode_schema(common, NetworkFacts(first.is_auto, counts, has_split_classes)), is_merged)
+    facts = NetworkFacts(first.is_auto, counts, has_split_classes)
+    return SchemaAgreement(encode_schema(common, facts), is_merged)
 
 
 def _request_scales(members: MemberSchemas, plan: "_ScalePlan") -> SchemaAgreement:
@@ -148,28 +159,35 @@ def _plan_scales(members: MemberSchemas, decided: PeerSchema | None, sums: bool)
     if decided is not None:
         return _ScalePlan(dict(decided.scales))
     plan = _ScalePlan()
-    columns = columns_by_name(members)
-    first = next(iter(members.values()))
-    numeric_columns = {
-        name: {index: own[name] for index, own in columns.items() if name in own}
-        for name in common_column_names([*members.values()])
-        if all(own[name].categories is None for own in columns.values() if name in own)
-    }
-    if first.task == "regression":
-        numeric_columns[first.target] = dict.fromkeys(members, InputColumnSchema(first.target))
-    for name, by_member in numeric_columns.items():
-        ranks = {
+    for name, by_member in _numeric_columns(members).items():
+        # Without a sum, the scale comes from the `owner`, whose drawbacks are least serious. The worst is listed first.
+        drawbacks = {
             index: (own.constant, SCARCE in own.traits, members[index].is_small) for index, own in by_member.items()
         }
-        owner, group = min(ranks, key=ranks.__getitem__), tuple(index for index, rank in ranks.items() if not rank[1])
+        owner = min(drawbacks, key=drawbacks.__getitem__)
+        senders = tuple(index for index, own in by_member.items() if SCARCE not in own.traits)
         agreed_scale = next((schema.kept[name] for schema in members.values() if name in schema.kept), None)
         if scale := agreed_scale or members[owner].scales.get(name):
             plan.scales[name] = scale
-        elif sums and len(group) >= _MIN_MEMBERS_FOR_SUM and not any(members[index].dealt for index in by_member):
-            plan.to_sum[name] = group
+        elif sums and len(senders) >= _MIN_MEMBERS_FOR_SUM and not any(members[index].dealt for index in by_member):
+            plan.to_sum[name] = senders
         else:
             plan.to_request.setdefault(owner, []).append(name)
     return plan
+
+
+def _numeric_columns(members: MemberSchemas) -> dict[str, dict[int, InputColumnSchema]]:
+    """Return each member's description of the numeric inputs and of a regression target, by column name."""
+    columns = columns_by_name(members)
+    numeric = {}
+    for name in common_column_names([*members.values()]):
+        by_member = {index: own[name] for index, own in columns.items() if name in own}
+        if all(column.categories is None for column in by_member.values()):
+            numeric[name] = by_member
+    first = next(iter(members.values()))
+    if first.task == "regression":
+        numeric[first.target] = dict.fromkeys(members, InputColumnSchema(first.target))
+    return numeric
 
 
 def _build_table_preprocessing(
@@ -188,14 +206,20 @@ def _build_table_preprocessing(
         versions = [column.to_column() for column in own]
         if len(own) < len(column_maps):  # a member without the column has only missing values
             versions.append(Column(name=name, kind="category", categories=(MISSING,)))
-        # A small site may take its few sentences for categories.
-        categories = () if "has_words" in traits and decided is None else merge_column(versions).categories or ()
+        categories: tuple[str, ...] = ()
+        if "has_words" not in traits or decided is not None:  # a small site may take its few sentences for categories
+            categories = merge_column(versions).categories or ()
         columns.append(CategoricalColumn(name, categories, **_fields_of(CategoricalColumn, traits)))
-    first = schemas[0]
-    mean, std = scales.get(first.target, (0.0, 1.0)) if first.task == "regression" else (0.0, 1.0)
-    shapes = [schema.target_shape for schema in schemas]
-    is_skewed = first.task == "regression" and all(shapes) and "skewed" in shapes
     ordered = with_dates_last(columns) if all(schema.encoding_version > 1 for schema in schemas) else tuple(columns)
+
+    # Only a regression target has a scale, and can be skewed.
+    first = schemas[0]
+    mean, std = 0.0, 1.0
+    is_skewed = False
+    if first.task == "regression":
+        mean, std = scales.get(first.target, (mean, std))
+        shapes = [schema.target_shape for schema in schemas]
+        is_skewed = all(shapes) and "skewed" in shapes
     return TablePreprocessing(ordered, first.target, first.task, (), mean, std, is_skewed=is_skewed or msgspec.UNSET)
 
 

@@ -146,25 +146,32 @@ def renumber_classes(data: Data, labels: tuple[str, ...]) -> tuple[Data, tuple[s
                 f"({format_names(labels)}). Use the class indices from 0 on all peers."
             )
         return replace(data, labels=labels, outputs=len(labels)), ()
+
+    # The unknown classes are numbered after those of the network.
     unknown = tuple(label for label in data.labels if label not in labels)
     index_by_label = {label: index for index, label in enumerate(labels + unknown)}
     new_indices = torch.tensor([index_by_label[label] for label in data.labels])
-    renumbered = [part.with_targets(new_indices[part.targets]) for part in (data.train, data.test)]
-    parts, others = (
-        [part.subset(torch.nonzero((part.targets < len(labels)) == is_known)[:, 0]) for part in renumbered]
-        for is_known in (True, False)
-    )
-    dropped_count = len(others[0]) + len(others[1])
-    if not len(parts[0]):
+
+    def renumber_and_split(part: Examples) -> tuple[Examples, Examples]:
+        """Return the renumbered samples of the network's classes, and those of the unknown classes."""
+        part = part.with_targets(new_indices[part.targets])
+        is_known = part.targets < len(labels)
+        return part.subset(torch.nonzero(is_known)[:, 0]), part.subset(torch.nonzero(~is_known)[:, 0])
+
+    train, dropped_train = renumber_and_split(data.train)
+    test, dropped_test = renumber_and_split(data.test)
+    if not len(train):
         raise DataError(
             f"this peer has no training samples of the network's classes ({format_names(labels)}). Its data has the "
             f"classes {format_names(data.labels)}. Use the same class names on all peers."
         )
+
+    dropped_count = len(dropped_train) + len(dropped_test)
     note = f"dropped {pluralize(dropped_count, 'sample')} whose class the network does not use: {format_names(unknown)}"
     if advice := recode_advice(str(data.preparation.get("target", "")), pair_values(data.labels, labels), "this peer"):
         note += f". {advice}"
-    left_out = replace(data, train=others[0], test=others[1], labels=labels + unknown) if dropped_count else None
-    converted = replace(data, train=parts[0], test=parts[1], labels=labels, outputs=len(labels), left_out=left_out)
+    left_out = replace(data, train=dropped_train, test=dropped_test, labels=labels + unknown) if dropped_count else None
+    converted = replace(data, train=train, test=test, labels=labels, outputs=len(labels), left_out=left_out)
     return converted, (note,) if dropped_count else ()
 
 

@@ -51,6 +51,8 @@ def find_differences(own: PeerSchema, other: PeerSchema, name: str) -> Iterator[
         fix = "All members must use the same type of data."
         yield Difference(f"has {_KINDS[own.kind]}", f"has {_KINDS[other.kind]}", fix)
         return
+
+    # Only texts have a `form`.
     if own.form and other.form and own.form.predicts != other.form.predicts:
         fix = "Use the same predict option on all peers, for example --data notes/:predict=words."
         yield Difference(f"predicts the {own.form.predicts} of a text", f"predicts the {other.form.predicts}", fix)
@@ -62,6 +64,7 @@ def find_differences(own: PeerSchema, other: PeerSchema, name: str) -> Iterator[
             "built-in vocabulary on all peers."
         )
         yield Difference(f"uses the vocabulary {words[0]}", f"uses the vocabulary {words[1]}", fix)
+
     if own.target != other.target:
         fix = (
             f"If they are the same column, start {name} with {format_options('--rename', {own.target: other.target})}."
@@ -73,13 +76,16 @@ def find_differences(own: PeerSchema, other: PeerSchema, name: str) -> Iterator[
         yield Difference(f"runs {own.task}", f"runs {other.task}", f"Start {name} with --task {other.task}.")
     elif own.classes and other.classes:
         yield from class_differences(own, other.classes, name)
+
+    # A table with very `many` columns reports only a digest of them.
     if not own.many and not other.many:
         yield from _column_differences(own, other, name)
     elif own.columns != other.columns:
         fix = "Tables with this many columns must have identical columns in the same order on all peers."
         yield Difference(f"has {describe_width(own)}", f"has {describe_width(other)}", fix)
     for column, unit in own.units.items():
-        if match_key(other_unit := other.units.get(column, unit)) != match_key(unit):
+        other_unit = other.units.get(column, unit)
+        if match_key(other_unit) != match_key(unit):
             fix = f"In the --preparation file of {name}, give the column a factor that converts it, and the same unit."
             yield Difference(f"declares the unit {unit!r} for column {column!r}", f"declares {other_unit!r}", fix)
 
@@ -122,23 +128,28 @@ def _column_differences(own: PeerSchema, other: PeerSchema, name: str) -> Iterat
     other_columns = {column.name: column for column in other.columns}
     extra = _without(columns, {*other_columns, other.target})
     lacking = _without(other_columns, {*columns, own.target})
+
+    # A column may be absent from the inputs only because that member groups its rows by it.
     groups = {match_key(own.group), match_key(other.group)}
     if grouped := [column for column in (*extra, *lacking) if match_key(column) in groups]:
         fix = "The column of --group is not an input. Start all members with the same --group, or with --group none."
         yield Difference(_describe_group(own), _describe_group(other), fix, is_error=bool(extra and lacking))
         extra, lacking = _without(extra, grouped), _without(lacking, grouped)
-    pairs: dict[str, str] = {}
+
+    # If each side has columns that the other lacks, they may be the same columns under other names.
+    renamings: dict[str, str] = {}
     if extra and lacking:
-        pairs = _guess_renamings([columns[old] for old in extra], [other_columns[new] for new in lacking])
-        yield _renaming_difference(extra, lacking, pairs, name)
+        renamings = _guess_renamings([columns[old] for old in extra], [other_columns[new] for new in lacking])
+        yield _renaming_difference(extra, lacking, renamings, name)
+
     for column in own.columns:
-        if counterpart := other_columns.get(pairs.get(column.name, column.name)):
-            found = [*_value_differences(column, counterpart, name)]
-            yield from found
-            if not found and "is_code" in (*column.traits, *counterpart.traits):
-                yield from _code_differences(
-                    column.name, reported_codes(own, column), reported_codes(other, counterpart)
-                )
+        counterpart = other_columns.get(renamings.get(column.name, column.name))
+        if not counterpart:
+            continue
+        found = [*_value_differences(column, counterpart, name)]
+        yield from found
+        if not found and "is_code" in (*column.traits, *counterpart.traits):
+            yield from _code_differences(column.name, reported_codes(own, column), reported_codes(other, counterpart))
 
 
 def _guess_renamings(extra: Sequence[InputColumnSchema], lacking: Sequence[InputColumnSchema]) -> dict[str, str]:
@@ -189,24 +200,32 @@ def _column_similarity(own: InputColumnSchema, other: InputColumnSchema) -> floa
     return score
 
 
+def _describe_values(column: InputColumnSchema) -> str:
+    """Return what a column contains, for a message. Text is described with its categories."""
+    if column.categories is None:
+        return column.contents
+    return f"text ({format_names(column.categories) or 'rare values'})"
+
+
 def _value_differences(own: InputColumnSchema, other: InputColumnSchema, name: str) -> Iterator[Difference]:
+    """Yield at most one difference in a column's type, categories or constancy, with a fix for the member `name`."""
     ignore = f"--ignore {shell_quote(own.name)}"
-    contents = [
-        column.contents if column.categories is None else f"text ({format_names(column.categories) or 'rare values'})"
-        for column in (own, other)
-    ]
-    if is_error := own.contents != other.contents:
+    own_values = _describe_values(own)
+    other_values = _describe_values(other)
+    is_error = own.contents != other.contents
+    if is_error:
         recode = format_options("--recode", {f"{own.name}:OLD": "NEW"})
         fix = f"Start {name} with {recode} for each value, or exclude the column with {ignore}."
     elif own.categories and other.categories and own.categories != other.categories:
         fix = recode_advice(own.name, suggest_recoding(own.to_column(), other.to_column()), name)
     elif own.constant != other.constant:
-        contents = ["a single value" if column.constant else "varying values" for column in (own, other)]
+        own_values = "a single value" if own.constant else "varying values"
+        other_values = "a single value" if other.constant else "varying values"
         fix = f"If the single value stands for 'not measured', start that peer with {ignore}."
     else:
         return
     if fix:
-        yield Difference(f"has {contents[0]} in column {own.name!r}", f"has {contents[1]}", fix, is_error)
+        yield Difference(f"has {own_values} in column {own.name!r}", f"has {other_values}", fix, is_error)
 
 
 def _without(names: Iterable[str], excluded: Iterable[str]) -> list[str]:

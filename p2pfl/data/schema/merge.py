@@ -59,6 +59,7 @@ def merge_schemas(
     names = [name for name, _ in reports]
     own_schemas, refused = _decode_reports(reports)
     reported = _with_network_decisions(own_schemas, has_classes=bool(classes))
+
     # Repeat all checks after each rejection, so that the result stays the same once the rejected member has left.
     members = unify_schemas(reported, classes)
     rejections = []
@@ -66,7 +67,10 @@ def merge_schemas(
         rejections.append(rejected)
         members = unify_schemas({index: reported[index] for index in members if index not in rejected}, classes)
     agreement = build_agreement(members, sums, classes) if members else SchemaAgreement()
-    explained = _explain(unify_schemas(reported, classes), names, [set(members), *reversed(rejections)], classes)
+
+    # Add the messages for the rejected members, and the remarks about the accepted ones.
+    tiers = [set(members), *reversed(rejections)]
+    explained = _explain(unify_schemas(reported, classes), names, tiers, classes)
     feature_remarks = alignment_notes([decode_features(schema) for schema in members.values()])
     return dataclasses.replace(
         agreement,
@@ -153,20 +157,26 @@ def _is_quantity(schemas: Sequence[PeerSchema], is_auto: bool) -> bool:
 
 def unify_schemas(members: MemberSchemas, classes: Sequence[str] = ()) -> dict[int, PeerSchema]:
     """Give all schemas the same spelling: that of `classes`, of a binding schema, or else of the lowest seat."""
-    order = sorted(members, key=lambda index: not members[index].decided)
+    order = sorted(members, key=lambda index: not members[index].decided)  # binding schemas come first
     schemas = [members[index] for index in order]
-    tables = unify_columns(
-        [[*(column.to_column() for column in schema.columns), Column(name=schema.target)] for schema in schemas]
-    )
-    labels = unify_spellings([classes, *(schema.classes for schema in schemas)])[1:]
-    all_names, unified = [*dict.fromkeys(column.name for table in tables for column in table)], {}
+    own_tables = []
+    for schema in schemas:
+        inputs = [column.to_column() for column in schema.columns]
+        own_tables.append([*inputs, Column(name=schema.target)])
+    tables = unify_columns(own_tables)
+    _, *labels = unify_spellings([classes, *(schema.classes for schema in schemas)])
+    all_names = [*dict.fromkeys(column.name for table in tables for column in table)]
+
+    # Write the common spellings back, also into the fields that are keyed by column name.
+    unified = {}
     for index, schema, table, own_labels in zip(order, schemas, tables, labels, strict=True):
+        *inputs, target = table
         columns = tuple(
             replace(column, name=spelled.name, categories=spelled.categories)
-            for column, spelled in zip(schema.columns, table, strict=False)
+            for column, spelled in zip(schema.columns, inputs, strict=False)
         )
         by_column = {key: with_names(getattr(schema, key), all_names) for key in ("scales", "kept", "units", "codes")}
-        unified[index] = replace(schema, classes=own_labels, columns=columns, target=table[-1].name, **by_column)
+        unified[index] = replace(schema, classes=own_labels, columns=columns, target=target.name, **by_column)
     return dict(sorted(unified.items()))
 
 

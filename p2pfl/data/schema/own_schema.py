@@ -60,7 +60,8 @@ def build_peer_schema(
         public: Whether the schema was declared explicitly (see `public_schema`). If so, it is reported in full, without
             counting samples.
     """
-    disclose_all, kind = decided or dealt or public, data.preparation.get("kind")
+    disclose_all = decided or dealt or public
+    kind = data.preparation.get("kind")
     base = PeerSchema("array", data.task, decided=decided)
     if kind == "table":
         base = replace(base, dealt=dealt, units={} if public else declared_units(data))
@@ -71,12 +72,13 @@ def build_peer_schema(
             return schema
         group = "".join(data.train.rows.schema.names("group")) if data.train.rows else ""
         return replace(schema, numeral_codes=numerals, codes=_code_summaries(data), group=group)
+
     # The classes of `chats` are the built-in vocabulary, which also numbers its inputs, so none may be left out.
     are_classes_public = kind == NEXT_WORD or (kind != "text" and all(map(str.isdecimal, data.labels)))
     base = replace(base, classes=data.labels if disclose_all or are_classes_public else disclosable_classes(data))
     if kind == "text":
         form = decode_text_preprocessing(data.preparation)
-        return replace(base, kind="text", form=replace(form, words="", buckets=form.buckets * decided))
+        return replace(base, kind="text", form=replace(form, words="", buckets=form.buckets if decided else 0))
     if kind == "image":
         return replace(base, kind="image", shape=data.input_shape)
     return replace(base, features=encode_features(feature_indices(data.preparation, data.input_shape)))
@@ -85,9 +87,16 @@ def build_peer_schema(
 def _table_schema(
     base: PeerSchema, data: Data, columns: Collection[str], kept: Mapping[str, Scale], disclose_all: bool
 ) -> PeerSchema:
-    """Return `base` with the columns, classes and scales of a table. See `build_peer_schema`."""
+    """Return `base` with the columns, classes and scales of a table.
+
+    Args:
+        columns: The columns whose scales were requested.
+        kept: The scales that the members agreed on earlier.
+        disclose_all: Whether rare values and exact scales may be reported too.
+    """
     from p2pfl.data.tables.encoding.samples import is_task_open, with_task
 
+    # A target that may be either classes or a quantity is reported with its classes, and keeps its scale.
     open_task = None
     if is_task_open(data) and not base.decided:
         open_task = data.task
@@ -95,12 +104,16 @@ def _table_schema(
         data = with_task(data, "classification")
     else:
         own_scales = column_scales(decode_table_preprocessing(data.preparation))
+
+    # A table with too many columns for one message reports only a digest of them.
     table = decode_table_preprocessing(data.preparation)
     is_too_wide = len(encode_schema(without_scales(table))) > _MAX_COLUMNS_BYTES
     if is_too_wide:
         table = with_column_digest(table)
         own_scales = {name: scale for name, scale in own_scales.items() if name == table.target}
-    requested, kept = respell([*columns], [*own_scales]), with_names(kept, [*own_scales])
+
+    requested = respell([*columns], [*own_scales])
+    kept = with_names(kept, [*own_scales])
     schemas = _disclosable_columns(data, table, disclose_all)
     if len(data.train) >= MIN_ROWS:  # the mean of a few cells would reveal them
         for column in schemas:
@@ -110,6 +123,7 @@ def _table_schema(
     for name, scale in own_scales.items():
         if base.decided or name in requested:
             disclosed_scales[name] = scale if disclose_all else round_scale(scale)
+
     schema = replace(
         base,
         kind="table",
@@ -230,13 +244,18 @@ def summable_values(data: Data, columns: Collection[str]) -> dict[str, npt.NDArr
         data = with_task(data, "classification")
         labels = np.array(respell([CLASS_COUNT + label for label in data.labels], [*columns]))
         return {name: (labels == name)[data.train.targets.numpy()].astype(np.float64) for name in columns}
-    data = with_codes_as_numbers(data, [*columns])
+
+    names = [*columns]
+    data = with_codes_as_numbers(data, names)
     local = decode_table_preprocessing(data.preparation)
-    cells, scales = sample_cells(data.train, local, [*columns]), with_names(column_scales(local), [*columns])
-    from_text = respell([each.name for each in local.columns if getattr(each, "from_text", False)], [*columns])
-    cells = cells.assign(**{name: to_days(name, cells[name]) for name in from_text if name in columns})
+    cells = sample_cells(data.train, local, names)
+    scales = with_names(column_scales(local), names)
+    text_dates = respell([column.name for column in local.columns if getattr(column, "from_text", False)], names)
+    cells = cells.assign(**{name: to_days(name, cells[name]) for name in text_dates if name in columns})
     values = {name: cells[name].dropna().to_numpy(np.float64) if name in cells else np.zeros(0) for name in columns}
-    for name in values.keys() & scales.keys():  # see `validation_keys`
+
+    # Round the values to the precision of the standardized float32 inputs. See `validation_keys`.
+    for name in values.keys() & scales.keys():
         mean, std = scales[name]
         values[name] = ((values[name] - mean) / std).astype(np.float32).astype(np.float64) * std + mean
     return values

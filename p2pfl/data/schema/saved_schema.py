@@ -107,15 +107,25 @@ def encoding_differences(model: ModelMetadata, data: Data) -> tuple[list[str], l
     """Return a phrase if two tables have their columns in another order, and one for each column with another scale."""
     if not model.preparation["kind"] == data.preparation.get("kind") == "table":
         return [], []
-    tables: list[TablePreprocessing] = [decode_table_preprocessing(source.preparation) for source in (model, data)]
-    names = [[match_key(column.name) for column in table.columns] for table in tables]
-    old, new = (
-        {match_key(name): f"mean {mean:.6g}, std {std:.6g}" for name, (mean, std) in column_scales(table).items()}
-        for table in tables
-    )
-    is_reordered = names[0] != names[1] and sorted(names[0]) == sorted(names[1])
-    order = ["the columns are in another order"] if is_reordered else []
-    return order, [text for name in old if name in new for text in _differ(f"column {name!r}", old[name], new[name])]
+    saved = decode_table_preprocessing(model.preparation)
+    local = decode_table_preprocessing(data.preparation)
+
+    saved_names = [match_key(column.name) for column in saved.columns]
+    local_names = [match_key(column.name) for column in local.columns]
+    is_reordered = saved_names != local_names and sorted(saved_names) == sorted(local_names)
+    order_differences = ["the columns are in another order"] if is_reordered else []
+
+    local_scales = _describe_scales(local)
+    scale_differences: list[str] = []
+    for name, saved_scale in _describe_scales(saved).items():
+        if name in local_scales:
+            scale_differences += _differ(f"column {name!r}", saved_scale, local_scales[name])
+    return order_differences, scale_differences
+
+
+def _describe_scales(table: TablePreprocessing) -> dict[str, str]:
+    """Return the mean and standard deviation of each numeric column as text, by the `match_key` of its name."""
+    return {match_key(name): f"mean {mean:.6g}, std {std:.6g}" for name, (mean, std) in column_scales(table).items()}
 
 
 def _describe_contents(column: NumericColumn | CategoricalColumn, *, exact: bool) -> str:

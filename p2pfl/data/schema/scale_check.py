@@ -74,11 +74,14 @@ def fitting_scales(data: Data, scales: Mapping[str, Scale]) -> dict[str, Scale]:
 
 def _coding_advice(name: str, values: npt.NDArray[np.float64], agreed: Scale) -> str:
     """Return advice if a column holds a few codes that cannot yield the agreed scale, whatever their frequencies."""
-    codes, (mean, std) = np.unique(values.round(4)) + 0.0, agreed
+    codes = np.unique(values.round(4)) + 0.0  # turns -0.0 into 0.0
+    mean, std = agreed
     if (values == values[0]).all() and abs(values[0] - mean) > 3 * std:
         return f"If its only value stands for 'not measured', start this peer with --ignore {shell_quote(name)}."
     if not 1 < len(codes) <= _MAX_CODES or (codes != round(codes[0]) + np.arange(len(codes))).any():
-        return ""
+        return ""  # only a few consecutive integers count as codes
+
+    # An agreed mean outside the range of the codes suggests that the other peers count from another number.
     is_too_wide = std > 0.68 * (codes[-1] - codes[0])  # the limit is half the range, before rounding
     names = [f"{code:g}" for code in codes]
     if not codes[0] <= mean <= codes[-1] and not (is_too_wide and std > len(codes) / 2):

@@ -53,11 +53,15 @@ def load_chats(spec: ParsedSpec) -> Data:
 
 @functools.lru_cache(maxsize=2)  # peers in the same process reuse the loaded dataset
 def _build_dataset(name: str, writers: int, fold: int) -> Data:
+    """Build a next-word dataset with one sample per known word, holding out some messages of every writer."""
     words = Vocabulary.builtin().words[:NEXT_WORD_VOCABULARY_SIZE]
     word_ids = {word: number for number, word in enumerate(words)}
+
+    # The inputs, targets and writers of the training set, and those of the test set.
     splits: list[tuple[list[list[int]], list[int], list[int]]] = [([], [], []), ([], [], [])]
     for writer, messages in enumerate(_messages_by_writer(_find_dataset_file())[:writers]):
-        for (inputs, targets, held_by), indices in zip(splits, hold_back(map(str.encode, messages), fold), strict=True):
+        train_and_test_indices = hold_back(map(str.encode, messages), fold)
+        for (inputs, targets, held_by), indices in zip(splits, train_and_test_indices, strict=True):
             for index in sorted(indices.tolist()):
                 ids = [word_ids.get(word, UNKNOWN) for word in split_words(messages[index])]
                 for context, word in zip(context_windows(ids), ids, strict=False):
@@ -73,11 +77,11 @@ def _build_dataset(name: str, writers: int, fold: int) -> Data:
         name,
         train,
         test,
-        "classification",
-        (CONTEXT_WORDS,),
-        len(words),
-        words,
-        {"kind": NEXT_WORD, "length": CONTEXT_WORDS},
+        task="classification",
+        input_shape=(CONTEXT_WORDS,),
+        outputs=len(words),
+        labels=words,
+        preparation={"kind": NEXT_WORD, "length": CONTEXT_WORDS},
         holders=tuple(f"writer {number + 1}" for number in range(writers)),
         personal=True,
     )

@@ -238,6 +238,7 @@ def _load_texts(name: str | Path, texts: "TextSource", request: LoadRequest, dec
 
 
 def _load_images(name: str | Path, images: "LabeledImages", request: LoadRequest, declared: _Declared) -> Data:
+    """Load labeled images with the size and the classes that the options or the `declared` preprocessing request."""
     from p2pfl.data.images.loading import load_images
 
     options = request.options

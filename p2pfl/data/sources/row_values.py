@@ -64,24 +64,30 @@ def hash_row_sample(frame: "pd.DataFrame", rows: int, hashes: CellHasher) -> Row
 
 
 def _iter_hashed_columns(frame: "pd.DataFrame", hashes: CellHasher) -> Iterator[HashedColumn]:
+    """Yield the cell hashes of each non-constant column, at every precision level that suits its type."""
     import pandas as pd
 
     for name, cells in frame.items():
         if cells.nunique() < 2:
             continue
+
+        # Read the column as numbers if most of its cells are numbers, and otherwise try dates.
         numbers = pd.to_numeric(cells, errors="coerce").to_numpy(dtype=np.float64, na_value=np.nan)
         numbers = np.where(np.isfinite(numbers), numbers, np.nan)
         if 2 * np.isfinite(numbers).sum() > cells.count():
             values = round_at_precisions(numbers) | _numbers_as_dates(numbers)
-        elif _DAY in (values := _strings_as_dates(cells)):
-            numbers = _dates_to_seconds(cells)
+        else:
+            values = _strings_as_dates(cells)
+            if _DAY in values:
+                numbers = _dates_to_seconds(cells)
         levels = {level: hashes.hash_numbers(-level & 0xFFFF, level_values) for level, level_values in values.items()}
+
+        # Any other column is hashed as text. The numbers in its IDs show whether it only counts the rows.
         if not levels:
             texts = [" ".join(str(cell).split()) for cell in cells.fillna("").tolist()]
             levels = {_TEXT: hashes.hash_strings(0, texts)}
-            numbers = np.array(
-                [match[1] if (match := _NUMBERED_ID.fullmatch(text)) else "nan" for text in texts], float
-            )
+            id_matches = map(_NUMBERED_ID.fullmatch, texts)
+            numbers = np.array([match[1] if match else "nan" for match in id_matches], float)
         truncated = {level: cell_hashes.astype(np.uint32) for level, cell_hashes in levels.items()}
         yield HashedColumn(hashes.column_id(str(name)), truncated, _is_counter(numbers, frame.index.to_numpy()))
 

@@ -99,26 +99,32 @@ def match_rows(record: TrainingRecord, examples: Examples, stage: str = "test", 
     trained, held_out, reused, own_test_rows, same_group, copies = np.zeros((6, len(examples)), dtype=np.bool_)
     warnings = set()
     with record.guarded():
-        for own in (True, False):
+        for own in (True, False):  # this peer's splits come before those of other peers
             # Another peer's rows and group IDs may equal this peer's held-out ones by chance.
-            is_open = np.True_ if own else ~own_test_rows
-            for split in (split for split in record.splits(own=own) if stage in split.stages):
+            may_match = np.True_ if own else ~own_test_rows
+            for split in record.splits(own=own):
+                if stage not in split.stages:
+                    continue
                 groups = _hash_groups(split, examples, record.hasher)
                 if len(groups):
-                    same_group |= np.isin(groups, _words(split.groups)[: split.trained]) & is_open
+                    same_group |= np.isin(groups, _words(split.groups)[: split.trained]) & may_match
                 if own and split.groups and _lacks_groups(examples):
                     warnings.add(_ungrouped_warning(_find_column(examples, split.group_column, record.hasher)))
-                if (found := _match_split(split, examples, groups, record.hasher, per_row)) is None:
+
+                found = _match_split(split, examples, groups, record.hasher, per_row)
+                if found is None:
                     continue
-                trained |= found.trained & is_open
-                held_out |= found.held_out & is_open
+                trained |= found.trained & may_match
+                held_out |= found.held_out & may_match
                 if found.is_export:
-                    reused |= found.trained & is_open
-                    copies |= found.equal & ~found.held_out & is_open  # more copies than the training file had
+                    reused |= found.trained & may_match
+                    copies |= found.equal & ~found.held_out & may_match  # more copies than the training file had
                 else:
                     copies |= found.equal
                 if own and found.is_export:
                     own_test_rows |= found.held_out
+
+    # A match extends to the whole group of its row.
     if (own_groups := _groups(examples)) is not None and not per_row:
         same_group |= np.isin(own_groups, own_groups[reused])
         held_out = np.isin(own_groups, own_groups[held_out])
@@ -135,6 +141,8 @@ def keep_sides(
         return train, held_out, ()
     examples = train.followed_by(held_out)
     matches = match_rows(record, examples, stage, per_row)
+
+    # `before` and `after` mark the held-out samples of the given split and of the corrected one.
     before = np.arange(len(examples)) >= len(train)
     is_trained = matches.trained | matches.same_group
     if (groups := _groups(examples)) is not None and not per_row:
@@ -143,6 +151,7 @@ def keep_sides(
     is_by_time = examples.rows is not None and bool(examples.rows.schema.names("time"))
     if not is_by_time and not (after | matches.held_out).all():  # with --time, the held-out period moves on
         after |= matches.held_out & ~is_trained
+
     notes = matches.warnings if stage == "test" else ()
     if stage == "test" and (known := int(is_trained.sum())) < len(examples) / 4:
         notes += (
@@ -151,7 +160,8 @@ def keep_sides(
         )
     if (before == after).all():
         return train, held_out, notes
-    to_train, back = (pluralize(int(moved.sum()), "row") for moved in (before & ~after, after & ~before))
+    to_train = pluralize(int((before & ~after).sum()), "row")
+    back = pluralize(int((after & ~before).sum()), "row")
     note = (
         f"to keep trained rows and their groups out of the {stage} set, {to_train} moved to the training set, and "
         f"{back} held out earlier moved back. The {stage} set now has {pluralize(int(after.sum()), 'row')}."
@@ -177,31 +187,46 @@ def _identities(examples: Examples) -> list[int]:
 
 
 def _hash_split(stages: tuple[str, ...], parts: list[Examples], identity: int, hasher: CellHasher) -> HashedSplit:
-    rows = parts[0].rows if len(parts) == 1 else parts[0].rows and parts[0].rows.followed_by(parts[1].rows)
+    """Hash the samples of a split for the training record.
+
+    Args:
+        parts: The trained samples, followed by the held-out samples if there are any.
+        identity: What identifies a sample: its table cells (`_CELLS`), its inputs (`_INPUTS`) or its file (`_FILE`).
+    """
+    trained = parts[0]
+    rows = trained.rows
+    if rows and len(parts) > 1:
+        rows = rows.followed_by(parts[1].rows)
     targets = b"".join(_hash_targets(part, hasher).tobytes() for part in parts)
     groups = _hash_integers(None if rows is None else rows.groups, hasher).tobytes()
     if identity != _CELLS:
         samples = b"".join(_hash_samples(part, identity, hasher).tobytes() for part in parts)
-        return HashedSplit(stages, len(parts[0]), {identity: {_EXACT: samples}}, targets, groups)
+        return HashedSplit(stages, len(trained), {identity: {_EXACT: samples}}, targets, groups)
     if rows is None:  # the held-out rows come from another table
-        return _hash_split(stages, parts[:1], identity, hasher)
-    frame = rows.frame
-    inputs, limit = frame.iloc[:, :-1], max(_MIN_COLUMNS, _MAX_CELLS // len(frame))
-    if inputs.shape[1] > limit:
-        inputs = inputs[inputs.nunique().nlargest(limit).index]
+        return _hash_split(stages, [trained], identity, hasher)
+
+    columns = _hash_input_columns(rows.frame, hasher)
+    group_column = next((hasher.column_id(match_key(name)) for name in rows.schema.names("group")), 0)
+    ids = {}
+    if id_name := find_group_column(rows.table, rows.schema.names("ignored"), repeated=False):
+        ids[hasher.column_id(match_key(id_name))] = _hash_ids(rows, id_name, hasher).tobytes()
+    reading = msgspec.to_builtins(rows.rules)
+    return HashedSplit(stages, len(trained), columns, targets, groups, group_column, ids, reading, excludes_chance=True)
+
+
+def _hash_input_columns(frame: "pd.DataFrame", hasher: CellHasher) -> dict[int, dict[int, bytes]]:
+    """Return the hashes of a table's input cells, by column ID and precision level."""
+    inputs = frame.iloc[:, :-1]  # the last column is the target
+    max_columns = max(_MIN_COLUMNS, _MAX_CELLS // len(frame))
+    if inputs.shape[1] > max_columns:
+        inputs = inputs[inputs.nunique().nlargest(max_columns).index]
     columns = {}
     for column, cells in _columns_by_id(inputs, hasher).items():
-        levels = _precision_levels(cells)[0 if frame.size <= _MAX_ROUNDED_CELLS else -1 :]
+        levels = _precision_levels(cells)
+        if frame.size > _MAX_ROUNDED_CELLS:
+            levels = levels[-1:]  # only the finest
         columns[column] = {level: _hash_cells(cells, column, level, hasher).tobytes() for level in levels}
-    group_column = next((hasher.column_id(match_key(name)) for name in rows.schema.names("group")), 0)
-    id_name = find_group_column(rows.table, rows.schema.names("ignored"), repeated=False)
-    ids = {
-        hasher.column_id(match_key(name)): _hash_ids(rows, name, hasher).tobytes() for name in filter(None, [id_name])
-    }
-    reading = msgspec.to_builtins(rows.rules)
-    return HashedSplit(
-        stages, len(parts[0]), columns, targets, groups, group_column, ids, reading, excludes_chance=True
-    )
+    return columns
 
 
 def _hash_groups(split: HashedSplit, examples: Examples, hasher: CellHasher) -> Words:
@@ -218,19 +243,23 @@ def _match_split(
     inputs = _comparable_columns(split, examples, hasher, per_row)
     if not inputs:
         return None
+
+    # A row's key is the sum of its cell hashes. Keys that omit one column also find a row with one corrected cell.
     columns = [*inputs, RowKeys(_words(split.targets), _hash_targets(examples, hasher))]
     if len(groups) and split.groups:
         columns.append(RowKeys(_words(split.groups), groups))
-    recorded, new = (np.array(side) for side in zip(*columns, strict=True))
+    recorded = np.array([column.recorded for column in columns])
+    new = np.array([column.new for column in columns])
     exact = RowKeys(recorded.sum(axis=0), new.sum(axis=0))
     may_change = range(1 if len(inputs) == 1 else 0, len(columns))  # a single input is the sample itself
     corrected = [*keys_without_a_column(recorded, new, may_change)]
-    n = split.trained
+    n = split.trained  # the first n recorded rows were trained on, and the others were held out
     equal = np.isin(exact.new, exact.recorded[:n])
     if per_row:  # a row that was on both sides stays where the split puts it
         was_held_out = np.isin(exact.new, exact.recorded[n:])
         similar = np.any([equal, *(np.isin(keys.new, keys.recorded[:n]) for keys in corrected)], axis=0)
         return _SplitMatches(similar & ~was_held_out, was_held_out & ~equal, equal, is_export=True)
+
     ids = [*_confirmed_ids(split, examples, inputs, hasher)]
     if _CELLS in _identities(examples) and not split.excludes_chance:
         trained, held_out = pair_rows([exact, *ids], n)

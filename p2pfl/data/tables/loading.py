@@ -62,27 +62,31 @@ def load_table(path: Path, request: LoadRequest) -> Data:
         version=request.reading_version,
         whole=request.whole,
     )
+
     encoding = table.encoding or _fit_encoding(table, frame, train, uses, request, notes)
     if request.other_classes:
         encoding = with_other_classes(encoding, frame)
     if not request.whole and encoding.target in frame:
         notes += repeated_id_warnings(train, test, table.noted_id, has_classes=bool(encoding.labels))
         notes += giveaway_warnings(frame.iloc[train.positions], encoding.target, has_classes=bool(encoding.labels))
+
     parts = []
     for rows in (train, test):
         cells = frame.iloc[rows.positions]
         inputs = encode_inputs(cells, encoding, "refuse" if request.all_columns else table.schema.missing)
-        parts.append(Examples(torch.from_numpy(inputs), torch.from_numpy(encode_targets(cells, encoding))))
-        parts[-1].rows = rows
+        examples = Examples(torch.from_numpy(inputs), torch.from_numpy(encode_targets(cells, encoding)))
+        examples.rows = rows
+        parts.append(examples)
+    train_examples, test_examples = parts
     return Data(
-        Path(path.stem).stem if path.suffix.lower() == ".gz" else path.stem,
-        parts[0],
-        parts[1],
-        encoding.task,
-        (encoding.width,),
-        len(encoding.labels) if encoding.task == "classification" else 1,
-        encoding.labels,
-        msgspec.to_builtins(encoding),
+        name=Path(path.stem).stem if path.suffix.lower() == ".gz" else path.stem,
+        train=train_examples,
+        test=test_examples,
+        task=encoding.task,
+        input_shape=(encoding.width,),
+        outputs=len(encoding.labels) if encoding.task == "classification" else 1,
+        labels=encoding.labels,
+        preparation=msgspec.to_builtins(encoding),
         notes=plain_notes(notes),
         option_hints=plain_notes(note for note in notes if isinstance(note, OptionHint)),
         fold="" if request.fold is None else request.fold.name,

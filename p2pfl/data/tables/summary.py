@@ -76,11 +76,9 @@ def described_schema(table: Table, data: Data | None) -> TableSchema:
             return column
         if column_kind(cells) == "text" or is_date_column(cells.dropna()):
             return replace(column, role="auto")
-        return (
-            column
-            if column.name in guessed
-            else replace(column, kind="category" if is_categorical(cells) else "number")
-        )
+        if column.name in guessed:
+            return column
+        return replace(column, kind="category" if is_categorical(cells) else "number")
 
     columns = tuple(map(describe, table.schema.columns))
     return replace(table.schema, task=task or table.schema.task, other_columns="ignored", columns=columns)
@@ -121,11 +119,7 @@ def summarize_table(data: Data) -> tuple[tuple[str, str], ...]:
         return ()
     table = decode_table_preprocessing(data.preparation)
     numbers = [column.name for column in table.columns if isinstance(column, NumericColumn)]
-    categories = [
-        f"{column.name} ({'words' if column.has_words else 'hashed' if column.is_code else len(column.categories)})"
-        for column in table.columns
-        if isinstance(column, CategoricalColumn)
-    ]
+    categories = [_describe_categorical(column) for column in table.columns if isinstance(column, CategoricalColumn)]
     target_description = (
         f"classes {format_names(table.labels, _MAX_CLASSES_SHOWN)}" if table.labels else "a numeric value (regression)"
     )
@@ -136,12 +130,18 @@ def summarize_table(data: Data) -> tuple[tuple[str, str], ...]:
         ("categorical", format_names(categories, _MAX_COLUMNS_SHOWN)),
         *_split_lines(data.test.rows),
         *(("note", note) for note in data.notes[:_MAX_NOTES_SHOWN]),
-        (
-            "",
-            f"and {len(data.notes) - _MAX_NOTES_SHOWN} more notes (see p2pfl describe)"
-            if len(data.notes) > _MAX_NOTES_SHOWN
-            else "",
-        ),
-        ("to change", "--task regression treats the target as a numeric value" if may_be_quantity else ""),
     ]
+    if len(data.notes) > _MAX_NOTES_SHOWN:
+        lines.append(("", f"and {len(data.notes) - _MAX_NOTES_SHOWN} more notes (see p2pfl describe)"))
+    if may_be_quantity:
+        lines.append(("to change", "--task regression treats the target as a numeric value"))
     return tuple((title, text) for title, text in lines if text)
+
+
+def _describe_categorical(column: CategoricalColumn) -> str:
+    """Return a column's name with its number of categories, or with how it is encoded instead."""
+    if column.has_words:
+        return f"{column.name} (words)"
+    if column.is_code:
+        return f"{column.name} (hashed)"
+    return f"{column.name} ({len(column.categories)})"

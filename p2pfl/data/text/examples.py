@@ -118,6 +118,7 @@ def _build_next_word_dataset(source: TextSource, texts: TextCorpus, vocabulary: 
 def _build_classification_dataset(
     source: TextSource, texts: TextCorpus, vocabulary: Vocabulary, whole: bool, buckets: int
 ) -> Data:
+    """Encode each text as a fixed number of word indices with its class, and hold out a test set."""
     length = source.length or DEFAULT_CLASSIFICATION_LENGTH
     labels = tuple(sorted(set(texts.classes)))
     if len(labels) > MAX_CLASSES:
@@ -125,19 +126,20 @@ def _build_classification_dataset(
             f"{source.target or source.path.name} has {len(labels)} distinct classes, such as {labels[0][:40]!r}, but "
             f"at most {MAX_CLASSES} are supported. Merge them into fewer classes."
         )
+
     rows = [vocabulary.encode(text[: _MAX_CHARS_PER_WORD * length], buckets)[:length] for text in texts.texts]
-    notes = (
-        *texts.notes,
-        *_check_vocabulary_coverage(source, vocabulary, sum(map(len, rows)), sum(row.count(UNKNOWN) for row in rows)),
-    )
-    index_by_label = {label: index for index, label in enumerate(labels)}
-    if texts.test_count:
+    word_count = sum(map(len, rows))
+    unknown_count = sum(row.count(UNKNOWN) for row in rows)
+    notes = (*texts.notes, *_check_vocabulary_coverage(source, vocabulary, word_count, unknown_count))
+
+    if texts.test_count:  # the source has its own test set, which comes last
         order = np.arange(len(rows))
         split_indices = order[: -texts.test_count], order[-texts.test_count :]
     else:
-        split_indices = hold_back(
-            (f"{label} {text}".encode() for label, text in zip(texts.classes, texts.texts, strict=True)), whole=whole
-        )
+        contents = (f"{label} {text}".encode() for label, text in zip(texts.classes, texts.texts, strict=True))
+        split_indices = hold_back(contents, whole=whole)
+
+    index_by_label = {label: index for index, label in enumerate(labels)}
     form = msgspec.structs.replace(TextPreprocessing.from_vocabulary(CLASS, length, vocabulary), buckets=buckets)
     inputs = np.array([pad_or_truncate(row, length) for row in rows], dtype=np.int32)
     targets = np.array([index_by_label[label] for label in texts.classes], dtype=np.int32)

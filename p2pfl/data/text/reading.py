@@ -102,6 +102,8 @@ def parse_text_source(name: str | Path, target: str | None = None) -> TextSource
         return None
     if (path := _existing_path(name)) is not None:
         return TextSource(path) if not is_table(name, target) and _has_texts(path) else None
+
+    # Any other text source is a path followed by options.
     match = _SPEC_PATTERN.fullmatch(str(name))
     if match is None or (path := _existing_path(match["path"])) is None:
         return None
@@ -113,6 +115,8 @@ def parse_text_source(name: str | Path, target: str | None = None) -> TextSource
                 f"text datasets have no option {key!r}{did_you_mean_suffix(key, _OPTIONS) or '.'} Valid options: "
                 f"{', '.join(_OPTIONS)}."
             )
+
+    # A table needs the options that name its columns, and no other source may have them.
     if target is not None and options.setdefault("target", target) != target:
         raise DataError(
             f"two different target columns were specified, {target!r} and {options['target']!r}. Specify only one."
@@ -125,7 +129,9 @@ def parse_text_source(name: str | Path, target: str | None = None) -> TextSource
                 raise DataError(
                     f"the option {key} refers to a table column, but {path} is not a table. Remove the option."
                 )
-    predict, length = options.pop("predict", None), options.pop("length", "0")
+
+    predict = options.pop("predict", None)
+    length = options.pop("length", "0")
     if predict not in (None, "words", "classes"):
         raise DataError(f"invalid value {predict!r} for the option predict. Use predict=words or predict=classes.")
     if not (length.isascii() and length.isdigit() and int(length) <= 1000):
@@ -244,6 +250,7 @@ def _read_by_class(folder: Path) -> TextCorpus:
 
 
 def _read_table_column(source: TextSource) -> TextCorpus:
+    """Read the texts of a table column with their classes and writers, dropping the rows that lack one of them."""
     import pandas as pd
 
     used_columns = [name for name in (source.text, source.target, source.writer) if name]
@@ -257,6 +264,7 @@ def _read_table_column(source: TextSource) -> TextCorpus:
                 f"{name!r}{did_you_mean_suffix(name, map(str, file.frame.columns)) or '.'} Available columns: "
                 f"{columns}."
             )
+
     cells = pd.concat([chunk[used_columns] for chunk in file.chunks(1 << 16)])
     complete_rows = cells.dropna()
     notes = plain_notes(file.notes)
@@ -264,9 +272,13 @@ def _read_table_column(source: TextSource) -> TextCorpus:
         notes += (f"dropped {pluralize(dropped_count, 'row')} with an empty cell in {', '.join(used_columns)}",)
     if source.predict == "classes" and not source.target:
         raise DataError(f"no class column was specified for {source.path.name}. Specify it with --target COLUMN.")
-    texts, writers, classes = (
-        tuple(complete_rows[name].str.strip()) if name else () for name in (source.text, source.writer, source.target)
-    )
+
+    def read_column(name: str | None) -> tuple[str, ...]:
+        return tuple(complete_rows[name].str.strip()) if name else ()
+
+    texts = read_column(source.text)
+    writers = read_column(source.writer)
+    classes = read_column(source.target)
     text_classes = () if source.predict == "words" else classes
     rows = [row + 1 for row in complete_rows.index.tolist()]
     return TextCorpus(texts, writers if len(set(writers)) > 1 else (), text_classes, notes=notes, rows=rows)

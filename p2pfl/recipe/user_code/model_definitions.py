@@ -29,13 +29,17 @@ def name_only_model(spec: str) -> str:
 
 
 def find_models(file: Path) -> list[str]:
-    """Return the module classes of a file and its functions that return a module, except for those that are parts."""
+    """Return the names of the models in a Python file, without running it.
+
+    A model is a module class or a function that returns a module, unless it is only a part of another model.
+    """
     try:
         tree = ast.parse(decode(file.read_bytes()).text, str(file))
     except OSError as error:
         raise ModelError(f"cannot read {file}: {error.strerror}") from error
     except (SyntaxError, ValueError) as error:
         raise ModelError(f"{file} is not valid Python: {error}") from error
+
     models: dict[str, _Definition] = {}
     for node in tree.body:
         if isinstance(node, ast.ClassDef) and _is_module_class(node, models):
@@ -43,10 +47,12 @@ def find_models(file: Path) -> list[str]:
     for node in tree.body:
         if isinstance(node, ast.FunctionDef) and _returns_model(node, models):
             models[node.name] = node
+
     # A function that does more than construct a class may train it, so it does not replace that class.
     wrappers = (node for node in models.values() if isinstance(node, ast.ClassDef) or _only_returns(node))
     parts = {name for node in wrappers for name in _used_names(node)}
     names = [name for name in models if name not in parts]
+
     # The only candidate may be a part of a model that was not recognized.
     others = (node for node in tree.body if isinstance(node, _Definition) and node.name not in models)
     builders = (node for node in others if isinstance(node, ast.ClassDef) or _results(node))
@@ -59,6 +65,7 @@ def _used_names(definition: _Definition) -> set[str]:
 
 
 def _results(function: ast.FunctionDef) -> list[ast.expr]:
+    """Return the expressions of a function's `return` statements."""
     return [node.value for node in ast.walk(function) if isinstance(node, ast.Return) and node.value is not None]
 
 
@@ -67,6 +74,8 @@ def _is_module_class(definition: ast.ClassDef, models: dict[str, _Definition]) -
 
 
 def _returns_model(function: ast.FunctionDef, models: dict[str, _Definition]) -> bool:
+    """Return whether a function is annotated to return a module, or returns one that it constructs."""
+
     def is_model(value: ast.expr | None) -> bool:
         called = ast.unparse(value.func) if isinstance(value, ast.Call) else ""
         return called in models or (called.startswith(_MODEL_SOURCES) and ".functional." not in called)

@@ -354,6 +354,7 @@ def _items(value: Any) -> Iterable[Named]:
 
 
 def _instance_references(value: Any) -> Iterator[Named]:
+    """Yield the objects that an instance refers to, if its class is the user's or may hold the user's objects."""
     kind = type(value)
     if issubclass(kind, ModuleType | torch.utils.data.TensorDataset):
         return

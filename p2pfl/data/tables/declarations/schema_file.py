@@ -81,13 +81,19 @@ class TableSchema(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True,
             return None
         undeclared = [column.name for column in inputs if not (column.is_declared or column.range)]
         if not self.is_complete:
-            problem = "the target has no labels or range" if inputs else "no input is listed"
-            problem = f"column {undeclared[0]!r} has no mean and std or categories" if undeclared else problem
+            if undeclared:
+                problem = f"column {undeclared[0]!r} has no mean and std or categories"
+            elif inputs:
+                problem = "the target has no labels or range"
+            else:
+                problem = "no input is listed"
             raise DataError(
                 f"invalid table preprocessing settings: {problem}. Declare the labels and the range (low and high), "
                 "the mean and std, or the categories of every input column, or none of them."
             )
-        labels, target = target.categories or self.labels, target.scaled()
+
+        labels = target.categories or self.labels
+        target = target.scaled()
         settings = msgspec.to_builtins(replace(self, columns=tuple(column.scaled() for column in inputs)))
         if target.mean is not None and self.task != "classification":
             settings |= {"task": "regression", "labels": (), "target_mean": target.mean, "target_std": target.std}
@@ -155,6 +161,7 @@ def column_options(options: ReadOptions, column_names: Callable[[], list[str]] =
     yield from (ColumnOption("--rename", old, {"name": new}) for old, new in renames)
 
     def split_column(entry: str, separator: str) -> tuple[str, str]:
+        """Split an entry at the first separator that follows the name of a column, or else at the first of all."""
         ends = [match.start() for match in re.finditer(separator, entry)] or [len(entry)]
         names = [*column_names(), *(new for _, new in renames)] if len(ends) > 1 else []
         end = next((end for end in ends if find_name(entry[:end], names)), ends[0])
@@ -173,6 +180,8 @@ def column_options(options: ReadOptions, column_names: Callable[[], list[str]] =
         if "=" in entry:
             name, codes = split_column(entry, "=")
             yield ColumnOption("--missing-code", name, {"missing_codes": _split_codes(codes)})
+
+    # The remaining options give a column its role.
     if time := _TIME_OPTION.sub("", options.get("time", "")):
         yield ColumnOption("--time", time, {"role": "time"})
     if options.get("group", NO_GROUP) != NO_GROUP:
@@ -187,19 +196,29 @@ def with_column_option(schema: TableSchema, option: ColumnOption) -> TableSchema
     if option.flag != "--rename":
         by_name |= {column.name: column for column in schema.columns}
     old = by_name.get(find_name(option.column, by_name) or "", Column(name=option.column))
+
+    # Recodings and missing-value codes add to those that the column already has.
     changes = dict(option.changes)
     changes["source"] = old.file_name if "name" in changes else old.source
     changes["recode"] = {**old.recode, **changes.get("recode", {})}
     changes["missing_codes"] = (*old.missing_codes, *changes.get("missing_codes", ()))
-    new, role = replace(old, **changes), changes.get("role")
+    new = replace(old, **changes)
+    role = changes.get("role")
     if role != old.role and "target" in (role, old.role) and {role, old.role} & {"group", "time"}:
         raise DataError(f"the target column {old.name!r} cannot also be the group or time. Choose another column.")
-    columns = [
-        new if column is old else replace(column, role="ignored") if column.role == role else column
-        for column in schema.columns
-    ]
+
+    columns = []
+    for column in schema.columns:
+        if column is old:
+            columns.append(new)
+        elif column.role == role:  # the changed column takes over this role
+            columns.append(replace(column, role="ignored"))
+        else:
+            columns.append(column)
+    if new not in columns:
+        columns.append(new)
     target = new.name if new.role == "target" else schema.target
-    return replace(schema, target=target, columns=(*columns, *([] if new in columns else [new])))
+    return replace(schema, target=target, columns=tuple(columns))
 
 
 def cell_replacements(schema: TableSchema) -> Callable[[str], Mapping[str, str]] | None:

@@ -61,6 +61,7 @@ def with_obvious_choices(table: Table, uses: Mapping[str, TextUse], *, keeps_emp
         uses: The result of `text_uses`, or nothing for version 1 of the encoding.
         keeps_empty: Whether an entirely empty column remains an input, because other peers may have its values.
     """
+    # Ignore the unusable inputs, provided that an input remains that is neither an ID nor a date.
     reasons = {
         column.name: _reason_to_ignore(table.frame[column.name].dropna(), column.name, uses, keeps_empty)
         for column in table.schema.columns
@@ -69,9 +70,13 @@ def with_obvious_choices(table: Table, uses: Mapping[str, TextUse], *, keeps_emp
     reasons = {name: reason for name, reason in reasons.items() if reason}
     remaining = (name for name in table.schema.names("input") if name not in reasons)
     if any(not id_or_date_warning(name, table.frame[name]) for name in remaining):
-        table = replace(_ignoring(table, reasons), spare_texts=tuple(name for name in uses if uses[name] == "spare"))
+        spare_texts = tuple(name for name, use in uses.items() if use == "spare")
+        table = replace(_ignoring(table, reasons), spare_texts=spare_texts)
+
     if table.schema.task is None and _has_text_classes(table):
         table = replace(table, schema=structs.replace(table.schema, task="classification"))
+
+    # Accept empty cells as `--missing category` does, if they would otherwise be refused.
     used = table.frame[[*table.schema.names("input"), *table.schema.names("target")]].dropna(axis=1, how="all")
     if table.schema.missing != "refuse" or not used.isna().any(axis=None):
         return table

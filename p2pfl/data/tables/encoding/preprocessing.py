@@ -142,6 +142,7 @@ def encode_inputs(
 
     @lru_cache(maxsize=1)  # the features of a column follow each other
     def numbers(position: int, uses_keys: bool) -> npt.NDArray[Any]:
+        """Return the cells of a column as the numbers that a `Feature` is computed from."""
         column = table.columns[position]
         cells = cells_of(column.name)
         if isinstance(column, NumericColumn):
@@ -150,14 +151,19 @@ def encode_inputs(
             return word_keys(cells, column.word_slots).sum(1, dtype=np.float64)
         return _text_keys(cells) if uses_keys else category_indices(cells, column.categories)
 
+    # The inputs of the words precede those of the hashed codes, so the features of the codes are shifted past them.
     out = np.empty((len(frame), table.width), dtype=np.float32)
-    start, words = table.width - table.hashed_width, table.word_width
-    for index, (function, position, a, b, uses_keys) in enumerate(list_features(table)):
-        out[:, index + words if index >= start else index] = function(np, numbers(position, uses_keys), a, b)
-    for index, column in enumerate(each for each in table.columns if each.word_slots):
-        out[:, start : start + column.word_slots] = word_buckets(
-            word_keys(cells_of(column.name), column.word_slots), index
-        )
+    words_start = table.width - table.hashed_width
+    words_width = table.word_width
+    for index, feature in enumerate(list_features(table)):
+        input_index = index + words_width if index >= words_start else index
+        out[:, input_index] = feature.function(np, numbers(feature.column, feature.uses_keys), feature.a, feature.b)
+
+    start = words_start
+    word_columns = [column for column in table.columns if column.word_slots]
+    for index, column in enumerate(word_columns):
+        keys = word_keys(cells_of(column.name), column.word_slots)
+        out[:, start : start + column.word_slots] = word_buckets(keys, index)
         start += column.word_slots
     return out
 

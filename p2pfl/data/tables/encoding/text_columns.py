@@ -33,13 +33,19 @@ def text_use(name: str, cells: "pd.Series[Any]") -> TextUse:
         return "categories"
     if has_compact_times(cells):
         return "dates"
+
+    # An unlisted column has too many distinct values to list them as categories.
     sample = cells.iloc[:: 1 + len(cells) // _SAMPLE_ROWS].astype(str)
-    is_code, is_unlisted = is_text_code(name, cells), column_kind(cells) == "text"
+    is_code = is_text_code(name, cells)
+    is_unlisted = column_kind(cells) == "text"
     if 2 * cells.nunique() > len(cells):  # a small site has few values in any column
         is_unlisted |= cells.nunique() > _MAX_RARE_CATEGORIES or is_free_text(sample)
     if not (is_code or is_unlisted):
         return "categories"
-    gaps, ideographs = (sum(len(each.findall(text)) for text in sample) / len(sample) for each in (_GAP, _IDEOGRAPH))
+
+    # Estimate the words per cell from the gaps between them. Ideographs are written without gaps.
+    gaps = sum(len(_GAP.findall(text)) for text in sample) / len(sample)
+    ideographs = sum(len(_IDEOGRAPH.findall(text)) for text in sample) / len(sample)
     is_prose = gaps + ideographs >= _MIN_GAPS_IN_PROSE
     if identifies_people(name, sample, is_prose=is_prose):
         return "categories" if is_code else "people"

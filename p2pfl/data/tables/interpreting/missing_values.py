@@ -72,37 +72,48 @@ def handle_missing_values(
         return complete_rows
     if missing != "refuse" and target in frame:
         frame = frame.dropna(subset=[target])
-    allowed = {
-        name
-        for name in frame.columns
-        if name != target and (missing == "category" or (missing == "mean" and column_kind(frame[name]) == "number"))
-    }
+
+    def may_be_empty(name: str) -> bool:
+        if name == target:
+            return False
+        return missing == "category" or (missing == "mean" and column_kind(frame[name]) == "number")
+
+    allowed = {name for name in frame.columns if may_be_empty(name)}
     empty_counts = {
         str(name): int(count) for name, count in frame.isna().sum().items() if count and name not in allowed
     }
     if empty_counts:
-        is_one_cell = sum(empty_counts.values()) == 1
-        if len(empty_counts) == 1:
-            [(name, count)] = empty_counts.items()
-            problem = f"column {name!r} has {pluralize(count, 'empty cell')}"
-        else:
-            listing = ", ".join(f"{name!r} ({pluralize(count, 'cell')})" for name, count in empty_counts.items())
-            problem = f"these columns have empty cells: {listing}"
-        if table is not None:
-            first_row = table.file.rows.file_row_number(frame.index[frame[[*empty_counts]].isna().any(axis=1)][0])
-            problem += f", {'in' if is_one_cell else 'starting in'} row {first_row}"
-        hint = table.marker_hint([*empty_counts]) if table else ""
-        fix = "Fill it in, or drop its row" if is_one_cell else "Fill them in, or drop the affected rows"
-        alternatives = ""
-        if missing == "refuse" and {*empty_counts} != {target}:
-            alternatives = (
-                " Alternatively, --missing mean fills numeric columns with their mean, and --missing category also "
-                "treats empty text cells as a category."
-            )
-        elif missing == "mean":
-            alternatives = " Alternatively, --missing category treats empty text cells as a category."
-        raise DataError(f"{problem}.{hint} {fix} with --missing drop.{alternatives}")
+        raise DataError(_describe_empty_cells(frame, empty_counts, target, missing, table))
     return frame
+
+
+def _describe_empty_cells(
+    frame: "pd.DataFrame", empty_counts: dict[str, int], target: str, missing: Missing, table: Table | None
+) -> str:
+    """Return the error message for the columns of `empty_counts`, with the --missing policies that accept them."""
+    is_one_cell = sum(empty_counts.values()) == 1
+    if len(empty_counts) == 1:
+        [(name, count)] = empty_counts.items()
+        problem = f"column {name!r} has {pluralize(count, 'empty cell')}"
+    else:
+        listing = ", ".join(f"{name!r} ({pluralize(count, 'cell')})" for name, count in empty_counts.items())
+        problem = f"these columns have empty cells: {listing}"
+    if table is not None:
+        is_incomplete = frame[[*empty_counts]].isna().any(axis=1)
+        first_row = table.file.rows.file_row_number(frame.index[is_incomplete][0])
+        problem += f", {'in' if is_one_cell else 'starting in'} row {first_row}"
+
+    hint = table.marker_hint([*empty_counts]) if table else ""
+    fix = "Fill it in, or drop its row" if is_one_cell else "Fill them in, or drop the affected rows"
+    alternatives = ""
+    if missing == "refuse" and {*empty_counts} != {target}:
+        alternatives = (
+            " Alternatively, --missing mean fills numeric columns with their mean, and --missing category also "
+            "treats empty text cells as a category."
+        )
+    elif missing == "mean":
+        alternatives = " Alternatively, --missing category treats empty text cells as a category."
+    return f"{problem}.{hint} {fix} with --missing drop.{alternatives}"
 
 
 def missing_value_notes(

@@ -202,6 +202,7 @@ def _detect_in_numbers(words: frozenset[str], cells: "pd.Series[Any]") -> Person
 
 
 def _detect_in_strings(words: frozenset[str], cells: "pd.Series[Any]") -> PersonalDataFinding | None:
+    """Return the personal data that a text column seems to contain, judging by its cells and its name's `words`."""
     distinct_count = cells.nunique()
     inspected = [str(cell) for cell in cells.drop_duplicates().head(_MAX_VALUES_INSPECTED)]
     has_many_values = distinct_count > MAX_CATEGORIES or (
@@ -218,18 +219,21 @@ def _detect_in_strings(words: frozenset[str], cells: "pd.Series[Any]") -> Person
     has_name_keyword = words & _PERSON_NAME_KEYWORDS or (
         words & _GENERIC_NAME_KEYWORDS and (words <= _GENERIC_NAME_KEYWORDS or words & _PERSON_KEYWORDS)
     )
-    if has_name_keyword or mostly_match(_TITLE.fullmatch, 0.5):
+    if has_name_keyword or mostly_match(_TITLE.fullmatch, fraction=0.5):
         return PersonalDataFinding("name", "names of people")
     if words & _ID_KEYWORDS and distinct_count >= _MIN_DISTINCT_IDS:
         return PersonalDataFinding("id", _describe_id_column(distinct_count, len(cells)))
-    if (words & _FREE_TEXT_KEYWORDS and distinct_count > 2) or (has_many_values and mostly_match(_is_free_text, 0.5)):
+    is_named_like_free_text = words & _FREE_TEXT_KEYWORDS and distinct_count > 2
+    if is_named_like_free_text or (has_many_values and mostly_match(_is_free_text, fraction=0.5)):
         return PersonalDataFinding("text", "free text, which can contain any personal information")
-    if has_many_values and mostly_match(_looks_like_person_name):
+
+    # The remaining signs are weak, so they count only in a column with many distinct values.
+    if not has_many_values:
+        return None
+    if mostly_match(_looks_like_person_name):
         return PersonalDataFinding("name", "values that look like names of people")
-    if has_many_values and (
-        distinct_count == len(cells)
-        or (words & (_PERSON_KEYWORDS | _NUMBER_KEYWORDS) and mostly_match(_CODE.fullmatch))
-    ):
+    is_named_like_id = words & (_PERSON_KEYWORDS | _NUMBER_KEYWORDS)
+    if distinct_count == len(cells) or (is_named_like_id and mostly_match(_CODE.fullmatch)):
         return PersonalDataFinding("id", _describe_id_column(distinct_count, len(cells)))
     return None
 

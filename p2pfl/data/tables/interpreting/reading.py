@@ -107,15 +107,21 @@ class Table:
         """
         rows = NormalizedRows(self.file.rows.written, "", self.file.rows.row_number_anchors)
         inputs = {each.file_name for each in self.schema.columns if each.role == "input" and not is_id_name(each.name)}
-        kept: dict[str, int] = {}
+        kept: dict[str, int] = {}  # the position in the file of each column to yield
         for index, name in enumerate(rows.header.decode().split(CELL_SEPARATOR)):
             is_blank = name.startswith("Unnamed: ") and not any(rows.cells(row)[index] for row in range(len(rows)))
             if name not in inputs and not is_blank:
                 kept[unused_name(name, kept)] = index
+
         by_number = {rows.file_row_number(row): row for row in range(len(rows))}
         for number in self.file.rows.row_numbers():
             cells = rows.cells(by_number[number]) if number in by_number else None
-            yield number, {name: cells[i] if cells else "" for name, i in kept.items()} or {"row": str(number)}
+            if not kept:
+                yield number, {"row": str(number)}
+            elif cells:
+                yield number, {name: cells[index] for name, index in kept.items()}
+            else:
+                yield number, dict.fromkeys(kept, "")
 
     def check_numbers(self, names: Sequence[str], *, required: bool = False) -> None:
         """Raise `DataError` if a named column has invalid or ambiguous numbers. See `TableFile.check_columns`."""
@@ -152,6 +158,7 @@ def read_with_schema(
     Raises:
         DataError: If the file or schema is invalid, or an option names a column that the file lacks.
     """
+    # Combine the declared schema, the options and the encoding.
     is_auto = options.get("auto_encoding", False)
     schema = decode_table_schema(resolve_preparation(options.get("preparation")) or {})
     uses_all = encoding is not None or (is_auto and schema.encoding() is None)
@@ -162,11 +169,13 @@ def read_with_schema(
     if encoding is not None:
         schema = _with_encoded_target(schema, encoding)
 
+    # Parse the file, and give each of its columns a name and a role.
     file = read_file(path, schema, encoding, version)
     notes = list(file.notes)
     columns = _match_columns(file, schema, encoding)
     columns, ignored = _apply_named_columns(file, columns, [*flags, *required], options, notes)
 
+    # Clinical codes may look like numbers. `auto` parses them again as text; other models only get a note.
     codes: list[Column] = []
     if encoding is None and version.cleans_cells and version.knows_code_systems:
         codes = _find_clinical_codes(file, columns)
@@ -181,12 +190,14 @@ def read_with_schema(
     for name in frame.columns.intersection([*code_names]):
         frame[name] = without_float_suffix(name, frame[name])
 
+    # An ID column with repeated values may become the group.
     noted_id = None
     if detect_group and version.detects_groups and schema.detect_group:
         noted_id = _find_group(frame, columns, code_names, encoding)
     if noted_id is not None:
         columns = _with_detected_group(frame, columns, noted_id, notes)
 
+    # Convert the cells of the dates, the other inputs and the target.
     dates = _date_columns(frame, columns, encoding, guesses=is_auto)
     date_order = schema.date_order or _common_date_order(frame, dates)
     rules = ReadingRules(schema.missing, date_order, schema.missing_codes, column_rules(columns))
@@ -314,7 +325,11 @@ def read_file(
     codes: Sequence[str] = (),
 ) -> TableFile:
     """Parse a file with the types that the schema or the encoding requires. The file's columns `codes` stay text."""
-    sources = {match_key(column.name): column.file_name for column in schema.columns}
+    file_names = {match_key(column.name): column.file_name for column in schema.columns}
+
+    def as_named_in_file(names: Sequence[str]) -> list[str]:
+        return [file_names.get(match_key(name), name) for name in names]
+
     if encoding is None:
         used: Sequence[str] = schema.names("input")
         texts: Sequence[str] = [column.name for column in schema.columns if column.kind == "category"]
@@ -325,12 +340,12 @@ def read_file(
         numbers = encoding.numeric_columns
     return read_table(
         path,
-        keep=[sources.get(match_key(name), name) for name in used],
-        string_columns=[sources.get(match_key(name), name) for name in texts] + [*codes],
-        number_columns=[sources.get(match_key(name), name) for name in numbers],
+        keep=as_named_in_file(used),
+        string_columns=[*as_named_in_file(texts), *codes],
+        number_columns=as_named_in_file(numbers),
         sheet=str(schema.sheet),
         header_row=schema.header_row,
-        target=sources.get(match_key(schema.target), ""),
+        target=file_names.get(match_key(schema.target), ""),
         classes=encoding.labels if encoding else (),
         replacements=cell_replacements(schema),
         cleans=version.cleans_cells,

@@ -19,7 +19,7 @@ from p2pfl.printable import shell_quote
 if TYPE_CHECKING:
     import pandas as pd
 
-_DAY_AND_MONTH = re.compile(r"(\d\d?)([-/.])(\d\d?)\2\d")
+_DAY_AND_MONTH = re.compile(r"(?P<first>\d\d?)(?P<separator>[-/.])(?P<second>\d\d?)(?P=separator)\d")
 _GERMAN_MONTH = re.compile(r"(?i)\b(jan|feb|mär|mai|jun|jul|okt|dez)[a-z]*\.?")
 _ENGLISH_MONTHS = {"mär": "mar", "mai": "may", "okt": "oct", "dez": "dec"}
 # dateutil reads "GMT+2" as two hours behind, and rejects the name of the zone that JavaScript appends.
@@ -50,8 +50,10 @@ def parse_times(
     texts = [str(cell) for cell in distinct]
     orders = _possible_orders(name, texts, order, per_row)
     readings = [_to_seconds(name, texts, is_day_first) for is_day_first in orders]
-    first, last = (readings[end] if exact else readings[end].argsort() for end in (0, -1))
-    if not np.array_equal(first, last) or (per_row and len(orders) > 1):
+
+    # If both orders of day and month are possible, they must give the same times, or at least the same sequence.
+    outcomes = readings if exact else [seconds.argsort() for seconds in readings]
+    if not np.array_equal(outcomes[0], outcomes[-1]) or (per_row and len(orders) > 1):
         example = next(text for text in texts if _DAY_AND_MONTH.match(text))
         fix = fix or f"Add :order=dmy or :order=mdy to --time, as in --time {shell_quote(f'{name}:order=dmy')}."
         raise DataError(
@@ -77,11 +79,11 @@ def date_orders(cells: "pd.Series[Any]") -> set[Literal["dmy", "mdy"]]:
     texts = cells.dropna().unique() if cells.dtype.kind == "O" else ()
     matches = [match for text in texts if (match := _DAY_AND_MONTH.match(str(text)))]
     orders: set[Literal["dmy", "mdy"]] = set()
-    if matches and all(int(match[3]) <= 12 for match in matches):
+    if matches and all(int(match["second"]) <= 12 for match in matches):
         orders.add("dmy")
-    if matches and all(int(match[1]) <= 12 for match in matches):
+    if matches and all(int(match["first"]) <= 12 for match in matches):
         orders.add("mdy")
-    if len(orders) > 1 and all(match[2] == "." for match in matches):
+    if len(orders) > 1 and all(match["separator"] == "." for match in matches):
         return {"dmy"}
     return orders
 
@@ -139,16 +141,22 @@ def _is_sorted(name: str, cells: "pd.Series[Any]") -> bool:
 def _possible_orders(name: str, texts: list[str], order: str, per_row: bool) -> list[bool]:
     """Return whether the day comes before the month, or both answers if the dates do not show it."""
     matches = [match for text in texts if (match := _DAY_AND_MONTH.match(text))]
+    has_only_dots = all(match["separator"] == "." for match in matches)  # as in 31.01.2024, where the day is first
     if per_row and not order:
-        if any(match[2] != "." for match in matches):
+        if not has_only_dots:
             return [True, False]
         order = "dmy"
-    is_day_first, is_month_first = (any(int(match[part]) > 12 for match in matches) for part in (1, 3))
+
+    # A number above 12 can only be a day.
+    is_day_first = any(int(match["first"]) > 12 for match in matches)
+    is_month_first = any(int(match["second"]) > 12 for match in matches)
     if (is_day_first or order == "dmy") and (is_month_first or order == "mdy"):
         raise DataError(f"column {name!r} has dates in which day and month are swapped. Write all dates in one format.")
     if is_month_first or order == "mdy" or not matches:
         return [False]
-    return [True] if is_day_first or order or all(match[2] == "." for match in matches) else [True, False]
+    if is_day_first or order or has_only_dots:
+        return [True]
+    return [True, False]
 
 
 def _to_seconds(name: str, texts: list[str], is_day_first: bool) -> npt.NDArray[np.float64]:

@@ -100,9 +100,11 @@ def match_replacements(cells: "pd.Series[str]", values: "pd.Series[Any]", new: M
 
 
 def clean_column(name: str, cells: "pd.Series[str]", roles: ColumnRoles) -> Cleaning:
-    """Return how to read the text of a column."""
+    """Decide whether a column's text holds numbers, classes or other text, and return the edits that it needs."""
     is_text = name in roles.text
     is_target = name == roles.target
+
+    # Look for quantities with a unit, such as "5 kg", among evenly spaced cells.
     sample = [cell for cell in cells.iloc[:: 1 + len(cells) // _SAMPLE_CELLS].unique() if not is_missing_marker(cell)]
     others = [cell for cell in sample if not is_amount(cell)]
     quantities = [*_match_amounts(others, _QUANTITY).values()]
@@ -111,6 +113,8 @@ def clean_column(name: str, cells: "pd.Series[str]", roles: ColumnRoles) -> Clea
     if is_measured and 1 < len(units) <= _MAX_CELLS_LISTED and name not in roles.numeric and not is_target:
         note = f"column {name!r} is read as text. If {' and '.join(units.values())} are measurements, use one unit."
         return Cleaning(notes=(note,))
+
+    # The column may be numeric if at least half of the distinct sampled cells are.
     has_unit = name in roles.numeric or (is_measured and len(units) == 1)
     non_numbers = len(others) - len(quantities) if has_unit else len(others)
     is_numeric = not is_text and 2 * non_numbers <= len(sample)
@@ -118,12 +122,17 @@ def clean_column(name: str, cells: "pd.Series[str]", roles: ColumnRoles) -> Clea
     cleaning = None
     if is_numeric:
         pattern = _QUANTITY if has_unit and quantities else _AMOUNT
-        cleaning = _clean_numbers(name, counts, pattern, name in roles.numeric)
+        cleaning = _clean_numbers(name, counts, pattern, is_declared=name in roles.numeric)
+
+    # A target that cannot be read as numbers holds classes.
     if is_target and (cleaning is None or _has_only_notes(cleaning)):
         classes = _clean_classes(name, counts, roles.classes)
-        return replace(classes, notes=classes.notes + (cleaning or Cleaning()).notes, is_text=is_text)
+        number_notes = () if cleaning is None else cleaning.notes
+        return replace(classes, notes=classes.notes + number_notes, is_text=is_text)
     if cleaning is None:
         return Cleaning(is_text=is_text)
+
+    # Numbers that the file itself stores as text may be codes.
     has_plain_numbers = bool(sample) and cleaning == Cleaning()
     may_stay_text = name not in roles.numeric and not is_target
     if has_plain_numbers and may_stay_text and name in roles.stored_as:
@@ -159,7 +168,7 @@ def _clean_numbers(
     others = [cell for cell in counts if not is_number(cell)]
     amounts = _match_amounts(others, pattern)
     words = [cell for cell in others if cell not in amounts and not is_missing_marker(cell)]
-    levels = [match for match in amounts.values() if match["bound"] or match["open"]]
+    levels = [match for match in amounts.values() if match["bound"] or match["open"]]  # such as >2 or (2)
     distinct = len(counts) - len(others) + len(amounts) - len(levels)  # numbers that are not bounds
     is_ordinal = not is_declared and distinct <= _MAX_LEVELS and 2 * len(counts) < sum(counts.values())
     if words:
@@ -203,12 +212,16 @@ def _clean_amounts(
         examples = format_names([*map(repr, units.values())], _MAX_CELLS_LISTED, conjunction="and")
         note = f"column {name!r} mixes units, as in {examples}. Convert it to one unit."
         return Cleaning(notes=(note,), invalid_cell=[*units.values()][-1])
+
+    # Keep only the sign and the number of each amount. In accounting, parentheses mark a negative amount.
     edits = {}
     example_by_form = {}
     for cell, match in amounts.items():
         sign = "-" if match["open"] or match["sign"] else ""
         edits[cell] = sign + match["number"]
         example_by_form[match["bound"], match["open"], match["number"].isdigit()] = cell
+
+    # In a sum of money, a mark before three digits usually separates thousands.
     unit_example = next(iter(units.values()), "")
     if re.search(_CURRENCY, unit_example):
         numbers = {cell: edits.get(cell, cell) for cell in counts if not is_missing_marker(cell)}
@@ -220,8 +233,9 @@ def _clean_amounts(
             return Cleaning(notes=(note,), invalid_cell=unusual[0])
         for cell in grouped:
             edits[cell] = re.sub("[.,]", "", numbers[cell])
+
     notes = []
-    if {*markers} - MISSING_MARKERS:
+    if {*markers} - MISSING_MARKERS:  # only unusual markers are worth a note
         note = f"column {name!r}: read {_list_cells(markers, counts)} as missing. To change that, use --recode."
         notes.append(OptionHint(note))
     if notes or amounts:

@@ -229,11 +229,17 @@ def sheet_names(path: Path) -> list[str]:
 
 
 def _candidate_sheets(path: Path, sheets: list[Any], name: str, wanted: Collection[str] | None) -> list[Any]:
-    """Return the worksheets that may be read, best first. See `read_text`."""
+    """Return the worksheets that may be read, best first.
+
+    Args:
+        name: The title or 1-based number of the only sheet to return, or "" to choose.
+        wanted: The column names by which the visible sheets are ranked. With None, all sheets keep their order.
+    """
     for sheet in sheets:
         sheet.reset_dimensions()  # some programs store incorrect dimensions
     if name:
-        by_name = {str(number): sheet for number, sheet in enumerate(sheets, 1)} | {item.title: item for item in sheets}
+        by_name = {str(number): sheet for number, sheet in enumerate(sheets, 1)}
+        by_name |= {sheet.title: sheet for sheet in sheets}
         if (found := find_name(name, by_name)) is None:
             titles = format_names([repr(sheet.title) for sheet in sheets])
             raise DataError(f"{path.name} has no sheet {name!r}. Set --sheet to one of {titles}.")
@@ -244,9 +250,12 @@ def _candidate_sheets(path: Path, sheets: list[Any], name: str, wanted: Collecti
     def count_wanted(sheet: Any) -> int:
         """Count the wanted names in the header, which is the first of the widest rows. A codebook lists them below."""
         rows = ([cell for cell in row if cell is not None] for row in islice(sheet.iter_rows(values_only=True), 20))
-        return len({match_key(str(cell)) for cell in max(rows, key=len, default=[])} & {*map(match_key, wanted)})
+        header = max(rows, key=len, default=[])
+        header_keys = {match_key(str(cell)) for cell in header}
+        return len(header_keys.intersection(map(match_key, wanted)))
 
-    return sorted((sheet for sheet in sheets if sheet.sheet_state == "visible"), key=count_wanted, reverse=True)
+    visible = [sheet for sheet in sheets if sheet.sheet_state == "visible"]
+    return sorted(visible, key=count_wanted, reverse=True)
 
 
 def _sheet_to_csv(sheet: Any) -> tuple[bytes, bool, dict[int, str]]:

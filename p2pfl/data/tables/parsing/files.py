@@ -142,6 +142,7 @@ def read_table(
     if not cleans:
         return _parse_table(path.name, rows, string_columns, rows.file_row_number)
 
+    # Clean the cells, without the rows of text such as repeated headers and footnotes.
     table = _parse_table(path.name, rows, (), rows.file_row_number)
     names = [*table.frame.columns]
     roles = ColumnRoles(
@@ -153,6 +154,8 @@ def read_table(
     )
     skipped = find_text_rows(path.name, rows, check_header=header_row is None) if is_file else {}
     cleaned = _clean_table(table, rows, skipped, roles, replacements)
+
+    # Summary rows, such as totals, show only in the cleaned numbers. The table is then cleaned again without them.
     summary_rows = find_summary_rows(cleaned.frame)
     if replacements and not summary_rows:  # a spreadsheet includes missing-value codes in its sums
         summary_rows = find_summary_rows(_clean_table(table, rows, skipped, roles, None).frame)
@@ -270,12 +273,14 @@ def _find_changes(
 
     changes = _Changes()
     for index, cells in _read_cells(rows, frame, inspected):
+        # The user's replacements come first. A column that is already numeric needs no cleaning without them.
         name = frame.columns[index]
         replaced = match_replacements(cells, frame[name], requested[name]) if requested.get(name) else {}
         if replaced:
             cells = cells.map(lambda cell, new=replaced: new.get(cell, cell))
         elif frame[name].dtype.kind in "iuf" and name not in typed_as_text:
             continue
+
         cells = cells.drop(index=[*skipped])
         cleaning = clean_column(name, cells, roles)
         if cleaning.invalid_cell:
@@ -285,6 +290,8 @@ def _find_changes(
             changes.notes[name] = cleaning.notes
         if cleaning.examples:
             changes.examples[name] = {cell: cells.index[cells == cell][0] for cell in cleaning.examples}
+
+        # Chain both steps, so that the edits map the cells as written to their final text.
         edits = dict(cleaning.edits)
         for old, new in replaced.items():
             edits[old] = cleaning.edits.get(new, new)

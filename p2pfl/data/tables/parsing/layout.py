@@ -37,22 +37,30 @@ def find_text_rows(name: str, rows: NormalizedRows, *, check_header: bool) -> di
     """
     header = ["" if cell.startswith("Unnamed: ") else cell for cell in rows.header.decode().split(CELL_SEPARATOR)]
     found = dict.fromkeys(_find_repeated_headers(rows, header), "a repetition of the header")
-    sample = [row for row in range(min(len(rows), 2 * _MIN_ROWS + _SAMPLE_CELLS // len(header))) if row not in found]
+
+    # The leading rows show which values each column has, and whether most of them are numbers.
+    sample_size = min(len(rows), 2 * _MIN_ROWS + _SAMPLE_CELLS // len(header))
+    sample = [row for row in range(sample_size) if row not in found]
     if len(sample) < _MIN_ROWS:
         return found
     columns = [Counter(filter(None, cells)) for cells in zip(*map(rows.cells, sample), strict=True)]
     is_numeric = [2 * sum(map(is_amount, cells)) > len(cells) for cells in columns]
+
+    # Rows of text directly below the header continue it.
     for row in sample[:_MAX_EDGE_ROWS]:
         cells = rows.cells(row)
-        words = [cell for cell, numeric in zip(cells, is_numeric, strict=True) if numeric]
-        if not _is_text_row(cells, columns) or (all(map(is_missing_marker, words)) and {*cells} - {"-", ""}):
+        if not _is_text_row(cells, columns):
             break
+        in_numeric_columns = [cell for cell, numeric in zip(cells, is_numeric, strict=True) if numeric]
+        if all(map(is_missing_marker, in_numeric_columns)) and {*cells} - {"-", ""}:
+            break  # a sample whose numbers are all missing
         if check_header and header.count("") > cells.count(""):
             raise DataError(
                 f"{name}: the header leaves columns unnamed, and row {rows.file_row_number(row)} looks like another "
                 f"header. Select the row with the column names, as in --header-row {rows.file_row_number(row)}."
             )
         found[row] = "a second header row (--header-row selects the row of column names)"
+
     if check_header and _is_data_row(header, columns, is_numeric):
         raise DataError(
             f"{name} seems to have no header, because its first row looks like data: {header[:5]}. Add --header-row 0 "
@@ -99,9 +107,9 @@ def _is_text_row(cells: Sequence[str], columns: Sequence[Counter[str]]) -> bool:
 
 def _is_data_row(header: Sequence[str], columns: Sequence[Counter[str]], is_numeric: Sequence[bool]) -> bool:
     """Return whether the header looks like the rows below it, and not like years, wavelengths or column numbers."""
-    numbers = []
-    in_range = []
-    recurring = []
+    numbers = []  # the numeric names of numeric columns
+    in_range = []  # for each of them, whether it is close to the range of its column
+    recurring = []  # for each text column with repeated values, whether its name is one of them
     for name, cells, numeric in zip(header, columns, is_numeric, strict=True):
         if not numeric and 2 * len(cells) < cells.total():
             recurring.append(name in cells)
@@ -113,6 +121,8 @@ def _is_data_row(header: Sequence[str], columns: Sequence[Counter[str]], is_nume
             in_range.append(2 * min(values) - max(values) <= number <= 2 * max(values) - min(values))
     if recurring:
         return 2 * sum(recurring) > len(recurring) and len(header) > 1 and (bool(numbers) or all(recurring))
+
+    # Numbers that form a series, such as 2020, 2021, 2022, are column names.
     steps = np.diff(numbers)
     if len(steps) == 1:
         is_series = steps[0] == 1

@@ -64,6 +64,7 @@ def detect_number_format(cells: Sequence[str]) -> ColumnNumberFormat | None:
     leading_values = {*cells[:_SAMPLE_CELLS]}
     if 2 * sum(map(is_number, leading_values)) < max(1, len(leading_values)):
         return None
+
     # Even a million numbers have only a few digit patterns, such as 90,99, so each pattern is checked once.
     patterns = _JOIN_SEPARATOR.join(cells).translate(_TO_DIGIT_PATTERN).split(_JOIN_SEPARATOR)
     counts = Counter(patterns)
@@ -72,11 +73,15 @@ def detect_number_format(cells: Sequence[str]) -> ColumnNumberFormat | None:
     for separator in _NUMBER_REGEXES:
         unparsed[separator] = [pattern for pattern in counts if not _can_parse(separator, pattern)]
         invalid_counts[separator] = sum(counts[pattern] for pattern in unparsed[separator])
+
+    # Choose the decimal separator that leaves fewer cells unparsed.
     decimal: DecimalSeparator = "," if invalid_counts[","] < invalid_counts["."] else "."
     if invalid_counts[decimal]:
         if not _are_typos(invalid_counts[decimal], cells):
             return None
         return ColumnNumberFormat(decimal, invalid_cell=cells[patterns.index(unparsed[decimal][0])])
+
+    # Every cell is a number. If some are not plain, report an example, preferably one with a separator.
     formatted = [pattern for pattern in counts if not _is_plain_number(pattern)]
     if not formatted:
         return ColumnNumberFormat(".")

@@ -44,8 +44,12 @@ def split_rows(
         private: Whether the side of a row must not depend on other rows, as differential privacy requires.
         version: The rules that a stored run, model or dataset was split by.
     """
-    cells, index = table.frame.loc[frame.index], frame.index.tolist()
-    group, time = (next(iter(table.schema.names(role)), "") for role in ("group", "time"))
+    cells = table.frame.loc[frame.index]
+    index = frame.index.tolist()
+    group = next(iter(table.schema.names("group")), "")
+    time = next(iter(table.schema.names("time")), "")
+
+    # By default, a hash of each row's contents decides its side.
     used = version.split_columns([*cells.columns], table.ignored)
     train, test = hold_back(split.row_contents(table.file, index, used), whole=whole)
     order = np.concatenate([test, train])
@@ -61,6 +65,8 @@ def split_rows(
     )
     if whole:
         return replace(rows, positions=test), replace(rows, positions=test)
+
+    # A time column, a fold or groups replace the default split.
     if time and fold is not None:
         raise DataError("--time and --fold both choose the test rows. Remove one of them.")
     if time:
@@ -69,6 +75,7 @@ def split_rows(
         train, test = _split_fold(table.file.name, rows, fold, group)
     elif groups is not None:
         train, test = split.split_by_mask(order, split.is_test_group(group, groups))
+
     if not time:
         notes += time_order_warnings(cells, table.dates)
     may_have_group = (private or not version.detects_groups) and not group and table.schema.detect_group
@@ -88,23 +95,28 @@ def _split_by_time(
 ) -> tuple[SourceRows, tuple[Indices, Indices]]:
     """Hold out the latest rows or, if the rows are grouped, the groups that begin last."""
     cells = rows.table[name]
-    first = str(rows.schema.test_from)
-    if private and not first:
+    test_from = str(rows.schema.test_from)  # the start of the test period, or "" to compute it from the rows
+    if private and not test_from:
         raise DataError(
             "with differential privacy, the start of the test period must not be computed from the rows. Name it, for "
             f"example with --time {shell_quote(f'{name}:from=2025-01-01')}."
         )
-    times = row_times = parse_times(name, cells, rows.schema.date_order, exact=bool(first), per_row=private)
-    start = parse_start(first, cells) if first else None
+
+    # A row without a time has -inf. Each row of a group counts with the group's earliest time.
+    row_times = parse_times(name, cells, rows.schema.date_order, exact=bool(test_from), per_row=private)
+    start = parse_start(test_from, cells) if test_from else None
+    times = row_times
     if rows.table_groups is not None:
         times = split.earliest_in_group(times, rows.table_groups)
     is_test = split.is_test_time(times, start)
     subject = "rows" if rows.table_groups is None else "groups that begin"
     if is_test.all() or not is_test.any():
-        problem = f"no time before {first}, or none from then on" if first else f"one time for all {subject}"
+        problem = f"no time before {test_from}, or none from then on" if test_from else f"one time for all {subject}"
         fix = "Change --time" if rows.table_groups is None else "Change --time or remove --group"
         raise DataError(f"column {name!r} has {problem}. {fix}.")
-    earliest = cells[is_test].iloc[int(np.where(np.isinf(row_times), np.inf, row_times)[is_test].argmin())]
+
+    times_with_undated_last = np.where(np.isinf(row_times), np.inf, row_times)
+    earliest = cells[is_test].iloc[int(times_with_undated_last[is_test].argmin())]
     notes.append(f"the test set consists of the {subject} from {name} {earliest} on")
     train, test = split.split_by_mask(rows.positions, is_test)
     if private and start is not None and rows.table_groups is not None:
