@@ -316,11 +316,20 @@ def _combine_limits(candidates: Sequence[Limit]) -> Limit | None:
     """Combine privacy limits by taking the strictest value of each field, or return None if there are no limits."""
     if len(candidates) < 2:
         return candidates[0] if candidates else None
-    deltas = [limit.delta for limit in candidates if limit.delta is not None]
-    delta = min(limit.delta or DELTA for limit in candidates) if deltas else None
-    approved = [limit.recipients for limit in candidates if limit.recipients is not None]
-    recipients = {peer: min(limit.get(peer, 0.0) for limit in approved) for peers in approved for peer in peers}
-    return Limit(min(limit.epsilon for limit in candidates), delta, recipients if approved else None)
+
+    delta = None
+    if any(limit.delta is not None for limit in candidates):
+        delta = min(limit.delta or DELTA for limit in candidates)
+
+    # A recipient that one of the lists omits has a limit of 0 there, and therefore in the result.
+    recipient_lists = [limit.recipients for limit in candidates if limit.recipients is not None]
+    recipients: dict[PeerId, float] = {}
+    for listed_peers in recipient_lists:
+        for peer in listed_peers:
+            recipients[peer] = min(epsilons.get(peer, 0.0) for epsilons in recipient_lists)
+
+    epsilon = min(limit.epsilon for limit in candidates)
+    return Limit(epsilon=epsilon, delta=delta, recipients=recipients if recipient_lists else None)
 
 
 def delta_for(limit: Limit, recipes: Iterable[float]) -> float:

@@ -213,23 +213,28 @@ def _compare_datasets(
     """
     forward_overlaps = _sketch_overlaps([*rows.extra, rows.exact], other_sketches)
     backward_overlaps = _sketch_overlaps(other_sketches, sketches)
-    if rows.sample is not None and not all(
-        any(item == RowOverlap(1.0, True) for item in direction) for direction in (forward_overlaps, backward_overlaps)
-    ):
-        # If the other dataset has no row samples, the exact cell hashes still match rows with a changed column.
-        pairs = [(rows.sample, item) for item in samples] or [
-            (sample_from_sketch(rows.exact), sample_from_sketch(other_sketches[-1]))
-        ]
-        for forward, backward in (link_rows(*pair) for pair in pairs):
+
+    # Unless both datasets are known to have the same rows, also search for rows that were modified.
+    full_overlap = RowOverlap(fraction=1.0, is_certain=True)
+    have_same_rows = full_overlap in forward_overlaps and full_overlap in backward_overlaps
+    if rows.sample is not None and not have_same_rows:
+        pairs = [(rows.sample, other_sample) for other_sample in samples]
+        if not pairs:
+            # If the other dataset has no row samples, the exact cell hashes still match rows with a changed column.
+            other_exact = other_sketches[-1]
+            pairs = [(sample_from_sketch(rows.exact), sample_from_sketch(other_exact))]
+        for own_sample, other_sample in pairs:
+            forward, backward = link_rows(own_sample, other_sample)
             forward_overlaps.append(forward)
             backward_overlaps.append(backward)
-    certain = any(
+
+    is_certain = any(
         (item.is_certain or rows.is_distinctive) and item.fraction >= _SUBSTANTIAL_OVERLAP
         for item in (*forward_overlaps, *backward_overlaps)
     )
-    return RowOverlap(max(item.fraction for item in forward_overlaps), certain), RowOverlap(
-        max(item.fraction for item in backward_overlaps), certain
-    )
+    forward_fraction = max(item.fraction for item in forward_overlaps)
+    backward_fraction = max(item.fraction for item in backward_overlaps)
+    return RowOverlap(forward_fraction, is_certain), RowOverlap(backward_fraction, is_certain)
 
 
 def _sketch_overlaps(sketches: Sequence[TableSketch], other_sketches: Sequence[TableSketch]) -> list[RowOverlap]:

@@ -141,7 +141,9 @@ def summarize_sent_models(
     """
     runs = {run.run: run for run in read_run_summaries(RunReleaseSummary)}
     by_recipient = {(run.run, summary.to, summary.masked): summary for run in runs.values() for summary in run.sent}
-    without_noise = set()
+
+    # Add the models in the log to the stored summaries. Masked and unmasked models are counted separately.
+    without_noise: set[str] = set()
     for entry in entries:
         if not entry.is_run_model:
             continue
@@ -154,14 +156,20 @@ def summarize_sent_models(
         if not entry.noise:
             without_noise.add(entry.run)
         for peer in entry.recipients:
-            key = (entry.run, peer, entry.summed > 0)
+            is_masked = entry.summed > 0
+            key = (entry.run, peer, is_masked)
             if key not in by_recipient:
-                by_recipient[key] = RecipientSummary(to=peer, masked=entry.summed > 0, first=entry.time)
+                by_recipient[key] = RecipientSummary(to=peer, masked=is_masked, first=entry.time)
                 run.sent.append(by_recipient[key])
             _update_summary(by_recipient[key], entry)
+
     for run in runs.values():
-        run.epsilon = None if run.run in without_noise else max(run.epsilon or 0.0, get_epsilon(run.run)) or None
-        run.also = sorted(set(run.also) - {summary.to for summary in run.sent})
+        if run.run in without_noise:
+            run.epsilon = None  # a single model without noise voids the guarantee
+        else:
+            run.epsilon = max(run.epsilon or 0.0, get_epsilon(run.run)) or None
+        direct_recipients = {summary.to for summary in run.sent}
+        run.also = sorted(set(run.also) - direct_recipients)
     return sorted(runs.values(), key=lambda run: max((summary.last for summary in run.sent), default=""))
 
 

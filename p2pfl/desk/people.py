@@ -208,11 +208,15 @@ def _network_state(ring: KeyRing, members: Sequence[Mapping[str, Any]]) -> dict[
     admissions = group_by_admitted_peer(load_admissions(ring.name))
     names: dict[PeerId, str] = {**dict.fromkeys(ring.banned, ""), **all_peer_names(ring.name)}
     names |= {id: item["name"] for id, item in online.items()}
+
     # Hide peers that this machine has never seen and that only banned peers claim to have invited: they may be fake.
     unverified = {id for id, records in admissions.items() if all(item.by in ring.banned for item in records)}
     unverified -= {*known_peer_names(ring.name), *online, *ring.banned}
     # List only one local peer, preferring a peer that does more than search for datasets.
-    local_id = min(local_ids & online.keys(), key=lambda id: (online[id]["state"] == "looks", names[id]), default=None)
+    online_local_ids = local_ids & online.keys()
+    local_id = min(online_local_ids, key=lambda id: (online[id]["state"] == "looks", names[id]), default=None)
+    hidden_ids = (local_ids | unverified) - {local_id}
+
     people = [
         {
             "id": id,
@@ -224,8 +228,9 @@ def _network_state(ring: KeyRing, members: Sequence[Mapping[str, Any]]) -> dict[
             "out": id in ring.banned,
         }
         for id, name in names.items()
-        if id == local_id or id not in local_ids | unverified
+        if id not in hidden_ids
     ]
+    # Banned members come last. Otherwise online members come first, starting with this machine, and then by name.
     people.sort(
         key=lambda item: (item["out"], not item["present"], not item["here"], str(item["name"]).lower(), item["id"])
     )

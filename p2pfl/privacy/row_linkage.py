@@ -100,9 +100,19 @@ def _aligned_cells(left: RowSample, right: RowSample) -> Iterator[tuple[Cells, C
             choices.append((pairs, min(widths)))
         for chosen, min_agreement in choices:
             if len(chosen) >= min_agreement:
-                levels = [(a, b, max(a.levels.keys() & b.levels.keys())) for a, b in chosen]
-                left_cells = np.stack([a.levels[level] for a, _, level in levels], axis=1)
-                yield left_cells, np.stack([b.levels[level] for _, b, level in levels], axis=1), min_agreement
+                left_cells, right_cells = _stack_columns(chosen)
+                yield left_cells, right_cells, min_agreement
+
+
+def _stack_columns(pairs: Sequence[tuple[HashedColumn, HashedColumn]]) -> tuple[Cells, Cells]:
+    """Return the cells of the left and of the right columns, each pair at its highest common precision level."""
+    left_columns: list[Cells] = []
+    right_columns: list[Cells] = []
+    for left, right in pairs:
+        level = max(left.levels.keys() & right.levels.keys())
+        left_columns.append(left.levels[level])
+        right_columns.append(right.levels[level])
+    return np.stack(left_columns, axis=1), np.stack(right_columns, axis=1)
 
 
 def _column_matchings(
@@ -127,20 +137,24 @@ def _column_similarity(left: Sequence[HashedColumn], right: Sequence[HashedColum
     from scipy.sparse import csr_array
 
     similarity = np.zeros((len(left), len(right)))
-    left_levels, right_levels = ({level for column in table for level in column.levels} for table in (left, right))
+    left_levels = {level for column in left for level in column.levels}
+    right_levels = {level for column in right for level in column.levels}
     for level in sorted(left_levels & right_levels):  # higher levels overwrite lower ones
-        left_indices, right_indices = (
-            [index for index, column in enumerate(table) if level in column.levels] for table in (left, right)
-        )
-        columns = [left[index].levels[level] for index in left_indices] + [
-            right[index].levels[level] for index in right_indices
-        ]
+        left_indices = [index for index, column in enumerate(left) if level in column.levels]
+        right_indices = [index for index, column in enumerate(right) if level in column.levels]
+        columns = [left[index].levels[level] for index in left_indices]
+        columns += [right[index].levels[level] for index in right_indices]
+
+        # Build a matrix with the relative frequency of each value in each column. Repeated entries are summed.
         sizes = np.array([len(column) for column in columns])
-        values = np.unique(np.concatenate(columns), return_inverse=True)[1]
-        roots = csr_array((np.repeat(1 / sizes, sizes), (np.repeat(np.arange(len(sizes)), sizes), values))).sqrt()
-        similarity[np.ix_(left_indices, right_indices)] = (
-            roots[: len(left_indices)] @ roots[len(left_indices) :].T
-        ).toarray()
+        _, value_ids = np.unique(np.concatenate(columns), return_inverse=True)
+        column_ids = np.repeat(np.arange(len(sizes)), sizes)
+        frequencies = csr_array((np.repeat(1 / sizes, sizes), (column_ids, value_ids)))
+
+        # The coefficient is the dot product of the square roots of two columns' frequencies.
+        roots = frequencies.sqrt()
+        num_left = len(left_indices)
+        similarity[np.ix_(left_indices, right_indices)] = (roots[:num_left] @ roots[num_left:].T).toarray()
     return similarity
 
 
@@ -151,21 +165,28 @@ def _has_equal_counts(left: Cells, right: Cells, min_agreement: int) -> bool:
     """
     if len(left) != len(right):
         return False
-    weighted = [_apply_hash_factors(cells) for cells in (left, right)]
-    totals = [cells.sum(axis=1, dtype=np.uint64) for cells in weighted]
-    for ignored_column in (None, *(range(left.shape[1]) if left.shape[1] > min_agreement else ())):
-        keys = (
-            totals
-            if ignored_column is None
-            else [t - w[:, ignored_column] for t, w in zip(totals, weighted, strict=True)]
-        )
-        if keys[0].sum() != keys[1].sum():
+    left_terms = _apply_hash_factors(left)
+    right_terms = _apply_hash_factors(right)
+    left_totals = left_terms.sum(axis=1, dtype=np.uint64)
+    right_totals = right_terms.sum(axis=1, dtype=np.uint64)
+
+    ignored_columns: list[int | None] = [None]
+    if left.shape[1] > min_agreement:
+        ignored_columns.extend(range(left.shape[1]))
+    for ignored_column in ignored_columns:
+        left_hashes, right_hashes = left_totals, right_totals
+        if ignored_column is not None:
+            left_hashes = left_totals - left_terms[:, ignored_column]
+            right_hashes = right_totals - right_terms[:, ignored_column]
+        if left_hashes.sum() != right_hashes.sum():  # a fast test that rules out most tables
             continue
-        left_rows, right_rows = (
-            (rows, n.astype(np.uint64)) for rows, n in (np.unique(k, return_counts=True) for k in keys)
-        )
+
+        left_rows, left_counts = np.unique(left_hashes, return_counts=True)
+        right_rows, right_counts = np.unique(right_hashes, return_counts=True)
+        left_histogram = (left_rows, left_counts.astype(np.uint64))
+        right_histogram = (right_rows, right_counts.astype(np.uint64))
         # Nearly uniform counts result from how data is collected, such as one row per store and day.
-        if len(np.unique(left_rows[1])) > 2 and is_copy(left_rows, right_rows, _SIGNIFICANCE_LEVEL):
+        if len(np.unique(left_counts)) > 2 and is_copy(left_histogram, right_histogram, _SIGNIFICANCE_LEVEL):
             return True
     return False
 

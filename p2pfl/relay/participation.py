@@ -158,13 +158,17 @@ class _RelaySession:
         self._opening_path = opening_path(round.group.address, round.number)
 
     async def run(self, vector: Vector) -> RelayRoundProgress:
-        round, public_key = self._round, self._round.identity.public
+        """Advance the round as far as the other members allow: open it, upload the model, and decrypt the sum."""
+        round = self._round
+        public_key = round.identity.public
         entry = self._journal.read(round.group.address, round.number)
         # Check the model before uploading anything. Otherwise, the other members would wait for it indefinitely.
         if entry is None:
             check_range(vector.numpy(), round.weight, round.num_members)
             if reason := model_refusal_reason(round.source, Ledger()):
                 raise BudgetError(reason)
+
+        # Open the round once all members have registered.
         cards = await self._sync_cards()
         names = {peer: round.group.decrypt_name(card) for peer, card in cards.items()}
         result = RelayRoundProgress(tuple(sorted(names.values())))
@@ -178,17 +182,20 @@ class _RelaySession:
         item, opening = self._verify_opening(status, cards, names)
         round_secret = self._decrypt_round_secret(opening)
         member = EncryptedSumMember(round_secret.secret, opening.members.index(public_key), len(opening.members))
+
+        # Upload this member's encrypted model.
         digest = hashlib.sha256(item.signer + item.body).digest()
         if entry is None:  # first upload; later sessions resend the bytes stored in the journal
             others = {peer_id(peer): names[peer] for peer in opening.members if peer != public_key}
             ReleaseGate(round.source).release_model("upload", others, summed=len(opening.members))
-            entry, result = self._encrypt_model(
-                member, vector, [cards[peer] for peer in opening.members], digest, result
-            )
+            member_cards = [cards[peer] for peer in opening.members]
+            entry, result = self._encrypt_model(member, vector, member_cards, digest, result)
         elif entry.opening != digest:
             raise ProtocolError("another beginning of the round")
         if public_key not in status.added:
             await self._upload_model(entry)
+
+        # The sum can be decrypted only after every member has uploaded a model.
         added = {public_key, *status.added} & set(opening.members)
         submitted_names = tuple(sorted(names[peer] for peer in added))
         result = replace(

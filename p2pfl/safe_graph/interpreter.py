@@ -70,6 +70,7 @@ class GraphInterpreter:
         self.first_result_index = self.num_inputs + len(graph.weights)  # index of the first call result
         value_indices = {f"#{index}": index for index in range(self.num_inputs)}
         value_indices |= {f"@{name}": self.num_inputs + index for index, name in enumerate(graph.weights)}
+
         steps = [_prepare_call(call, value_indices, self.first_result_index) for call in graph.calls]
         for index, call in enumerate(graph.calls):
             if call.operation in _LOOKUP_OPS:
@@ -77,11 +78,17 @@ class GraphInterpreter:
         for index, (layer, input_position) in layers.items():
             input_slot = dict(steps[index].slots)[input_position]
             rows = steps[index].rows
+            if rows is not None:
+                _, row_count = rows
+                rows = (0, row_count)  # the input is the layer's only argument
             steps[index] = PreparedCall(
-                layer, (None,), ((0, input_slot),), (), (), {}, False, rows=rows and (0, rows[1])
+                layer, known=(None,), slots=((0, input_slot),), lists=(), training=(), named={}, makes=False, rows=rows
             )
         self._output = _resolve_slot(graph.output, value_indices, self.first_result_index)
-        last_use = {self._output[0]: len(steps)}
+
+        # Free each value after the last call that uses it. The output is never freed.
+        output_index, _ = self._output
+        last_use = {output_index: len(steps)}
         for index in reversed(range(len(steps))):
             for slot in _input_indices(steps[index]):
                 last_use.setdefault(slot, index)
@@ -96,9 +103,11 @@ class GraphInterpreter:
         weights: Sequence[torch.Tensor],
         training: bool,
     ) -> torch.Tensor:
+        """Execute all calls in order and return the graph's output. `weights` must be in graph order."""
         values: list[Any] = [*inputs, *weights]
         device = inputs[0].device
         for step in self.steps:
+            # Fill in the arguments that refer to inputs, weights or earlier results.
             arguments = list(step.known)
             for position, (index, part) in step.slots:
                 arguments[position] = values[index] if part < 0 else values[index][part]
@@ -114,6 +123,7 @@ class GraphInterpreter:
             if not training:
                 for position, value in step.training:
                     arguments[position] = value
+
             if step.makes:
                 result = step.function(*arguments, **step.named, device=device)
             else:
@@ -136,20 +146,29 @@ def _lookup_bounds(call: GraphCall, graph: SafeGraph) -> tuple[int, int]:
 
 
 def _prepare_call(call: GraphCall, value_indices: Mapping[str, int], first_result_index: int) -> PreparedCall:
+    """Look up the function of a call, and separate its constant arguments from those that refer to other values.
+
+    Args:
+        value_indices: The index of each input and weight in the interpreter's value list, by reference.
+        first_result_index: The index of the first call result in that list.
+    """
     operation = OPERATIONS[call.operation]
     if call.operation in _SIZE_FUNCTIONS:
         function = _SIZE_FUNCTIONS[call.operation]
         schema_arguments = ()
-        positional = len(call.arguments)
+        num_positional = len(call.arguments)
         needs_device = False
     else:
         function = aten_overload(call.operation)
         schema_arguments = function._schema.arguments
-        positional = sum(not argument.kwarg_only for argument in schema_arguments)
+        num_positional = sum(not argument.kwarg_only for argument in schema_arguments)
         accepts_device = any(argument.name == "device" for argument in schema_arguments)
         needs_device = accepts_device and not operation.arguments[0].kind.startswith("tensor")
-    if "hx" in (argument.name for argument in operation.arguments):
+    is_recurrent = any(argument.name == "hx" for argument in operation.arguments)  # hx is the initial hidden state
+    if is_recurrent:
         function = make_vectorizable(call.operation, function)
+
+    # A reference is a string. It becomes a slot, and None holds its place among the constants.
     constants: list[Any] = []
     slots = []
     lists = []
@@ -171,11 +190,18 @@ def _prepare_call(call: GraphCall, value_indices: Mapping[str, int], first_resul
             constants.append(_convert_literal(argument.kind, value))
             if argument.name in _EVAL_MODE_VALUES:
                 training.append((position, _EVAL_MODE_VALUES[argument.name]))
+
     keyword_args: dict[str, Any] = {
-        schema_arguments[position].name: constants[position] for position in range(positional, len(constants))
+        schema_arguments[position].name: constants[position] for position in range(num_positional, len(constants))
     }
     return PreparedCall(
-        function, tuple(constants[:positional]), tuple(slots), tuple(lists), tuple(training), keyword_args, needs_device
+        function=function,
+        known=tuple(constants[:num_positional]),
+        slots=tuple(slots),
+        lists=tuple(lists),
+        training=tuple(training),
+        named=keyword_args,
+        makes=needs_device,
     )
 
 

@@ -90,29 +90,37 @@ def find_layers(graph: SafeGraph) -> dict[int, ReplacementLayer]:
     layers: dict[int, ReplacementLayer] = {}
 
     def visit(index: int, arguments: Sequence[Any], result: Any) -> None:
+        """Add a layer for a call to `layers` if the call can be replaced."""
         call = graph.calls[index]
         if call.operation not in _LAYER_BUILDERS:
             return
-        named_arguments = dict(
-            zip((argument.name for argument in OPERATIONS[call.operation].arguments), call.arguments, strict=False)
-        )
-        weight, bias = named_arguments.pop("weight", None), named_arguments.pop("bias", None)
-        names = [str(reference)[1:] for reference in (weight, bias) if reference is not None]
-        path = names[0].removesuffix(".weight") if names else ""
+        argument_names = [argument.name for argument in OPERATIONS[call.operation].arguments]
+        named_arguments = dict(zip(argument_names, call.arguments, strict=False))
+        weight = named_arguments.pop("weight", None)
+        bias = named_arguments.pop("bias", None)
+        if weight is None:
+            return
+
+        # The weight and bias must be the only tensors of a module without children, and no other call may use them.
+        names = [str(reference)[1:] for reference in (weight, bias) if reference is not None]  # without the "@"
+        weight_name = names[0]
+        path = weight_name.removesuffix(".weight")
+        expected_names = [f"{path}.weight"] if bias is None else [f"{path}.weight", f"{path}.bias"]
+        if names != expected_names or weights_per_module[path] != len(names) or path in parent_paths:
+            return
+        if not all(name in graph.parameters and use_counts[f"@{name}"] == 1 for name in names):
+            return
+
+        # The first axis of the input must be the batch.
         input_position = 1 if call.operation == "embedding" else 0
         layer_input = arguments[input_position]
-        if (
-            names == [f"{path}.weight", f"{path}.bias"][: len(names)]
-            and weight is not None
-            and weights_per_module[path] == len(names)
-            and path not in parent_paths
-            and all(name in graph.parameters and use_counts[f"@{name}"] == 1 for name in names)
-            and isinstance(layer_input, TensorSpec)
-            and layer_input.samples == SampleAxis(0, 1, layer_input.shape[0])
-        ):
-            module = _LAYER_BUILDERS[call.operation](graph.weights[names[0]].shape, named_arguments, bias is not None)
-            if module is not None:
-                layers[index] = ReplacementLayer(path, module, input_position)
+        if not isinstance(layer_input, TensorSpec) or layer_input.samples != SampleAxis(0, 1, layer_input.shape[0]):
+            return
+
+        has_bias = bias is not None
+        module = _LAYER_BUILDERS[call.operation](graph.weights[weight_name].shape, named_arguments, has_bias)
+        if module is not None:
+            layers[index] = ReplacementLayer(path, module, input_position)
 
     infer_shapes(graph, example_inputs(graph), visit)
     return layers

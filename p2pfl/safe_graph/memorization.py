@@ -8,7 +8,7 @@ from collections.abc import Sequence
 from math import prod
 from typing import Any
 
-from p2pfl.safe_graph.graph import SafeGraph
+from p2pfl.safe_graph.graph import GraphCall, SafeGraph
 from p2pfl.safe_graph.operations import OPERATIONS
 from p2pfl.safe_graph.shape_inference import infer_shapes
 from p2pfl.safe_graph.shapes.tensor_specs import SampleAxis, TensorSpec
@@ -26,31 +26,31 @@ def memorization_warnings(graph: SafeGraph, input_shape: Sequence[int]) -> list[
     Raises:
         ProtocolError: The graph does not accept samples of this shape.
     """
-    raw_values = {"#0"}
+    raw_values = {"#0"}  # references to the input, and to results computed from it without trainable weights
     warnings: list[str] = []
 
     def visit(index: int, arguments: Sequence[Any], result: Any) -> None:
+        """Add the warnings about one call, and record whether its result still holds raw samples."""
         call = graph.calls[index]
         operation = OPERATIONS[call.operation]
-        references = [
-            str(part)
-            for value, argument in zip(call.arguments, operation.arguments, strict=False)
-            if argument.kind in ("tensor", "tensors") and value is not None
-            for part in (value if isinstance(value, tuple) else (value,))
-        ]
-        uses_raw_input = any(name.partition(".")[0] in raw_values for name in references if name[:1] != "@")
-        trained = [name[1:] for name in references if name[:1] == "@" and name[1:] in graph.parameters]
-        if uses_raw_input and trained:
-            warning = _first_layer_warning(call.operation, trained[0], arguments, result, prod(input_shape))
-            warnings.extend([warning] if warning else [])
+        uses_raw_input = False
+        trained_weights: list[str] = []
+        for reference in _tensor_references(call):
+            if reference.startswith("@"):
+                weight_name = reference.removeprefix("@")
+                if weight_name in graph.parameters:
+                    trained_weights.append(weight_name)
+            elif reference.partition(".")[0] in raw_values:  # "%3.1" is an element of the result "%3"
+                uses_raw_input = True
+
+        if uses_raw_input and trained_weights:
+            warning = _first_layer_warning(call.operation, trained_weights[0], arguments, result, prod(input_shape))
+            if warning:
+                warnings.append(warning)
         elif uses_raw_input and operation.returns != "size":
             raw_values.add(f"%{index}")
-        scalars = [value for value in call.arguments if isinstance(value, float | int) and not isinstance(value, bool)]
-        extreme = [
-            scalar
-            for scalar in scalars
-            if abs(scalar) > _MAX_TYPICAL_SCALAR or 0 < abs(scalar) < 1 / _MAX_TYPICAL_SCALAR**2
-        ]
+
+        extreme = _extreme_scalars(call)
         if extreme and call.operation in ("mul.Scalar", "add.Scalar", "sub.Scalar", "div.Scalar", "pow.Tensor_Scalar"):
             warnings.append(
                 f"call %{index} uses the constant {extreme[0]:g}, which is far outside the range of typical models. "
@@ -62,6 +62,23 @@ def memorization_warnings(graph: SafeGraph, input_shape: Sequence[int]) -> list[
     )
     infer_shapes(graph, [input_spec], visit)
     return warnings
+
+
+def _tensor_references(call: GraphCall) -> list[str]:
+    """Return the references to all tensors that a call receives, including those in lists."""
+    references: list[str] = []
+    for value, argument in zip(call.arguments, OPERATIONS[call.operation].arguments, strict=False):
+        if argument.kind in ("tensor", "tensors") and value is not None:
+            parts = value if isinstance(value, tuple) else (value,)
+            references.extend(str(part) for part in parts)
+    return references
+
+
+def _extreme_scalars(call: GraphCall) -> list[float]:
+    """Return the nonzero numeric arguments of a call that are far larger or smaller than in typical models."""
+    scalars = [value for value in call.arguments if isinstance(value, float | int) and not isinstance(value, bool)]
+    min_typical = 1 / _MAX_TYPICAL_SCALAR**2
+    return [scalar for scalar in scalars if abs(scalar) > _MAX_TYPICAL_SCALAR or 0 < abs(scalar) < min_typical]
 
 
 def _first_layer_warning(

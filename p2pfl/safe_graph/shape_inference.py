@@ -145,13 +145,15 @@ def _resolve_argument(value: Value, kind: str, values: dict[str, Any]) -> Any:
 
 def _correct_sample_axis(call: GraphCall, arguments: Sequence[Any], result: Any, batch_size: int) -> Any:
     """Correct the sample axis of a call's result if one of the call's size arguments depends on the batch size."""
-    dynamic_axes = [
-        [axis for axis, part in enumerate(value if isinstance(value, tuple) else (value,)) if isinstance(part, str)]
-        for value, argument in zip(call.arguments, OPERATIONS[call.operation].arguments, strict=False)
-        if argument.kind in ("size", "sizes")
-    ]
+    # For each size argument, find the axes whose size is a reference to a computed value rather than a constant.
+    dynamic_axes: list[list[int]] = []
+    for value, argument in zip(call.arguments, OPERATIONS[call.operation].arguments, strict=False):
+        if argument.kind in ("size", "sizes"):
+            sizes = value if isinstance(value, tuple) else (value,)
+            dynamic_axes.append([axis for axis, size in enumerate(sizes) if isinstance(size, str)])
     if not isinstance(result, TensorSpec) or not any(dynamic_axes):
         return result
+
     samples = result.samples
     if call.operation in _SIZE_ARGUMENT_POSITION:
         axes = dynamic_axes[0]

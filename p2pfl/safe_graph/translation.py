@@ -199,30 +199,32 @@ class GraphTranslator:
                 self._references[node] = f"@{name}"
 
     def _convert_arguments(self, node: fx.Node, name: str) -> tuple[Value, ...]:
+        """Convert a node's arguments to the positional arguments of operation `name`, without trailing defaults."""
         argument_specs = OPERATIONS[name].arguments
         if name.startswith("size."):
             return tuple(self._convert_value(value) for value in node.args)
+
         schema = node.target._schema.arguments  # type: ignore[union-attr]  # always an overload
         passed = dict(zip((argument.name for argument in schema), node.args, strict=False)) | dict(node.kwargs)
         if name == "to.dtype" and passed.get("dtype") is None:
             passed["dtype"] = node.meta["val"].dtype
         defaults = {argument.name: argument.default_value for argument in schema if argument.has_default_value()}
         schema_names = [argument.name for argument in schema]
-        values = []
+
+        # Keep the required arguments, and all others up to the last one that differs from its default.
+        values: list[Any] = []
+        num_kept = OPERATIONS[name].num_required
         for position, argument in enumerate(argument_specs):
             schema_name = argument.name if argument.name in schema_names else schema_names[position]
-            values.append(
-                (
-                    passed.get(schema_name, defaults.get(schema_name)),
-                    schema_name in passed and passed[schema_name] != defaults.get(schema_name, _NO_DEFAULT),
-                )
-            )
-        while len(values) > OPERATIONS[name].num_required and not values[-1][1]:
-            values.pop()
-        return tuple(
-            self._convert_value([value] if argument.kind == "wholes" and isinstance(value, int) else value)
-            for (value, _), argument in zip(values, argument_specs, strict=False)
-        )
+            values.append(passed.get(schema_name, defaults.get(schema_name)))
+            if schema_name in passed and passed[schema_name] != defaults.get(schema_name, _NO_DEFAULT):
+                num_kept = max(num_kept, position + 1)
+
+        converted: list[Value] = []
+        for value, argument in zip(values[:num_kept], argument_specs, strict=False):
+            needs_list = argument.kind == "wholes" and isinstance(value, int)  # "wholes" is a list of integers
+            converted.append(self._convert_value([value] if needs_list else value))
+        return tuple(converted)
 
     def _convert_value(self, value: Any) -> Value:
         if isinstance(value, fx.Node):

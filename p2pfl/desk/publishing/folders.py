@@ -67,6 +67,7 @@ def _parse_path(raw_path: str) -> Path:
 
 
 def _list_folder(folder: Path) -> dict[str, Any]:
+    """List the subfolders and then the supported files of a folder as JSON values, omitting hidden ones."""
     entries: list[dict[str, Any]] = []
     num_unsupported = 0
     for child in folder.iterdir():

@@ -165,26 +165,31 @@ class OwnerNodes:
         return [ring.name for ring in networks()] if self._context.network is None else [self._context.network]
 
     def _network_state(self, network: str) -> dict[str, Any]:
+        """Return the state of the owner's node in a network as JSON values.
+
+        The key "by" names what runs the node: the "command" that opened this page, this "page", an "other" page, a
+        "service" that has just been installed, or nothing ("").
+        """
         served_by = ""
         page = ""
         error_message = ""
-        member_tracker = (
-            self._member_tracker
-            if self._member_tracker is not None and self._member_tracker.network == network
-            else None
-        )
-        if member_tracker is not None:
+        member_tracker: ConnectedMemberTracker | None = None
+        if self._member_tracker is not None and self._member_tracker.network == network:
             served_by = "command"
+            member_tracker = self._member_tracker
         elif started := self._sessions.get(network):
-            if started[0].failure is None:
-                served_by, member_tracker = "page", started[1]
+            session, session_tracker = started
+            if session.failure is None:
+                served_by = "page"
+                member_tracker = session_tracker
             else:
-                error_message = str(started[0].failure)
+                error_message = str(session.failure)
         if not served_by and (other_page := _other_owner_page_address(network)):
             served_by, page = "other", other_page
         installed_at = self._service_installed_at.get(network)
         if not served_by and installed_at is not None and time.monotonic() < installed_at + _SERVICE_START_TIMEOUT_S:
             served_by = "service"
+
         return {
             "network": network,
             "by": served_by,

@@ -65,33 +65,35 @@ class ReleaseOverview:
         names = load_display_names(requests, log.entries, runs)
         states = _request_states(requests, log.entries)
         releases = summarize_releases(log.entries, runs, names, cost)
+
+        # Explain each request that has released nothing.
         released_ids = {item.id for item in releases}
         now = datetime.now(UTC)
         unreleased_requests = [item for item in reversed(requests) if item.id not in released_ids]
         unreleased_notes = [
             _explain_no_release(item, request_stage(item, (), now), names) for item in unreleased_requests[:_MAX_LISTED]
         ]
+
+        # Describe the budget of all data that has a release or a limit, or that is published.
         published_as: dict[str, list[PublishedDataset]] = defaultdict(list)
         for item in datasets.values():
             published_as[item.ledger_name].append(item)
         updates = Counter(entry.data for entry in log.entries if entry.request and entry.what == "update")
         budget_limits = limits()
         ledger_names = dict.fromkeys([*(release.data for release in ledger.releases), *budget_limits, *published_as])
+
+        def describe_budget(data: str) -> dict[str, Any]:
+            published = published_as.get(data, ())
+            status = _budget_status(ledger, data, names, releases)
+            bars = list(_budget_bars(ledger, data, updates, published, data in budget_limits))
+            return {**status, "bars": bars, "published": [item.name for item in published]}
+
         return {
             "running": list(_active_runs(requests, states, names)),
             "left": [{**asdict(item), "open": states.get(item.id) == "approved"} for item in releases[:_MAX_LISTED]],
             "more": max(0, len(releases) - _MAX_LISTED),
             "kept": unreleased_notes,
-            "budgets": [
-                {
-                    **_budget_status(ledger, data, names, releases),
-                    "bars": list(
-                        _budget_bars(ledger, data, updates, published_as.get(data, ()), data in budget_limits)
-                    ),
-                    "published": [item.name for item in published_as.get(data, ())],
-                }
-                for data in ledger_names
-            ],
+            "budgets": [describe_budget(data) for data in ledger_names],
         }
 
     def _load_log_and_ledger(self) -> tuple[SignedLog[ReleaseLogEntry], Ledger]:

@@ -61,36 +61,39 @@ def privacy_loss_by_recipient(
 def request_details(
     request: TrainingRequest, log: Sequence[ReleaseLogEntry], privacy_losses: Sequence[RecipientPrivacyLoss]
 ) -> list[LabeledText]:
+    """Return the technical details of a training request as (label, text) rows."""
     terms = request.asked
     proposal = request.proposal
     approval = request.approval
     num_parameters = sum(math.prod(shape) for shape in request.shapes.values())
     shapes = [f"{name} {'×'.join(map(str, shape))}" for name, shape in request.shapes.items()]
-    suffix = f", and {len(shapes) - _MAX_LISTED_SHAPES} more" if len(shapes) > _MAX_LISTED_SHAPES else ""
+    listed_shapes = ", ".join(shapes[:_MAX_LISTED_SHAPES])
+    if len(shapes) > _MAX_LISTED_SHAPES:
+        listed_shapes += f", and {len(shapes) - _MAX_LISTED_SHAPES} more"
+
     loss = proposal.loss if len(proposal.loss) <= _MAX_LOSS_NAME_LENGTH else "custom loss function"
+    noise = f"noise multiplier {terms.noise:g}" if terms.noise else "no noise"
+    training = (
+        f"{pluralize(terms.rounds, 'round')}, {terms.steps:,} steps with batch size {terms.batch}; "
+        f"{proposal.optimizer}, {loss}; gradients clipped to norm {terms.clip:g}, {noise}"
+    )
+    if request.epsilon is None:
+        epsilon = "unlimited, because the training adds no noise"
+    else:
+        epsilon = f"{request.epsilon:.2f} for this request only, at delta {request.policy.delta:g}"
+
     rows = [
         ("request", request.id),
         ("proposer", request.proposer),
-        (
-            "training",
-            f"{pluralize(terms.rounds, 'round')}, {terms.steps:,} steps with batch size {terms.batch}; "
-            f"{proposal.optimizer}, "
-            f"{loss}; gradients clipped to norm {terms.clip:g}, "
-            f"{f'noise multiplier {terms.noise:g}' if terms.noise else 'no noise'}",
-        ),
+        ("training", training),
         ("averaging", _describe_averaging(terms.summed)),
         ("graph", terms.graph),
         ("operations", ", ".join(f"{name} ×{count}" for name, count in request.operations.items())),
-        ("shapes", ", ".join(shapes[:_MAX_LISTED_SHAPES]) + suffix),
+        ("shapes", listed_shapes),
         ("size", f"{num_parameters:,} parameters, {proposal.weights_bytes / 1e3:,.1f} kB per released model"),
-        (
-            "epsilon",
-            f"{request.epsilon:.2f} for this request only, at delta {request.policy.delta:g}"
-            if request.epsilon is not None
-            else "unlimited, because the training adds no noise",
-        ),
-        *(("warning", warning) for warning in terms.risks),
+        ("epsilon", epsilon),
     ]
+    rows += [("warning", warning) for warning in terms.risks]
     if approval is not None:
         num_released = count_releases(log, request.id).models
         usage = f"for {pluralize(approval.releases, 'model')} ({num_released} released so far)"

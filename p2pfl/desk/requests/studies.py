@@ -12,12 +12,15 @@ _DECISIONS: dict[str, tuple[OwnerDecision, ...]] = {"waiting": ("approve", "deny
 
 
 def summarize_study(request: StudyRequest, records: OwnerRecords) -> RequestSummary:
-    plan, stage = request.plan, request.state(records.now)
+    """Summarize a scientist's study plan for the owner, with its current stage and the possible decisions."""
+    plan = request.plan
+    stage = request.state(records.now)
     who = printable(request.scientist_name) or f"member {request.scientist[:8]}"
     amended = [
         f"{records.names.get(owner) or owner[:8]} has amended its rows {pluralize(count, 'time')}."
         for owner, count in request.amendments.items()
     ]
+
     facts = [
         ("Study", plan.title),
         ("Scientist", f"{who} (ID {request.scientist[:8]})"),
@@ -31,20 +34,21 @@ def summarize_study(request: StudyRequest, records: OwnerRecords) -> RequestSumm
             f"so that none describes fewer than {MIN_ROWS} patients. The checks do not detect every attack.",
         ),
     ]
-    standing = {
+    text_by_stage = {
         "waiting": "The plan is waiting for your decision.",
         "approved": f"You approved the plan. {who} can run it until {request.expires or records.now:%Y-%m-%d}.",
         "denied": f"You denied the plan: {request.denied.rstrip('.')}.",
         "expired": "Your approval has expired.",
         "closed": f"The plan is closed, because {explain_closing(request.closed)}.",
     }
+
     return RequestSummary(
         id=request.id,
         who=who,
         title=f"{who} asks to run a study on {request.dataset}",
         purpose=printable(plan.title),
         stage=stage,
-        standing=printable(standing[stage]),
+        standing=printable(text_by_stage[stage]),
         received=request.received.timestamp(),
         facts=tuple((printable(title), printable(text)) for title, text in facts if text),
         decisions=_DECISIONS.get(stage, ()),

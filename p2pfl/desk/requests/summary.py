@@ -177,6 +177,7 @@ def _compute_stage(
 
 
 def _describe_stage(request: TrainingRequest, stage: RequestStage, training: TrainingRecord | None) -> str:
+    """Describe the current stage of a training request to the owner in one or two sentences."""
     approval = request.approval
     rounds = f"{training.round if training is not None else 0} of {request.asked.rounds} rounds"
     reason_suffix = f": {display_reason(training.why).rstrip('.')}" if training is not None and training.why else ""

@@ -91,10 +91,14 @@ def group_similar_datasets(cards: Iterable[DatasetCard]) -> dict[str, DatasetGro
         schema = card.schema
         kind = f"{schema.task} {match_key(schema.target) or schema.shape}"
         names = {match_key(column.name) for column in schema.columns} or {""}
-        overlaps = Counter(number for name in names for number in groups_with_column[kind, name])
-        similar = [
-            number for number, overlap in overlaps.items() if 2 * overlap >= len(names) + sizes[kind, number] - overlap
-        ]
+
+        # Join the first similar group, or start a new one.
+        shared_counts = Counter(number for name in names for number in groups_with_column[kind, name])
+        similar: list[int] = []
+        for candidate, num_shared in shared_counts.items():
+            num_in_either = len(names) + sizes[kind, candidate] - num_shared
+            if 2 * num_shared >= num_in_either:
+                similar.append(candidate)
         number = min(similar, default=num_groups[kind])
         if not similar:
             num_groups[kind] += 1
@@ -103,9 +107,12 @@ def group_similar_datasets(cards: Iterable[DatasetCard]) -> dict[str, DatasetGro
                 groups_with_column[kind, name].append(number)
         group_id = hashlib.blake2b(f"{kind} {number}".encode(), digest_size=8).hexdigest()
         groups_by_id.setdefault(group_id, []).append(card)
-    return dict(
-        sorted(groups_by_id.items(), key=lambda item: (-len({card.owner for card in item[1]}), group_title(item[1])))
-    )
+
+    def most_owners_first(group_id: str) -> tuple[int, str]:
+        group = groups_by_id[group_id]
+        return -len({card.owner for card in group}), group_title(group)
+
+    return {group_id: groups_by_id[group_id] for group_id in sorted(groups_by_id, key=most_owners_first)}
 
 
 def group_title(group: DatasetGroup) -> str:

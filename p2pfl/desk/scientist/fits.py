@@ -20,21 +20,27 @@ def fit_options(schema: Schema) -> dict[str, Any]:
     A schema does not show which column is a time, an event or a count, so the examples name those in capital letters.
     """
     columns = {_quote(name): values for name, values in queryable_columns(schema).items()}
-    flags = [_quote(column.name) for column in schema.columns if column.kind == "bool"]
+    boolean_columns = [_quote(column.name) for column in schema.columns if column.kind == "bool"]
+
+    # Choose the responses of the examples, preferring the dataset's target. A numeric column has no list of values.
     target_first = sorted(columns, key=lambda name: name != _quote(schema.target))
-    number = next((name for name in target_first if not columns[name] and name not in flags), "NUMBER")
-    binary = [name for name in target_first if len(columns[name]) == 2 or name in flags]
-    outcome = next(iter(binary), "OUTCOME")
+    numeric = [name for name in target_first if not columns[name] and name not in boolean_columns]
+    binary = [name for name in target_first if len(columns[name]) == 2 or name in boolean_columns]
+    number = numeric[0] if numeric else "NUMBER"
+    outcome = binary[0] if binary else "OUTCOME"
+    curve_groups = binary[1] if len(binary) > 1 else "1"  # "~ 1" draws one curve for all rows
 
     def terms(response: str = "") -> str:
-        return " + ".join([name for name in columns if name != response][:2])
+        """Return the right side of an example formula: the first two columns other than the response."""
+        predictors = [name for name in columns if name != response]
+        return " + ".join(predictors[:2])
 
     examples: dict[Method, str] = {
         "linear": f"{number} ~ {terms(number)}",
         "logistic": f"{outcome} ~ {terms(outcome)}",
         "poisson": f"COUNT ~ {terms()}",
         "cox": f"Surv(TIME, EVENT) ~ {terms()}",
-        "kaplan-meier": f"Surv(TIME, EVENT) ~ {next(iter(binary[1:]), 1)}",
+        "kaplan-meier": f"Surv(TIME, EVENT) ~ {curve_groups}",
         "baseline": f"{outcome} ~ {terms(outcome)}",
     }
     methods = [{"value": name, "title": title, "example": examples[name]} for name, title in METHOD_TITLES.items()]

@@ -102,12 +102,13 @@ def proposal_options(cards: DatasetGroup, schema: Schema) -> dict[str, Any]:
     if not max_epsilon:
         budgets.append(_NO_NOISE)
     allowed_epsilons = [float(choice.value) for choice in budgets]
+    default_epsilon: float = DEFAULT_EPSILON
+    if default_epsilon not in allowed_epsilons:
+        default_epsilon = max(allowed_epsilons, default=max_epsilon)
     return {
         "models": [choice._asdict() for choice in _model_options(schema)],
         "budgets": [choice._asdict() for choice in budgets],
-        "epsilon": DEFAULT_EPSILON
-        if DEFAULT_EPSILON in allowed_epsilons
-        else max(allowed_epsilons, default=max_epsilon),
+        "epsilon": default_epsilon,
         "rounds": DEFAULT_ROUNDS,
         "ranges": list(schema.columns_without_range),
         "needed": bool(schema.columns_without_range) and not _can_query_statistics(cards),

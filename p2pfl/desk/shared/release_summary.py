@@ -210,6 +210,7 @@ def _summarize_training(
             f"The model's test scores on your data were sent to {names.peer(first.proposer)}, with separately added "
             "noise"
         )
+
     runs = {entry.run for entry in entries if entry.noise}
     epsilon = sum(map(run_epsilon, runs)) or None  # a request has several runs only if its checkpoint was lost
     unmasked_recipients = _recipients(entry for entry in models if not entry.summed)
@@ -330,20 +331,31 @@ def _summarize_saved_model(
 ) -> ReleaseSummary:
     """Summarize the downloads of this machine's published models, its uploads to one relay, or initial weights."""
     first = entries[0]
-    epsilon = (run_epsilon(first.run) or None) if all(entry.noise for entry in entries) else None
-    via = f", encrypted, via the relay at {printable(first.via)}" if first.via else ""
-    noise = (
-        _describe_protection(epsilon, False, "") if epsilon is not None else "no noise is known to protect single rows"
-    )
+    epsilon = None
+    if all(entry.noise for entry in entries):
+        epsilon = run_epsilon(first.run) or None
+
+    if epsilon is None:
+        protection = "no noise is known to protect single rows"
+    else:
+        protection = _describe_protection(epsilon, has_secure_sum=False, unmasked_recipients="")
+    if first.summed:
+        protection += f"; only revealed in an average of {min(entry.summed for entry in entries)} models"
+
+    if first.what == "init":
+        what = "the initial model of a run (--init)"
+    else:
+        what = f"a saved model of {names.data(first.data)}"
+    recipients = names.peers(_recipients(entries))
+    if first.via:
+        recipients += f", encrypted, via the relay at {printable(first.via)}"
+
     return ReleaseSummary(
         kind="model",
         data=first.data,
-        what="the initial model of a run (--init)"
-        if first.what == "init"
-        else f"a saved model of {names.data(first.data)}",
-        to=names.peers(_recipients(entries)) + via,
-        hidden=noise
-        + (f"; only revealed in an average of {min(entry.summed for entry in entries)} models" if first.summed else ""),
+        what=what,
+        to=recipients,
+        hidden=protection,
         notes=(_PRETRAINED_NOTE,) if first.pretrained and epsilon is not None else (),
         epsilon=epsilon,
         first=_to_timestamp(first.time),
@@ -371,18 +383,26 @@ def _summarize_statistics(entries: Sequence[ReleaseLogEntry], names: DisplayName
     """Summarize the statistics and fits released from one dataset, for one scientist's or the owner's own queries."""
     first, last = entries[0], entries[-1]
     column_selections = list(dict.fromkeys(printable(entry.columns) for entry in entries))
-    suffix = f"; and {len(column_selections) - _MAX_LISTED} more" if len(column_selections) > _MAX_LISTED else ""
+    listed_columns = "; ".join(column_selections[:_MAX_LISTED])
+    if len(column_selections) > _MAX_LISTED:
+        listed_columns += f"; and {len(column_selections) - _MAX_LISTED} more"
+
     kinds = {"fits" if _is_logged_fit(entry) else "statistics queries" for entry in entries}
-    query_count = f" for {len(entries)} {' and '.join(sorted(kinds))}" if len(entries) > 1 else ""
+    what = f"totals of {names.data(first.data)} ({listed_columns})"
+    if len(entries) > 1:
+        what += f" for {len(entries)} {' and '.join(sorted(kinds))}"
+
+    other_owners = [peer for peer in _recipients(entries) if peer != first.proposer]
+    recipients = f"{names.peers(other_owners)}, who answered the same query"
+    if first.proposer:
+        recipients = f"{names.peer(first.proposer)}, who sent the query, and {recipients}"
+
     min_owners = min(entry.summed for entry in entries)
-    owners = (
-        f"{names.peers(peer for peer in _recipients(entries) if peer != first.proposer)}, who answered the same query"
-    )
     return ReleaseSummary(
         kind="answers",
         data=first.data,
-        what=f"totals of {names.data(first.data)} ({'; '.join(column_selections[:_MAX_LISTED])}{suffix}){query_count}",
-        to=f"{names.peer(first.proposer)}, who sent the query, and {owners}" if first.proposer else owners,
+        what=what,
+        to=recipients,
         hidden=f"exact, without noise; only revealed as a sum over at least {min_owners} owners",
         first=_to_timestamp(first.time),
         last=_to_timestamp(last.time),

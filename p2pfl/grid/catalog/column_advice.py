@@ -158,30 +158,30 @@ def analyze_column(name: str, column: "pd.Series[Any]", parse_problem: str = "")
         return make_advice(
             "text", f"column name is longer than {MAX_LABEL_LENGTH} characters; shorten it with --rename"
         )
+
     if not len(cells):
         return make_advice("empty", "all cells are empty")
     if cells.nunique() == 1:
         return make_advice("constant", "same value in every row, so it is useless for training")
+
     is_sparse = empty_count > _MAX_EMPTY_FRACTION * len(column)
     if yes_no := _yes_no_values(cells):
+        why = _add_sparsity_note("yes or no", is_sparse)
         if column_kind(cells) == "number":
-            return make_advice("yes-no", _add_sparsity_note("yes or no", is_sparse), not is_sparse, low=0.0, high=1.0)
+            return make_advice("yes-no", why, proposed=not is_sparse, low=0.0, high=1.0)
         values = () if column_kind(cells) == "bool" else yes_no  # boolean columns need no declaration
-        return make_advice("yes-no", _add_sparsity_note("yes or no", is_sparse), not is_sparse, values=values)
+        return make_advice("yes-no", why, proposed=not is_sparse, values=values)
+
     if column_kind(cells) == "number":
         numbers = cells.to_numpy(dtype=np.float64)
         typical_range = known_range(name, numbers)
         if typical_range is None and (personal_data := detect_personal_data(name, cells)):
             return make_advice(personal_data.kind, personal_data.why)
         low, high = typical_range or suggest_range(numbers)
-        return make_advice(
-            "number",
-            _add_sparsity_note("numbers", is_sparse),
-            not is_sparse,
-            low=low,
-            high=high,
-            amount=is_continuous(cells),
-        )
+        why = _add_sparsity_note("numbers", is_sparse)
+        return make_advice("number", why, proposed=not is_sparse, low=low, high=high, amount=is_continuous(cells))
+
+    # Any other column is usable only as categories: a few frequent values that cover most of the rows.
     if personal_data := detect_personal_data(name, cells):
         return make_advice(personal_data.kind, personal_data.why)
     counts = cells.astype(str).value_counts()
@@ -196,11 +196,13 @@ def analyze_column(name: str, column: "pd.Series[Any]", parse_problem: str = "")
         return make_advice(
             "text", f"the value {too_long[:20]!r}… is longer than {MAX_LABEL_LENGTH} characters; shorten it"
         )
+
     rare_count = len(counts) - len(common)
-    why = f"{len(common)} categories" + (
-        f", plus {pluralize(rare_count, 'rare value')} (not published)" if rare_count else ""
-    )
-    return make_advice("category", _add_sparsity_note(why, is_sparse), not is_sparse, values=sort_labels(common.index))
+    why = f"{len(common)} categories"
+    if rare_count:
+        why += f", plus {pluralize(rare_count, 'rare value')} (not published)"
+    why = _add_sparsity_note(why, is_sparse)
+    return make_advice("category", why, proposed=not is_sparse, values=sort_labels(common.index))
 
 
 def publication_hints(published: "PublishedDataset", columns: Iterable[ColumnAdvice]) -> Iterator[str]:

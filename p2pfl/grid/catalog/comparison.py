@@ -126,6 +126,12 @@ def _find_conflicts(schemas: Sequence[Schema]) -> Iterator[tuple[str, Sequence[_
 
     Unlike a peer, an owner must have every column, because it can only encode the columns that it has published.
     """
+    yield from _find_input_conflicts(schemas)
+    yield from _find_target_conflicts(schemas)
+
+
+def _find_input_conflicts(schemas: Sequence[Schema]) -> Iterator[tuple[str, Sequence[_PropertyValue]]]:
+    """Yield the conflicts between the inputs: per column if all datasets are tables, and otherwise as a whole."""
     if all(schema.columns for schema in schemas):
         tables = [{column.name: column for column in schema.columns} for schema in schemas]
         for name, versions in _inputs_by_name(schemas).items():
@@ -134,13 +140,22 @@ def _find_conflicts(schemas: Sequence[Schema]) -> Iterator[tuple[str, Sequence[_
                 yield title, [str(table.get(name, "missing")) for table in tables]
             else:
                 yield from _check_union_size(title, versions, MAX_VALUES)
-    elif len(set(inputs := [*map(_describe_inputs, schemas)])) > 1:
-        yield "inputs", inputs
-    targets = [*map(_target_column, schemas)]
-    is_same_target = len({(each.task, each.target, 0 if each.labels else each.outputs) for each in schemas}) == 1
+    else:
+        inputs = [_describe_inputs(schema) for schema in schemas]
+        if len(set(inputs)) > 1:
+            yield "inputs", inputs
+
+
+def _find_target_conflicts(schemas: Sequence[Schema]) -> Iterator[tuple[str, Sequence[_PropertyValue]]]:
+    """Yield the conflicts between the targets and between their lists of classes."""
+    targets = [_target_column(schema) for schema in schemas]
+    # Lists of classes can be merged, so the number of outputs must agree only if there are no class names.
+    distinct_targets = {(schema.task, schema.target, 0 if schema.labels else schema.outputs) for schema in schemas}
+    is_same_target = len(distinct_targets) == 1
     has_classes = all(schema.labels for schema in schemas)
     if not is_same_target or not (has_classes or _can_merge(targets)):
-        yield "target", [*map(_describe_target, schemas)]
+        yield "target", [_describe_target(schema) for schema in schemas]
+
     if has_classes and not _can_merge(targets):
         yield "classes", [schema.labels for schema in schemas]
     elif has_classes:

@@ -194,6 +194,8 @@ def _validate_and_save(
     previous = read_published_datasets().get(name)
     source = msgspec.structs.replace(source, preparation=None)
     rules = None if policy_toml is None or policy is None else parse_policy(policy_toml, policy)
+
+    # Read the data and infer its schema.
     examples: tuple[Examples, ...] = ()
     if _needs_no_target(source, rules, previous) and mock in (None, "auto"):
         source, schema, table = infer_schema_without_target(source)
@@ -209,6 +211,7 @@ def _validate_and_save(
     if on_note is not None:
         for note in notes:
             on_note(f"{Path(source.data).name}: {note}")
+
     dataset = PublishedDataset(
         name=name,
         source=source,
@@ -224,6 +227,8 @@ def _validate_and_save(
     if dry_run:
         _validate_card(dataset)
         return dataset
+
+    # Record which rows are published, so that changes and overlaps with other datasets can be detected.
     requested = [entry for entry in open_release_log().entries if entry.request]
     if schema.columns:
         has_answered = any((entry.what, entry.data) == ("totals", source.data) for entry in requested)
@@ -234,6 +239,13 @@ def _validate_and_save(
             "owners must approve each study plan again, and analyses of the changed columns will withhold some rows."
         )
     store_row_hashes(source.data, examples, others={entry.data for entry in requested})
+
+    _save_dataset(dataset, policy_toml, mock_samples)
+    return dataset
+
+
+def _save_dataset(dataset: PublishedDataset, policy_toml: str | None, mock_samples: Examples | None) -> None:
+    """Write a dataset's files. If `policy_toml` is None, keep the policy; if `mock_samples` is, delete the mock."""
     with catalog_lock():
         _validate_card(dataset)
         make_private_folder(dataset.folder)
@@ -247,7 +259,6 @@ def _validate_and_save(
             JsonFile(dataset.folder / DATASET_RECORD_FILE, PublishedDataset, layout="indented").write(dataset)
             if mock_samples is None:
                 (dataset.folder / MOCK_FILE).unlink(missing_ok=True)
-    return dataset
 
 
 def _needs_no_target(source: DatasetSource, policy: DatasetPolicy | None, previous: PublishedDataset | None) -> bool:

@@ -91,18 +91,23 @@ def get_mock_data(entry: DatasetCard, rows: int = DEFAULT_MOCK_ROWS) -> Examples
     if sample is None:
         return generate_mock(schema, rows)
     is_classification = schema.task == "classification"
-    inputs = np.frombuffer(sample.inputs, "u1" if schema.dtype == "uint8" else "<f4").reshape(-1, *schema.shape)
-    targets = np.frombuffer(sample.targets, "<i8" if is_classification else "<f4").reshape(
-        (-1,) if is_classification else (-1, schema.outputs)
-    )
+    input_dtype = "u1" if schema.dtype == "uint8" else "<f4"
+    target_dtype = "<i8" if is_classification else "<f4"
+    target_shape = (-1,) if is_classification else (-1, schema.outputs)
+    inputs = np.frombuffer(sample.inputs, input_dtype).reshape(-1, *schema.shape)
+    targets = np.frombuffer(sample.targets, target_dtype).reshape(target_shape)
+
     is_finite = bool(np.isfinite(inputs).all() and np.isfinite(targets).all())
     if not is_finite or (is_classification and not ((targets >= 0) & (targets < schema.outputs)).all()):
         raise DataError(
             f"the mock data of {entry.name!r} contains non-finite values or unknown classes. Report this to its "
             f"owner, {entry.owner_name or entry.owner[:8]}."
         )
-    native = [values.astype(values.dtype.newbyteorder("=")) for values in (inputs, targets)]
-    return Examples(torch.from_numpy(native[0]), torch.from_numpy(native[1]))
+
+    # The bytes are little-endian, but PyTorch needs this machine's byte order.
+    native_inputs = inputs.astype(inputs.dtype.newbyteorder("="))
+    native_targets = targets.astype(targets.dtype.newbyteorder("="))
+    return Examples(torch.from_numpy(native_inputs), torch.from_numpy(native_targets))
 
 
 def count_copied_rows(mock: torch.Tensor, data: torch.Tensor, table: "TablePreprocessing | None" = None) -> int:

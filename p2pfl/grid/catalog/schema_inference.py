@@ -154,45 +154,74 @@ def build_preprocessing(schema: Schema, moments: Mapping[str, Moments]) -> Table
 
 
 def _infer_table_schema(source: DatasetSource) -> tuple[DatasetSource, Schema, list[str]]:
-    """Read a table, and return the source with its preprocessing and split fixed, the public schema, and notes."""
+    """Read a table and infer the schema that its owner publishes.
+
+    Returns:
+        The source with its preprocessing and train/test split stored, the public schema, and notes for the owner.
+    """
     table = _read_declared_table(source)
-    name = table.schema.target
+    target_name = table.schema.target
     check_target(table)
     target = next(column for column in table.schema.columns if column.role == "target")
-    classes = sort_labels(source.classes or target.categories or ())
+
+    # Declared classes or a declared range decide the task. If it remains None, `fit_preprocessing` infers it.
+    declared_classes = sort_labels(source.classes or target.categories or ())
     task: Task | None = table.schema.task
-    if classes:
+    if declared_classes:
         task = "classification"
     elif target.range:
         task = "regression"
-    described, public = _describe_inputs(table)
-    unused = [column.name for column in described.values() if column.role == "ignored"]
-    columns = tuple(described.get(column.name, column) for column in table.schema.columns)
-    table = dataclasses.replace(
-        table, schema=replace(table.schema, columns=columns, task=task), ignored=table.ignored.union(unused)
-    )
+
+    inputs, public_columns = _describe_inputs(table)
+    table = _with_inputs_and_task(table, inputs, task)
     frame, notes = select_rows(table)
     train, test = split_rows(table, frame, notes, version=source.reading_version)
-    numeric_inputs = [column.name for column in described.values() if column.kind == "number"]
-    numbers = frame[[*numeric_inputs, name]].assign(**{"": 0.0})  # `fit_preprocessing` needs at least one input column
-    fitted = fit_preprocessing(numbers, name, train.positions, task)
+
+    # Only the numeric inputs and the target are fitted, because the categories of the inputs are declared.
+    numeric_inputs = [column.name for column in inputs.values() if column.kind == "number"]
+    placeholder_input = {"": 0.0}  # `fit_preprocessing` needs at least one input column
+    frame_to_fit = frame[[*numeric_inputs, target_name]].assign(**placeholder_input)
+    fitted = fit_preprocessing(frame_to_fit, target_name, train.positions, task)
     if task is None and fitted.task == "regression":
-        _check_task(name, frame[name])
-    if classes:
-        _check_declared_classes(name, fitted.labels, classes)
+        _check_task(target_name, frame[target_name])
+    if declared_classes:
+        _check_declared_classes(target_name, fitted.labels, declared_classes)
+
+    labels = declared_classes or fitted.labels
     schema = Schema(
         task=fitted.task,
-        shape=(sum(column.width for column in public),),
-        outputs=len(classes or fitted.labels) or 1,
-        labels=classes or fitted.labels,
-        columns=public,
-        target=name,
+        shape=(sum(column.width for column in public_columns),),
+        outputs=len(labels) or 1,  # a regression has no labels and one output
+        labels=labels,
+        columns=public_columns,
+        target=target_name,
         target_range=target.range,
     )
-    moments = {column.name: (column.mean, column.std) for column in fitted.columns if isinstance(column, NumericColumn)}
-    encoding = build_preprocessing(schema, {**moments, name: (fitted.target_mean, fitted.target_std)})
-    reading = None if source.reading is None else source.reading | _fixed_split(source, table, test.times)
-    return replace(source, preparation=msgspec.to_builtins(encoding), reading=reading), schema, notes
+
+    # Store the encoding and the split in the source, so that later reads do not infer them again.
+    encoding = build_preprocessing(schema, _fitted_moments(fitted, target_name))
+    read_options = source.reading
+    if read_options is not None:
+        read_options = read_options | _fixed_split(source, table, test.times)
+    return replace(source, preparation=msgspec.to_builtins(encoding), reading=read_options), schema, notes
+
+
+def _with_inputs_and_task(table: Table, inputs: Mapping[str, Column], task: Task | None) -> Table:
+    """Return a copy of a table whose schema has the given task and descriptions of the input columns."""
+    ignored_names = [column.name for column in inputs.values() if column.role == "ignored"]
+    columns = tuple(inputs.get(column.name, column) for column in table.schema.columns)
+    schema = replace(table.schema, columns=columns, task=task)
+    return dataclasses.replace(table, schema=schema, ignored=table.ignored.union(ignored_names))
+
+
+def _fitted_moments(fitted: TablePreprocessing, target_name: str) -> dict[str, Moments]:
+    """Return the mean and standard deviation of each numeric input and of the target, by column name."""
+    moments: dict[str, Moments] = {}
+    for column in fitted.columns:
+        if isinstance(column, NumericColumn):
+            moments[column.name] = (column.mean, column.std)
+    moments[target_name] = (fitted.target_mean, fitted.target_std)
+    return moments
 
 
 def _check_declared_classes(target: str, found: Sequence[str], declared: Sequence[str]) -> None:
@@ -214,8 +243,13 @@ def infer_schema_without_target(source: DatasetSource) -> tuple[DatasetSource, S
 
 
 def _describe_inputs(table: Table) -> tuple[dict[str, Column], tuple[ColumnSchema, ...]]:
-    """Return the complete description of each input column by name, and the public ones."""
-    cells, inputs = table.frame, [column for column in table.schema.columns if column.role == "input"]
+    """Decide how each input column of a table is encoded, or that it is ignored.
+
+    Returns:
+        The completed columns by name, and the same columns in the form in which they are published.
+    """
+    cells = table.frame
+    inputs = [column for column in table.schema.columns if column.role == "input"]
     for name in (*table.schema.names("input"), *table.schema.names("target")):
         if len(name) > MAX_LABEL_LENGTH:
             raise DataError(
@@ -223,22 +257,27 @@ def _describe_inputs(table: Table) -> tuple[dict[str, Column], tuple[ColumnSchem
                 "exclude the column with --ignore."
             )
     table.check_numbers([column.name for column in inputs])
-    dates = {
-        each.name: parse_days(each.name, cells[each.name], table.schema.date_order)
-        for each in inputs
-        if each.categories == DATES
-    }
-    described = {
-        each.name: Column(name=each.name, role="ignored")
-        if each.name in dates
-        else _describe_input(each, cells[each.name], table.schema.missing)
-        for each in inputs
-    }
+
+    date_names: set[str] = set()
+    for column in inputs:
+        if column.categories == DATES:
+            parse_days(column.name, cells[column.name], table.schema.date_order)  # raises if the dates are invalid
+            date_names.add(column.name)
+
+    described: dict[str, Column] = {}
+    for column in inputs:
+        if column.name in date_names:
+            described[column.name] = Column(name=column.name, role="ignored")
+        else:
+            described[column.name] = _describe_input(column, cells[column.name], table.schema.missing)
     if all(column.role == "ignored" for column in described.values()):
-        raise DataError(_no_inputs_message(table.file.name, [analyze_column(text, cells[text]) for text in described]))
-    return described, tuple(
-        replace(ColumnSchema.from_column(each), is_date=name in dates) for name, each in described.items()
+        advice = [analyze_column(name, cells[name]) for name in described]
+        raise DataError(_no_inputs_message(table.file.name, advice))
+
+    public_columns = tuple(
+        replace(ColumnSchema.from_column(column), is_date=name in date_names) for name, column in described.items()
     )
+    return described, public_columns
 
 
 def _read_declared_table(source: DatasetSource) -> Table:
@@ -250,17 +289,21 @@ def _read_declared_table(source: DatasetSource) -> Table:
     table = read_with_schema(path, source.options, detect_group=True, version=source.reading_version)
     if any(find_name(name, declarations) for name in table.schema.names("group")):  # a declared column is an input
         table = read_with_schema(path, source.options)
+
+    # A declaration may use the name that a column has in the file, or its name after renaming.
     columns = {column.name: column for column in table.schema.columns}
     usable = [column for column in columns.values() if column.role in ("input", "target")]
     known = {column.file_name: column for column in usable} | {column.name: column for column in usable}
     for name, declaration in declarations.items():
-        if (found := find_name(name, known)) is None:
+        found = find_name(name, known)
+        if found is None:
             names = [column.name for column in usable]
             raise DataError(
                 f"{path.name} has no column {name!r}{did_you_mean_suffix(name, names) or '.'} Its input and target "
                 f"columns are: {format_names(names)}."
             )
-        columns[known[found].name] = known[found].declare(declaration)
+        matched_column = known[found]
+        columns[matched_column.name] = matched_column.declare(declaration)
     return dataclasses.replace(table, schema=replace(table.schema, columns=tuple(columns.values())))
 
 
@@ -300,7 +343,8 @@ def _no_inputs_message(file: str, columns: Iterable[ColumnAdvice]) -> str:
 
 def _describe_input(column: Column, cells: "pd.Series[Any]", missing: Missing) -> Column:
     """Complete the description of an input column, raising `DataError` if its cells contradict the declaration."""
-    name, kind = column.name, "bool" if missing == "category" and is_boolean_column(cells) else column_kind(cells)
+    name = column.name
+    kind = "bool" if missing == "category" and is_boolean_column(cells) else column_kind(cells)
     cells = cells.dropna()
     if column.categories:
         values = sort_labels(column.categories)

@@ -69,16 +69,22 @@ def read_table_rows(published: PublishedDataset) -> TableRows:
         names.append(schema.target)
     if not {*names} <= {*table.frame.columns}:
         raise DataError("the columns of the dataset have changed since it was published")
+
+    # Find the rows that a training can use. Without a target, these are all rows.
     cells = table.frame
-    trained = (
-        select_rows(table, skip_other_classes=version.publishes_as_private)[0].index if schema.target else cells.index
-    )
+    trained = cells.index
+    if schema.target:
+        usable_rows, _ = select_rows(table, skip_other_classes=version.publishes_as_private)
+        trained = usable_rows.index
+
+    # Keep the published rows and columns, and convert dates to days.
     if source.part is not None and (rows := published.load_data().train.rows) is not None:
         cells = cells.loc[rows.frame.index]
     frame = cells[names].copy()
     for column in schema.columns:
         if column.is_date:
             frame[column.name] = parse_days(column.name, cells[column.name], table.schema.date_order)
+
     group_names = table.schema.names("group")
     return TableRows(
         frame,

@@ -358,8 +358,12 @@ class GridNode:
         return self
 
     async def _start(self) -> None:
+        """Load the node's identity, listen for connections, and start the background tasks."""
         self._events = NodeEventDispatcher(self._sinks)
-        config, identity_lock = self._config, None
+        config = self._config
+
+        # Load the identity and the network key.
+        identity_lock = None
         if config.identity is None and config.uses_http:
             ring = config.ring or require_key_ring(self.network)
             identity_lock = lock_identity(ring.name, self.name, strict=not self._next_if_taken)
@@ -377,6 +381,8 @@ class GridNode:
             auxiliary=self._purpose,
         )
         self._stack.callback(access.release)
+
+        # Start listening.
         self._transport = config.make_transport(access)
         access.origins.user_provided.update(config.peers)
         access.origins.provided_this_run.update(config.peers)
@@ -390,7 +396,8 @@ class GridNode:
             on_key_change=self._on_key_change,
             on_answered=self._on_request_handled,
         )
-        links, calls = connections.links, connections.calls
+        links = connections.links
+        calls = connections.calls
         service = TransportHandlers(
             links.accept,
             calls.offered_body,
@@ -400,7 +407,8 @@ class GridNode:
             lambda peer, addresses: connections.handle(PeerDiscovered(peer, addresses)),
         )
         await self._stack.enter_async_context(self._transport.serve(service))
-        # No connection is accepted until the next `await` that yields to the event loop.
+
+        # Set up the list of members. No connection is accepted until the next `await` that yields to the event loop.
         local_member = MemberRecord(
             peer=access.peer,
             seat=self._seat or access.peer,
@@ -415,6 +423,8 @@ class GridNode:
         roster_type = Roster if self._purpose else ObserverRoster
         connections.start(roster_type(access.member_config(local_member, secrets.token_hex(16))), self._tasks)
         self._stack.push_async_callback(self._leave)
+
+        # Start exchanging catalogs and monitoring the connections.
         self.table = CatalogTable(self.network, self.id)
         self.table.set_banned(access.banned)
         self._catalogs = CatalogExchange(self, self.table, self._on_catalogs_changed, self._seed)
@@ -423,6 +433,8 @@ class GridNode:
         self._links = LinkMonitor(self.id, self._transport, lambda: connections.roster.connected_members, self._report)
         self._tasks.start(self._links.run(access.origins.user_provided))
         self._report(Listening(peer=self.id, name=self.name, seat=self.id, addresses=local_member.addresses))
+
+        # Find other members: first at the configured and remembered addresses, then by discovery.
         for address in (*config.peers, *known_addresses):
             connections.handle(PeerDiscovered("", (address,), address in config.peers))
         self._presence = DiscoveryService(
@@ -433,6 +445,8 @@ class GridNode:
             lambda: config.announced_addresses(self._transport),
         )
         self._tasks.start(self._presence.run(config.make_discovery(access)))
+
+        # Watch for key changes and admissions on this machine.
         self._tasks.start(
             access.watch_keys(lambda change: connections.handle(LocalKeyChange(change)), self._active_members)
         )

@@ -67,6 +67,8 @@ def load_release_history(
     terms = request.asked
     linked_datasets = ledger.budget_names(request.data)
     pending = [item for item in approved if item.id != request.id and item.data in linked_datasets]
+
+    # Leave out what unfinished requests have released, so that it is not counted in addition to their full cost.
     unfinished = {request.id, *(item.id for item in pending)}
     unfinished_runs = {entry.run for entry in log if entry.request in unfinished}
     releases = ledger.releases_for(request.data)
@@ -83,9 +85,16 @@ def load_release_history(
     total_spends = release_spends(past_releases)
     for item in pending:
         total_spends += item.asked.spends
-    proposer = request.proposer if terms.noise else None
-    past_updates = count_updates([entry for entry in log if entry.request not in unfinished], request.data, proposer)
-    pending_updates = sum(item.asked.rounds for item in pending if proposer in (None, item.proposer))
+
+    # With noise, only the model updates for this proposer count. Without noise, those for all proposers do.
+    counted_proposer = request.proposer if terms.noise else None
+    finished_entries = [entry for entry in log if entry.request not in unfinished]
+    past_updates = count_updates(finished_entries, request.data, counted_proposer)
+    pending_updates = 0
+    for item in pending:
+        if counted_proposer is None or item.proposer == counted_proposer:
+            pending_updates += item.asked.rounds
+
     own_limit = ledger.limit(request.data)
     limit = own_limit or Limit()
     return ReleaseHistory(

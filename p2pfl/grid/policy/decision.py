@@ -120,22 +120,25 @@ def decide_request(policy: DatasetPolicy, terms: RequestTerms, history: ReleaseH
     """Deny a request that exceeds a policy limit, approve it if the policy covers it, or queue it for the owner."""
     if policy.expires is not None and today >= policy.expires:
         return Decision("denied", (f"{ReasonCode.EXPIRED} {policy.expires}",))
-    if terms.kind not in policy.kinds and not (terms.kind == "train" and policy.graphs):
+    is_kind_allowed = terms.kind in policy.kinds or (terms.kind == "train" and bool(policy.graphs))
+    if not is_kind_allowed:
         allowed = " and ".join("training" if kind == "train" else kind for kind in policy.kinds)
-        reason = (
-            (f"this kind of request is not permitted, because the owner allows only {allowed}")
-            if allowed
-            else (f"the owner's policy {ReasonCode.LOCKED} for this dataset")
-        )
+        if allowed:
+            reason = f"this kind of request is not permitted, because the owner allows only {allowed}"
+        else:
+            reason = f"the owner's policy {ReasonCode.LOCKED} for this dataset"
         return Decision("denied", (reason,))
-    violations = [
-        *_size_violations(policy, terms),
-        *(_training_violations(policy, terms, history) if terms.kind == "train" else ()),
-    ]
+
+    # A request that exceeds a limit is denied without asking the owner.
+    violations = list(_size_violations(policy, terms))
+    if terms.kind == "train":
+        violations.extend(_training_violations(policy, terms, history))
     if violations and history.has_reservations and _exceeds_budget(violations):
         violations.append("unfinished requests count in full, until their runs end or the owner revokes them")
     if violations:
         return Decision("denied", tuple(violations))
+
+    # A request within the limits is approved, unless there is a reason for the owner to review it.
     review_reasons = list(_manual_review_reasons(policy, terms))
     if lacks_epsilon(terms, history):
         review_reasons.append(NO_EPSILON_REASON)

@@ -61,8 +61,10 @@ def compute_terms(
     ]:
         # Exact losses and final models are releases that the terms do not cover, and could encode samples.
         raise ProtocolError("impossible settings", f"data owners do not support {unsupported[0]}. Remove that setting.")
+
     batch = min(recipe.batch_size, max(1, samples))
-    steps = recipe.steps or recipe.epochs * -(-samples // batch)
+    batches_per_epoch = (samples + batch - 1) // batch
+    steps = recipe.steps or recipe.epochs * batches_per_epoch  # per round
     noise = 0.0
     if recipe.privacy is not None and samples:
         try:

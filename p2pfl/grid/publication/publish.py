@@ -35,7 +35,7 @@ from p2pfl.grid.training.participation import model_contributors
 from p2pfl.grid.training.run_records import OwnerReply, find_run, read_run_records
 from p2pfl.grid.training.scores import pool_scores
 from p2pfl.grid.training.status import build_proposal_status
-from p2pfl.grid.training.training_records import read_training, read_trainings, trained_model_file
+from p2pfl.grid.training.training_records import TrainingRecord, read_training, read_trainings, trained_model_file
 from p2pfl.learning.models.graph_files import join_weights, load_model, read_graph, write_model
 from p2pfl.learning.models.named import build_model
 from p2pfl.migrations.model_privacy import model_privacy
@@ -155,20 +155,31 @@ def _load_from_run(id: str) -> _TrainedModel:
         request = None
     training = read_training(request.id) if request is not None else None
     if request is not None and training is not None:
-        file = trained_model_file(request.id)
-        if training.state != "done" or file is None:
-            raise UsageError(f"request {request.id[:8]} has no model to publish yet (state: {training.state})")
-        if reason := owner_publish_refusal(request):
-            raise UsageError(reason)
-        source = ReleaseSource(request.data, provenance=provenance_to_check(read_model_metadata(file)))
-        if reason := provenance_refusal_reason(source, Ledger()):
-            raise UsageError(reason)
-        status = build_proposal_status(request, training, request.received)
-        scores = {name: score.mean for name, score in pool_scores([status.metrics]).items()}
-        trained = _assemble_joint_model(
-            request.proposal, [status], scores, file, queue.weights_path(request.id), request.id
-        )
-        return replace(trained, owners=1) if training.never_averaged else trained
+        return _load_as_owner(queue, request, training)
+    return _load_as_proposer(id)
+
+
+def _load_as_owner(queue: RequestQueue, request: TrainingRequest, training: TrainingRecord) -> _TrainedModel:
+    """Load the model that this machine trained as a data owner, raising `UsageError` if it cannot be published."""
+    file = trained_model_file(request.id)
+    if training.state != "done" or file is None:
+        raise UsageError(f"request {request.id[:8]} has no model to publish yet (state: {training.state})")
+    if reason := owner_publish_refusal(request):
+        raise UsageError(reason)
+    source = ReleaseSource(request.data, provenance=provenance_to_check(read_model_metadata(file)))
+    if reason := provenance_refusal_reason(source, Ledger()):
+        raise UsageError(reason)
+
+    status = build_proposal_status(request, training, request.received)
+    scores = {name: score.mean for name, score in pool_scores([status.metrics]).items()}
+    trained = _assemble_joint_model(
+        request.proposal, [status], scores, file, queue.weights_path(request.id), request.id
+    )
+    return replace(trained, owners=1) if training.never_averaged else trained
+
+
+def _load_as_proposer(id: str) -> _TrainedModel:
+    """Load the downloaded model of a run that this machine proposed, raising `UsageError` if it cannot be published."""
     try:
         run = find_run(id)
     except UsageError as error:
@@ -180,6 +191,7 @@ def _load_from_run(id: str) -> _TrainedModel:
         )
     if reason := proposer_publish_refusal(run.answers):
         raise UsageError(reason)
+
     statuses = [answer.standing for answer in run.answers if answer.standing.members]
     trained = _assemble_joint_model(run.proposal, statuses, run.metrics, run.model_path, run.weights_path)
     if run.state != "incomplete":
@@ -240,6 +252,8 @@ def _load_from_file(path: Path, spec: str | None, trained_on: str | None) -> _Tr
     source = _check_source(path, facts, trained_on)
     run = OwnRun(path.absolute().parent.parent)
     has_run = all((run.folder / name).exists() for name in (RECIPE_FILE, SUMMARY_FILE))
+
+    # Complete the model's metadata with its privacy guarantee and a description of its inputs.
     has_noise = run.recipe.network.privacy is not None if has_run else bool(source.run)
     privacy = model_privacy(facts, has_noise=has_noise)
     is_private = withholds_totals(source, privacy)
@@ -248,6 +262,8 @@ def _load_from_file(path: Path, spec: str | None, trained_on: str | None) -> _Tr
     facts = msgspec.structs.replace(facts, privacy=privacy or msgspec.UNSET)
     if not facts.input_shape or not facts.task:
         raise ModelError(f"{path} does not describe the model's inputs. Pass the training dataset with --data.")
+
+    # Export the model as a safe graph.
     custom_model = build_model(spec, facts.input_shape, facts.outputs) if spec is not None else None
     module = load_model(path, custom_model)
     example = torch.zeros(2, *facts.input_shape)
@@ -256,7 +272,9 @@ def _load_from_file(path: Path, spec: str | None, trained_on: str | None) -> _Tr
         scores = SafeModule(graph, weights).eval()(example)  # the data would reveal how many classes occur in it
         if scores.ndim < 3:
             facts = msgspec.structs.replace(facts, outputs=max(2, scores[0].numel()))
-    data = facts.data if facts.data.partition(":")[0] in NAMES else ""  # never publish the path of private data
+
+    is_builtin_dataset = facts.data.partition(":")[0] in NAMES
+    data = facts.data if is_builtin_dataset else ""  # never publish the path of private data
     trained = _TrainedModel(graph, weights, facts, data=data, rounds=facts.rounds_done, source=source)
     if not has_run:
         return trained

@@ -47,24 +47,25 @@ def explain_no_group(ready: Mapping[QueryParticipant, ParticipationOffer], names
             f"only {len(ready)} of the required {min_owners} owners can participate, and a total over fewer owners "
             "would reveal their individual values"
         )
-    current_units, current_owners = {part.history_key for part in ready}, {part.owner for part in ready}
+
+    def list_names(owners: set[PeerId]) -> str:
+        return format_names(sorted(names.get(peer, peer[:8]) for peer in owners))
+
+    # A unit identifies an owner together with a version of its rows, in the form "OWNER/HASH".
+    current_units = {part.history_key for part in ready}
+    current_owners = {part.owner for part in ready}
     for group in sorted(_earlier_groups(ready), key=len, reverse=True):
         if are_safe_to_compare(current_units, frozenset(group)):
             continue
         missing_owners = {unit.partition("/")[0] for unit in group if unit not in current_units}
-        names_by_kind = {
-            kind: format_names(sorted(names.get(peer, peer[:8]) for peer in peers))
-            for kind, peers in (("away", missing_owners - current_owners), ("changed", missing_owners & current_owners))
-            if peers
-        }
-        if "away" in names_by_kind:
+        if absent_owners := missing_owners - current_owners:
             return (
-                f"{names_by_kind['away']} contributed to an earlier answer, so the difference between the answers "
+                f"{list_names(absent_owners)} contributed to an earlier answer, so the difference between the answers "
                 "would reveal that contribution. Try again when they can participate."
             )
-        if "changed" in names_by_kind:
+        if changed_owners := missing_owners & current_owners:
             return (
-                f"the rows of {names_by_kind['changed']} have changed since an earlier answer, so the difference "
+                f"the rows of {list_names(changed_owners)} have changed since an earlier answer, so the difference "
                 "between the answers would reveal the changes. Try again after the rows of two more owners have "
                 "changed."
             )

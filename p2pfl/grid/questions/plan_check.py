@@ -24,25 +24,29 @@ def plan_mismatch_reason(schema: Schema, plan: ParsedPlan) -> str:
 def check_plan(schemas: Sequence[Schema], plan: ParsedPlan) -> None:
     """Raise `UsageError` if no owner has a column of a plan, or if the plan uses a column against its type."""
     dates = [column.name for schema in schemas for column in schema.columns if column.is_date]
-    categories = {}
+    categories: dict[str, tuple[str, ...]] = {}
     for name in plan.columns:
         is_date = any(find_name(name, [date]) for date in dates)
         if is_date and name in _used_directly(plan):
             raise FitError(f"column {name!r} contains dates. Derive a duration from it, with days_from and to.")
         categories[name] = () if is_date else build_column_query(schemas, name).values
+
+    # Check how each derived column uses its sources. The fits can then use its categories.
     for column in plan.derived:
         with prefix_errors_with(column.name):
             for source in column.sources:
-                _check_use(source, categories[source], [value for value, _ in column.targets], column.kind != "merge")
+                values = [value for value, _ in column.targets]
+                needs_numbers = column.kind != "merge"
+                _check_use(source, categories[source], values, needs_numbers)
         categories[column.name] = column.labels
+
     for fit in plan.fits:
         with prefix_errors_with(fit.request.name):
             for variable in fit.variables:
                 is_equality = variable.operation in ("==", "!=", "C")
                 values = [variable.argument] if variable.argument and variable.operation in (*COMPARISONS, "C") else []
-                _check_use(
-                    variable.column, categories[variable.column], values, bool(variable.operation) and not is_equality
-                )
+                needs_numbers = bool(variable.operation) and not is_equality
+                _check_use(variable.column, categories[variable.column], values, needs_numbers)
 
 
 def _used_directly(plan: ParsedPlan) -> set[str]:

@@ -62,25 +62,36 @@ def review_question(
     min_owners = required_owners(policy)
     if owners is not None and owners < min_owners:
         raise Denied("not allowed", f"the secure sum includes {owners} owners, but at least {min_owners} are required")
-    study, now = queries if isinstance(queries, Study) else None, datetime.now(UTC)
+
+    # Apply the policy. Only a plan with a title can wait for the owner's decision; other queries are denied instead.
+    study = queries if isinstance(queries, Study) else None
+    now = datetime.now(UTC)
     kind: RequestKind = "fits" if study else "statistics"
     terms = RequestTerms(proposer=scientist.id, kind=kind, samples=published.samples, summed=min_owners)
     decision = decide_request(policy, terms, ReleaseHistory(), now.date())
-    if decision.verdict == "denied" or (decision.verdict == "queued" and not (study and study.plan.title)):
+    can_wait = study is not None and bool(study.plan.title)
+    if decision.verdict == "denied" or (decision.verdict == "queued" and not can_wait):
         hint = ". Ask the owner to add you to the dataset's policy." if decision.verdict == "queued" else ""
         if kind == "fits" and "statistics" in policy.kinds and "fits" not in policy.kinds:
             hint = '. The owner can allow fits with the policy preset "fits".'
         raise Denied("not allowed", "; ".join(decision.reasons) + hint)
+
+    # Check that the dataset can answer the question.
     if isinstance(queries, Study):
         columns, reason = _review_study(published, queries, identity.peer)
     else:
-        columns, reason = tuple(query.column for query in queries), schema_mismatch_reason(published.schema, queries)
-    if reason := reason or answer_limit_refusal(published, policy, scientist.id, len(study.plan.fits) if study else 1):
+        columns = tuple(query.column for query in queries)
+        reason = schema_mismatch_reason(published.schema, queries)
+    if not reason:
+        num_answers = len(study.plan.fits) if study else 1
+        reason = answer_limit_refusal(published, policy, scientist.id, num_answers)
+    if reason:
         raise Denied("not allowed", reason)
     if published.change_warning():
         raise Denied(
             "not allowed", "the dataset has changed since it was published. Its owner must run p2pfl dataset update."
         )
+
     if study and decision.verdict == "queued":
         require_approval(
             StudyRequest(
@@ -94,6 +105,8 @@ def review_question(
                 received=now,
             )
         )
+
+    # The offer lists the groups of owners with which this owner has answered before.
     keys = group_history_keys(published, columns)
     earlier_groups = queried_groups.load_queried_groups(group_history_folder(network), keys)
     return ParticipationOffer(

@@ -169,12 +169,16 @@ class FederatedDataLoader:
         return len(self._steps)
 
     def __iter__(self) -> Iterator[Batch]:
+        """Yield the inputs and targets of each step of one epoch. Inputs of type uint8 are scaled to [0, 1]."""
         self._epoch += 1
         all_workers = list(self.dataset.samples)
         seed, epoch = self.seed, self._epoch
         if self._shuffles and self._generator is not None:  # the generator's state alone then determines the order
-            seed, epoch = int(torch.randint(1 << 62, (), generator=self._generator, device=self._generator.device)), 0
+            seed = int(torch.randint(1 << 62, (), generator=self._generator, device=self._generator.device))
+            epoch = 0
         batch_indices = [self._batch_indices(index, worker, seed, epoch) for index, worker in enumerate(all_workers)]
+
+        # In each step, the workers with the indices `members` contribute one batch each.
         groups = {
             members: RemoteWorkerGroup(tuple(all_workers[index] for index in members)) for members, _ in self._steps
         }

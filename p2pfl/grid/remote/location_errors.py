@@ -19,20 +19,25 @@ def invalid_location_error(model_or_tensor: object, location: object, stack_dept
     Args:
         stack_depth: The number of stack frames between this function and the user's code.
     """
-    entries = (
-        [location] if isinstance(location, DatasetCard) else list(location) if isinstance(location, Iterable) else []
-    )
+    entries: list[DatasetCard] = []
+    if isinstance(location, DatasetCard):
+        entries = [location]
+    elif isinstance(location, Iterable):
+        entries = list(location)
     if not entries or not all(isinstance(entry, DatasetCard) for entry in entries):
         return UsageError(f"{location!r} is not a worker. Create workers with p2pfl.workers, or use data.location.")
+
+    # Write the suggested call with the names of the user's own variables.
     frame = sys._getframe(stack_depth)
     model = next((name for name, value in _frame_variables(frame) if value is model_or_tensor), "model")
     tags = set.intersection(*(set(entry.tags) for entry in entries))
     data = " ".join(f"#{tag}" for tag in sorted(tags)) or entries[0].name
     loss = _find_loss_name(frame)
+    loss_argument = f"{loss}, " if loss else ""
     return UsageError(
         "cannot send a model to a private dataset, because private datasets do not run individual operations. "
         "Submit the same training as a proposal instead:\n"
-        f'  run = network.propose({model}, {f"{loss}, " if loss else ""}data="{data}", rounds=20)\n'
+        f'  run = network.propose({model}, {loss_argument}data="{data}", rounds=20)\n'
         f"  {model} = run.wait().model()"
     )
 

@@ -105,18 +105,22 @@ class Placement:
             worker.send_tensors([handle.id for handle in per_worker], values[: len(per_worker)])
 
     def _move(self, handles: Sequence[TensorHandle], source: Location | None) -> None:
+        """Move tensors from `source` to `self.location`. For both, None means this process."""
         old_workers = () if source is None else source.workers
         new_workers = () if self.location is None else self.location.workers
         if new_workers and set(new_workers) <= set(old_workers):
+            # The new workers already have the tensors, so only the copies on the other workers must be freed.
             for handle in handles:
                 handle.location = self.location
                 for worker in set(old_workers).difference(new_workers):
                     worker.freed_ids.append(handle.id)
             return
+
         if source is None:
             values = [handle.value for handle in handles if handle.value is not None]
         else:  # all workers of a location have identical copies of the model's tensors
             values = fetch_tensors(source.workers[:1], tuple(handle.id for handle in handles))[0]
+
         for handle, value in zip(handles, values, strict=True):
             handle.free()
             handle.id = new_tensor_id()

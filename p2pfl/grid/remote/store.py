@@ -80,6 +80,10 @@ class TensorStore:
         self._add_tensor(value.id, tensor, tensor_type(tensor))
 
     def _run_call(self, call: TemplateCall) -> None:
+        """Run an operation on stored tensors and store its results.
+
+        An invalid call raises `ProtocolError`. A failure of the operation itself is recorded instead.
+        """
         operation = self._operations.get(call.template)
         if operation is None:
             raise ProtocolError("unknown form", str(call.template))
@@ -93,6 +97,7 @@ class TensorStore:
         if None in entries:
             self._skip_call(call)
             return
+
         tensors, input_types = zip(*entries, strict=True)
         try:
             result_types, _ = operation.infer_results(input_types, call.numbers)
@@ -108,6 +113,7 @@ class TensorStore:
         except Exception as error:  # PyTorch infers shapes in Python code, which can raise any exception
             self._record_failure(operation.name, error, call.outputs)
             return
+
         if operation.is_in_place:
             return
         for id, tensor, result_type in zip(call.outputs, result_tensors(result), result_types, strict=True):

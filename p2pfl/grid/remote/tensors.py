@@ -165,6 +165,8 @@ def _dispatch(func: OpOverload, args: Sequence[Any], kwargs: Mapping[str, Any]) 
         for worker in location.workers:
             worker.queue_call(cached.template, ids, (), tuple(numbers))
         return args[0]
+
+    # Assign an ID to each result, and queue the call that computes the results under these IDs.
     result_handles: list[TensorHandle | None] = []
     output_ids = []
     for kind in cached.result_types:
@@ -182,6 +184,7 @@ def _dispatch(func: OpOverload, args: Sequence[Any], kwargs: Mapping[str, Any]) 
         location.recent_scalars.extend(
             weakref.ref(handle) for handle in result_handles if handle is not None and handle.kind.is_float_scalar
         )
+
     if cached.container_type is None:
         (handle,) = result_handles
         assert handle is not None

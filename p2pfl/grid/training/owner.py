@@ -253,7 +253,9 @@ class _TrainingService:
         ]
 
     async def _train(self, request: TrainingRequest) -> None:
-        node, id = self._node, request.id
+        """Run an approved training in a child process, and report its progress and its result or failure."""
+        node = self._node
+        id = request.id
         ring = node.ring
         assert ring is not None  # nodes always use encrypted connections
         purpose = f"run-{id}"
@@ -264,6 +266,7 @@ class _TrainingService:
             key=ring.beside(purpose).token,
             interface=node.interface,
         )
+
         ban_watch = asyncio.create_task(self._abort_on_ban(request))
         try:
             await self._repair_ledger()

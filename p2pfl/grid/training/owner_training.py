@@ -85,6 +85,7 @@ async def run_approved_training(job: TrainJob, emit: Callable[[RunEvent], None],
         only=frozenset(request.proposal.owners),
     )
     peer.request_settings(**run_settings(request.proposal, request.asked.graph))
+
     try:
         result = await peer.run()
     except FolderInUse:
@@ -92,14 +93,18 @@ async def run_approved_training(job: TrainJob, emit: Callable[[RunEvent], None],
     except P2pflError as error:
         progress.finish("failed", str(error))
         raise
+
+    # After the last round, disclose the test scores and train a local-only baseline for comparison.
     if result.round >= progress.training.rounds:
         if scores := result.outcome.scores:  # there are none if a resumed run had no round left
             progress.update(metrics=progress.training.metrics | {name: each.mean for name, each in scores.items()})
         recipe = build_network_recipe(request.proposal.recipe)
         if result.model is not None and len(data.test):
             outputs = _test_outputs(result.model, data.test, recipe.batch_size)
-            unit = decode_table_preprocessing(data.preparation).target_std if published.schema.columns else None
-            progress.update(told=approved.disclose_scores(result.round - 1, outputs, data.test.targets, unit))
+            is_table = bool(published.schema.columns)
+            target_std = decode_table_preprocessing(data.preparation).target_std if is_table else None
+            disclosed = approved.disclose_scores(result.round - 1, outputs, data.test.targets, target_std)
+            progress.update(told=disclosed)
         progress.finish("done", result.not_saved)
         nice(_LOW_PRIORITY)  # no other owner waits for the local-only baseline
         baseline_metrics = await asyncio.to_thread(_train_local_baseline, checked, recipe, stopped)

@@ -23,39 +23,48 @@ def describe_participation(run: RunRecord, *, is_brief: bool = False) -> str:
     if count == 1 and run.needed == 1:
         return ""
     state = run.state
-    participants = [reply for reply in run.answers if _is_participating(reply, has_ended=state in TRAINED_STATES)]
+    has_ended = state in TRAINED_STATES
+    participants = [reply for reply in run.answers if _is_participating(reply, has_ended=has_ended)]
+    summary = _summarize_participation(run, len(participants))
+    if is_brief:
+        return summary
+
+    absent = [reply for reply in run.answers if reply not in participants]
+    if state in ("denied", "failed"):
+        absent = [reply for reply in absent if reply.has_dropped_out]
+    parts = [summary]
+    for reply in absent:
+        if explanation := _describe_absence(reply, has_ended=has_ended):
+            parts.append(explanation)
+    return "; ".join(parts)
+
+
+def _summarize_participation(run: RunRecord, num_participants: int) -> str:
+    """Describe the state of a run in one phrase, such as "2 of 3 owners are training"."""
+    count = len(run.answers)
+    state = run.state
     match state:
         case "incomplete":
-            summary = f"the owners did not train a joint model: {_describe_contributors(run)}"
+            return f"the owners did not train a joint model: {_describe_contributors(run)}"
         case "done":
-            summary = f"trained by {len(participants)} of {count} owners"
+            return f"trained by {num_participants} of {count} owners"
         case "running":
-            summary = f"{len(participants)} of {count} owners are training"
+            return f"{num_participants} of {count} owners are training"
         case "failed" if run.outcome.rounds:
-            summary = f"the training failed after {run.outcome.rounds} of {run.outcome.planned_rounds} rounds"
+            return f"the training failed after {run.outcome.rounds} of {run.outcome.planned_rounds} rounds"
         case _ if run.possible < run.needed:
-            summary = "the training failed before its first round" if state == "failed" else "no owner is taking part"
             if run.possible:
-                summary = (
+                return (
                     f"the training needs {run.needed} of {count} owners to start, but only {run.possible} can take "
                     f"part, so propose it again with --owners {run.possible} (min_peers={run.possible} in Python)"
                 )
+            return "the training failed before its first round" if state == "failed" else "no owner is taking part"
         case "waiting" | "approved":
             ready = sum(reply.standing.state == "approved" and not reply.unheard for reply in run.answers)
-            summary = (
-                f"the training needs {run.needed} of {count} owners to start, and {ready} "
-                f"{'is' if ready == 1 else 'are'} ready"
-            )
+            verb = "is" if ready == 1 else "are"
+            return f"the training needs {run.needed} of {count} owners to start, and {ready} {verb} ready"
         case _:
-            summary = "the training ended before all rounds were finished"
-    if is_brief:
-        return summary
-    others = [reply for reply in run.answers if reply not in participants]
-    if state in ("denied", "failed"):
-        others = [reply for reply in others if reply.has_dropped_out]
-    return "; ".join(
-        filter(None, (summary, *(_describe_absence(reply, has_ended=state in TRAINED_STATES) for reply in others)))
-    )
+            return "the training ended before all rounds were finished"
 
 
 def format_owner_count(run: RunRecord) -> str:

@@ -93,8 +93,11 @@ def inspect_proposal(proposal: Proposal, published: PublishedDataset) -> GraphSu
         parse_optimizer_options(proposal.optimizer)
     except UsageError as error:
         raise ProtocolError("impossible settings", str(error)) from error
-    graph, schema = SafeGraph.of_json(proposal.graph), effective_schema(proposal, published.schema)
-    proposal_preprocessing(proposal, published.schema)
+
+    # Check that the model fits the dataset.
+    graph = SafeGraph.of_json(proposal.graph)
+    schema = effective_schema(proposal, published.schema)
+    proposal_preprocessing(proposal, published.schema)  # called only for the errors that it raises
     batch = build_network_recipe(proposal.recipe).batch_size
     cost = check_cost(graph, schema.shape, batch)
     if schema.labels and (len(cost.output_shape) != 2 or cost.output_shape[1] < schema.outputs):
@@ -104,6 +107,8 @@ def inspect_proposal(proposal: Proposal, published: PublishedDataset) -> GraphSu
             f"{schema.outputs} classes"
         )
         raise ProtocolError("shapes do not fit", message)
+
+    # The loss is either a graph in JSON or the name of a built-in loss.
     if proposal.loss.startswith("{"):
         targets = TensorSpec((batch,), "int64") if schema.labels else TensorSpec((batch, schema.outputs), "float32")
         estimate_cost(SafeGraph.of_json(proposal.loss.encode()), (TensorSpec(cost.output_shape, "float32"), targets))
@@ -113,14 +118,15 @@ def inspect_proposal(proposal: Proposal, published: PublishedDataset) -> GraphSu
         )
     else:
         _check_named_loss(proposal.loss, cost.output_shape, schema)
+
+    warnings = memorization_warnings(graph, schema.shape)
+    if parse(proposal.optimizer).name == "adam":
+        warnings.append(_ADAM_WARNING)
     return GraphSummary(
         digest=graph.digest,
         operations=graph.operations,
         shapes={name: weight.shape for name, weight in graph.parameters.items()},
-        warnings=(
-            *memorization_warnings(graph, schema.shape),
-            *([_ADAM_WARNING] if parse(proposal.optimizer).name == "adam" else []),
-        ),
+        warnings=tuple(warnings),
     )
 
 

@@ -238,6 +238,8 @@ def propose(
     """Build a training proposal and send it to the owners of the selected datasets. See `Network.propose`."""
     if isinstance(model, nn.Module):
         check_may_leave(module_provenance(model))
+
+    # Select one dataset per owner.
     if isinstance(data, str):
         matches = search(session, data)
     else:
@@ -246,6 +248,7 @@ def propose(
     online, entries, schema = _select_datasets(session, matches, data)
     chosen = _largest_per_owner(entries)
 
+    # Fill in the automatic choices and the defaults, and validate the settings.
     explicit_settings: Mapping[str, Setting] = {key: value for key, value in settings.items() if value is not None}
     if optimizer is not None:
         parse_optimizer_options(optimizer)
@@ -260,6 +263,7 @@ def propose(
     if not are_equivalent([entry.schema for entry in entries]):
         run_settings[SCHEMA_KEY] = msgspec.json.encode(schema).decode()
 
+    # Build the model and the proposal.
     model_name = ""
     if isinstance(model, str):
         model_name = model
@@ -286,6 +290,7 @@ def propose(
     clip = clip_to_recommend(schema, run_settings)
     if clip:
         warnings.warn(_clipping_warning(schema, clip, is_private=is_private), ProposalWarning, stacklevel=4)
+
     record = session.run_coroutine(lambda: ask_owners(node, proposal, weights, chosen))
     run = ProposedRun(session, record, model)
     if is_automatic:

@@ -182,15 +182,11 @@ class RunRecord(msgspec.Struct, frozen=True, kw_only=True):
         scores = pool_scores([status.metrics for status in statuses.values()])
         has_model = any(status.state == "done" or status.metrics for status in statuses.values())
         end = _ENDS.get(self.state, "unfinished")
-        return Outcome(
-            end,
-            self.state if end == "failed" else "",
-            rounds,
-            planned or None,
-            choose_metric(scores),
-            SavedModel("own", rounds, scores) if has_model else None,
-            participants=tuple(Participant(name, status.round) for name, status in statuses.items() if status.round),
-        )
+        failure_reason = self.state if end == "failed" else ""
+        metric = choose_metric(scores)
+        saved_model = SavedModel("own", rounds, scores) if has_model else None
+        participants = tuple(Participant(name, status.round) for name, status in statuses.items() if status.round)
+        return Outcome(end, failure_reason, rounds, planned or None, metric, saved_model, participants=participants)
 
     @property
     def metric_owners(self) -> dict[str, int]:
@@ -319,17 +315,16 @@ async def refresh_run(node: GridNode, run: RunRecord) -> RunRecord:
     has_ended = run.state in TRAINED_STATES
 
     async def poll_owner(answer: OwnerReply, has_ended: bool = has_ended) -> OwnerReply:
+        """Return an owner's updated reply. If the request fails, keep its last known status."""
         if answer.standing.state in ("denied", "failed") and not answer.standing.rounds:
             return answer  # the owner did not store the proposal
         if answer.owner in node.banned and answer.standing.state not in FINAL_STATES:  # it will never report again
             status = msgspec.structs.replace(answer.standing, state="failed", why=OWNER_BANNED, question="")
             return msgspec.structs.replace(answer, standing=status, unheard="")
         if not answer.asked:
-            return (
-                answer
-                if has_ended
-                else await _send_proposal(node, run.proposal, lambda: _read_weights(run), answer, _RECONNECT_TIMEOUT_S)
-            )
+            if has_ended:
+                return answer
+            return await _send_proposal(node, run.proposal, lambda: _read_weights(run), answer, _RECONNECT_TIMEOUT_S)
         try:
             status = await node.ask(answer.owner, Ask(run.id, has_ended), timeout_s=_STATUS_TIMEOUT_S)
         except P2pflError as error:
@@ -341,11 +336,10 @@ async def refresh_run(node: GridNode, run: RunRecord) -> RunRecord:
     answers = tuple(await asyncio.gather(*map(poll_owner, run.answers)))
     if msgspec.structs.replace(run, answers=answers).state in FINAL_STATES:  # notify the owners who are still waiting
         pending = [other for other in answers if other.standing.state in ("waiting", "approved") and not other.unheard]
-        notified = {
-            other.owner: other
-            for other in await asyncio.gather(*(poll_owner(answer, has_ended=True) for answer in pending))
-        }
+        replies = await asyncio.gather(*(poll_owner(answer, has_ended=True) for answer in pending))
+        notified = {reply.owner: reply for reply in replies}
         answers = tuple(notified.get(answer.owner, answer) for answer in answers)
+
     if answers != run.answers:
         run = msgspec.structs.replace(run, answers=answers)
         run.save()

@@ -18,17 +18,25 @@ def pool_scores(disclosed: Sequence[Mapping[str, float]]) -> dict[str, Score]:
         scores.pop(name, None)
     if levels := [own[NOISE] for own in disclosed if NOISE in own]:
         scores[NOISE] = Score(math.hypot(*levels) / len(levels))  # of the mean over the owners
-    needed = ("accuracy", SECOND_CLASS, SECOND_CLASS_FOUND)
-    shares = combine_scores(own for own in disclosed if own.keys() >= {*needed})
-    if not shares.keys() >= {*needed}:
+
+    # With two classes, the recalls follow from the accuracy and two shares of all test samples: those that belong to
+    # the second class, and those that belong to it and were classified correctly.
+    needed = {"accuracy", SECOND_CLASS, SECOND_CLASS_FOUND}
+    shares = combine_scores(own for own in disclosed if own.keys() >= needed)
+    if not shares.keys() >= needed:
         return scores
-    accuracy, second, found = (shares[name].mean for name in needed)
-    derived = {"trivial_accuracy": max(second, 1 - second)}
-    if 0 < second < 1:
-        first_recall, second_recall = _clip((accuracy - found) / (1 - second)), _clip(found / second)
+    accuracy = shares["accuracy"].mean
+    second_share = shares[SECOND_CLASS].mean
+    second_found_share = shares[SECOND_CLASS_FOUND].mean
+
+    derived = {"trivial_accuracy": max(second_share, 1 - second_share)}
+    if 0 < second_share < 1:
+        first_recall = _clip((accuracy - second_found_share) / (1 - second_share))
+        second_recall = _clip(second_found_share / second_share)
+        is_second_rare = second_share < 0.5
         derived["balanced_accuracy"] = (first_recall + second_recall) / 2
-        derived["rare_class"] = 1 if second < 0.5 else 0
-        derived["rare_class_recall"] = second_recall if second < 0.5 else first_recall
+        derived["rare_class"] = 1 if is_second_rare else 0
+        derived["rare_class_recall"] = second_recall if is_second_rare else first_recall
     return scores | {name: Score(round(_clip(value), 3)) for name, value in derived.items()}
 
 

@@ -82,16 +82,19 @@ async def measure_moments(
     if unexpected := [name for name in ranges if name not in without_range]:
         needed = f"ranges are only needed for {format_names(without_range)}" if without_range else "no column needs one"
         raise UsageError(f"a range was specified for column {unexpected[0]!r}, but {needed}. Remove that range.")
-    moments = {name: scale_from_range(*range_spec) for name, range_spec in ranges.items()}
+
+    moments = {name: scale_from_range(*bounds) for name, bounds in ranges.items()}
     to_query = [name for name in without_range if name not in moments]
     if not to_query:
         return moments
-    range_spec = " ".join(f"--range {shell_quote(f'{name}=LOW:HIGH')}" for name in to_query)
-    range_spec += f" (ranges={{{to_query[0]!r}: (LOW, HIGH)}} in Python)"
+
+    # The remaining columns need a statistics query. If that is impossible, the error shows how to give their ranges.
+    range_options = " ".join(f"--range {shell_quote(f'{name}=LOW:HIGH')}" for name in to_query)
+    range_options += f" (ranges={{{to_query[0]!r}: (LOW, HIGH)}} in Python)"
     if is_private:
         raise UsageError(
             f"no range is declared for {format_names(to_query)}, and a training with differential privacy may not "
-            f"query the exact means instead. Add {range_spec}."
+            f"query the exact means instead. Add {range_options}."
         )
     try:
         answer = await request_statistics(node, entries, dict.fromkeys(to_query))
@@ -101,8 +104,11 @@ async def measure_moments(
             f"cannot scale {format_names(to_query)} consistently across owners, because no range is declared and the "
             f"query for the overall mean and standard deviation failed:\n{refusal.summary}",
             refusal.reasons,
-            f"Specify the ranges with {range_spec}. Alternatively, the owners can declare the ranges with "
+            f"Specify the ranges with {range_options}. Alternatively, the owners can declare the ranges with "
             f"{command_line('dataset update', 'NAME', '--column', to_query[0] + '=LOW:HIGH')}, or allow statistics in "
             "their policies.",
         ) from error
-    return moments | {name: (statistics.mean, statistics.std or 1.0) for name, statistics in answer.columns.items()}
+
+    for name, statistics in answer.columns.items():
+        moments[name] = (statistics.mean, statistics.std or 1.0)  # avoid dividing a constant column by zero
+    return moments

@@ -69,6 +69,8 @@ def expand_per_axis(sizes: Sizes, num_axes: int) -> Shape:
 
 
 def make_convolution_rule(num_axes: int) -> ShapeRule:
+    """Return a function that checks the arguments of a convolution over `num_axes` axes and infers its output."""
+
     def rule(
         tensor: TensorSpec,
         weight: TensorSpec,
@@ -99,6 +101,8 @@ def make_convolution_rule(num_axes: int) -> ShapeRule:
             "the stride, dilation and weight dimensions must be positive",
         )
         require(padding != "same" or set(strides) == {1}, "padding='same' requires a stride of 1")
+
+        # Compute the output size of each axis. A span is the distance between the first and last input of the kernel.
         spans = [
             axis_dilation * (kernel - 1) for axis_dilation, kernel in zip(dilations, weight.shape[2:], strict=True)
         ]
@@ -112,10 +116,10 @@ def make_convolution_rule(num_axes: int) -> ShapeRule:
             for size, added, span, axis_stride in zip(tensor.shape[2:], total_padding, spans, strides, strict=True)
         ]
         require(min(sizes) > 0, f"the output would be empty for input shape {tensor.shape}")
-        shape = (tensor.shape[0], weight.shape[0], *sizes)
-        return mark_mixed_by_weights(
-            TensorSpec(shape, tensor.dtype, samples_mixed_along(tensor, range(1, num_axes + 2))), weight, bias
-        )
+
+        shape = (tensor.shape[0], weight.shape[0], *sizes)  # batch, output channels, spatial axes
+        samples = samples_mixed_along(tensor, range(1, num_axes + 2))  # only the batch axis keeps samples apart
+        return mark_mixed_by_weights(TensorSpec(shape, tensor.dtype, samples), weight, bias)
 
     return rule
 
@@ -178,6 +182,12 @@ def make_transposed_convolution_rule(num_axes: int) -> ShapeRule:
 
 
 def make_pooling_rule(num_axes: int, dilated: bool) -> ShapeRule:
+    """Return a function that checks the arguments of pooling over `num_axes` axes and infers its output.
+
+    Args:
+        dilated: Whether the operation takes a dilation after the padding, as max pooling does.
+    """
+
     def rule(operand: TensorSpec, kernel: Sizes, stride: Sizes = (), padding: Sizes = 0, *rest: Any) -> TensorSpec:
         require(
             len(operand.shape) in (num_axes + 1, num_axes + 2) and operand.is_floating_point,
@@ -188,12 +198,14 @@ def make_pooling_rule(num_axes: int, dilated: bool) -> ShapeRule:
         strides = kernels if stride == () else expand_per_axis(stride, num_axes)
         paddings = expand_per_axis(padding, num_axes)
         dilations = expand_per_axis(rest[0], num_axes) if dilated and rest else (1,) * num_axes
-        ceil_mode = any(operand is True for operand in (rest[1:] if dilated else rest[:1]))
+        ceil_mode_arguments = rest[1:] if dilated else rest[:1]  # `ceil_mode` follows the dilation, if there is one
+        ceil_mode = any(argument is True for argument in ceil_mode_arguments)
         require(min(*kernels, *strides, *dilations) > 0, "the kernel size, stride and dilation must be positive")
         require(
             all(0 <= 2 * axis_padding <= size for axis_padding, size in zip(paddings, kernels, strict=True)),
             "the padding must be between 0 and half of the kernel size",
         )
+
         sizes = []
         for size, window, axis_stride, axis_padding, axis_dilation in zip(
             operand.shape[-num_axes:], kernels, strides, paddings, dilations, strict=True
@@ -325,6 +337,12 @@ def attention(
 
 
 def make_recurrent_rule(gates: int) -> ShapeRule:
+    """Return a function that checks the arguments of a recurrent layer and infers its output and final states.
+
+    Args:
+        gates: The number of gates: 1 for a plain RNN, 3 for a GRU and 4 for an LSTM.
+    """
+
     def rule(
         tensor: TensorSpec,
         state: Any,
@@ -337,7 +355,8 @@ def make_recurrent_rule(gates: int) -> ShapeRule:
         batch_first: bool,
     ) -> tuple[TensorSpec, ...]:
         states = [state] if isinstance(state, TensorSpec) else list(state)
-        directions, weights_per_layer = 1 + bidirectional, 4 if has_biases else 2
+        directions = 2 if bidirectional else 1
+        weights_per_layer = 4 if has_biases else 2
         require(
             len(tensor.shape) == 3 and len(states) == (2 if gates == 4 else 1),
             "a recurrent layer requires an input with three axes and one initial state (two for an LSTM)",
@@ -356,20 +375,27 @@ def make_recurrent_rule(gates: int) -> ShapeRule:
             tensor.is_floating_point and {state.dtype for state in states} == {tensor.dtype} and 0 <= dropout <= 1,
             "the input and states must have the same floating-point dtype, and dropout must be between 0 and 1",
         )
+
+        # Each layer and direction has an input weight, a hidden weight and optionally two biases, in this order.
         for index, weight in enumerate(weights):
-            width = tensor.shape[2] if index // weights_per_layer < directions else directions * hidden
-            expected_shape = ((gates * hidden, width), (gates * hidden, hidden), (gates * hidden,), (gates * hidden,))[
-                index % weights_per_layer
-            ]
+            is_first_layer = index // weights_per_layer < directions
+            input_width = tensor.shape[2] if is_first_layer else directions * hidden
+            rows = gates * hidden
+            layer_shapes = ((rows, input_width), (rows, hidden), (rows,), (rows,))
+            expected_shape = layer_shapes[index % weights_per_layer]
             require(
                 weight.shape == expected_shape and weight.dtype == tensor.dtype,
                 "a weight of the recurrent layer has the wrong shape or dtype",
             )
-        samples = samples_mixed_along(tensor, (1 - batch_axis, 2))
-        combined_samples = broadcast_samples(
-            [TensorSpec((1, tensor.shape[batch_axis], 1), "bool", move_sample_axis(samples, 1)), *states], 3
-        )
-        samples = move_sample_axis(samples_mixed_along(TensorSpec((), "bool", combined_samples), (0, 2)), batch_axis)
+
+        # The layer mixes values along time and features. The states have their batch on axis 1, so the input's samples
+        # move there to be compared with them, and then back. The two specs below only carry the sample axis.
+        time_axis = 1 - batch_axis
+        input_samples = samples_mixed_along(tensor, (time_axis, 2))
+        input_as_state = TensorSpec((1, tensor.shape[batch_axis], 1), "bool", move_sample_axis(input_samples, 1))
+        combined = TensorSpec((), "bool", broadcast_samples([input_as_state, *states], 3))
+        samples = move_sample_axis(samples_mixed_along(combined, (0, 2)), batch_axis)
+
         output = mark_mixed_by_weights(
             TensorSpec((*tensor.shape[:2], directions * hidden), tensor.dtype, samples), *weights
         )
@@ -382,12 +408,15 @@ def make_recurrent_rule(gates: int) -> ShapeRule:
 
 
 def matmul(tensor: TensorSpec, other: TensorSpec) -> TensorSpec:
+    """Infer the shape and the sample axis of the result of `torch.matmul`."""
     require(
         len(tensor.shape) > 0 and len(other.shape) > 0, "both operands of a matrix product must have at least one axis"
     )
     require(
         tensor.dtype == other.dtype, f"cannot multiply matrices with different dtypes {tensor.dtype} and {other.dtype}"
     )
+
+    # As in PyTorch, a vector becomes a row on the left or a column on the right. The added axis is removed at the end.
     left = (
         tensor if len(tensor.shape) > 1 else TensorSpec((1, *tensor.shape), tensor.dtype, shift_sample_axis(tensor, 1))
     )
@@ -396,6 +425,7 @@ def matmul(tensor: TensorSpec, other: TensorSpec) -> TensorSpec:
     batch_shape = broadcast_shapes(left.shape[:-2], right.shape[:-2])
     shape = (*batch_shape, left.shape[-2], right.shape[-1])
     num_axes = len(shape)
+
     # Rows of the left matrix are not combined with each other, and neither are columns of the right matrix. Either can
     # be the sample axis if the other matrix does not depend on the samples.
     if isinstance(left.samples, SampleAxis) and left.samples.axis == len(left.shape) - 2 and right.samples == "none":
@@ -409,11 +439,12 @@ def matmul(tensor: TensorSpec, other: TensorSpec) -> TensorSpec:
         if isinstance(samples, SampleAxis) and samples.axis >= num_axes - 2:
             samples = "mixed"
     result = TensorSpec(shape, tensor.dtype, samples)
-    added_axes = [
-        axis
-        for axis, was_added in ((num_axes - 2, len(tensor.shape) == 1), (num_axes - 1, len(other.shape) == 1))
-        if was_added
-    ]
+
+    added_axes: list[int] = []
+    if len(tensor.shape) == 1:
+        added_axes.append(num_axes - 2)
+    if len(other.shape) == 1:
+        added_axes.append(num_axes - 1)
     return remove_axes(result, added_axes)
 
 
