@@ -38,7 +38,8 @@ def measure(
         UsageError, RecipeError: If the rule or compressor is unknown or cannot be benchmarked.
     """
     robust_rule = make_rule(robust)
-    layout = ModelLayout((("weights", (-(-parameters // 1000), 1000)),))
+    row_count = -(-parameters // 1000)  # rounded up
+    layout = ModelLayout((("weights", (row_count, 1000)),))
     codec = make_compressor(compressor_spec, layout)
     if robust_rule is None or robust_rule.asks_losses:
         raise UsageError(f"this benchmark does not support --robust {robust}. Use median, trimmed-mean or krum.")
@@ -54,24 +55,32 @@ def measure(
         else:
             problem = objection.partition(". ")[0]  # a user's rule provides only its own text
         raise UsageError(f"--robust {robust}: {problem}. Increase --neighbors.")
+
+    # Create random models with equal mixing weights.
     generator = torch.Generator().manual_seed(0)
     local_model, *neighbor_models = (torch.randn(layout.size, generator=generator) for _ in range(neighbors + 1))
-    received = [(1 / (neighbors + 1), neighbor_model) for neighbor_model in neighbor_models]
-    out, codec_state = torch.empty_like(local_model), codec.begin(local_model)
+    weight = 1 / (neighbors + 1)
+    received = [(weight, neighbor_model) for neighbor_model in neighbor_models]
+    out = torch.empty_like(local_model)
+    codec_state = codec.begin(local_model)
     body, _ = codec.encode(neighbor_models[0], codec_state, 0, 1)
-    model_bytes, mixing_bytes = layout.vector_bytes, (neighbors + 2) * layout.vector_bytes
+
+    # Each operation is listed with the number of bytes that it reads and writes.
+    model_bytes = layout.vector_bytes
+    mixing_bytes = (neighbors + 2) * model_bytes
     operations: dict[str, tuple[int, Callable[[], object]]] = {
         "copy": (2 * model_bytes, partial(out.copy_, local_model)),
-        "mix": (mixing_bytes, partial(mix, local_model, received[0][0], received, out)),
-        "robust": (mixing_bytes, partial(aggregate_vectors, robust_rule, local_model, received[0][0], received, out)),
+        "mix": (mixing_bytes, partial(mix, local_model, weight, received, out)),
+        "robust": (mixing_bytes, partial(aggregate_vectors, robust_rule, local_model, weight, received, out)),
         "encode": (model_bytes + len(body), partial(codec.encode, neighbor_models[0], codec_state, 0, 1)),
         "decode": (model_bytes + len(body), partial(codec.decode, body, out)),
     }
     with single_threaded():
-        median_s = measure_interleaved(
-            {name: make_timer(operation) for name, (_, operation) in operations.items()}, turns, warm_up=1
-        ).medians()
-    bytes_per_s = {name: operations[name][0] / seconds for name, seconds in median_s.items()}
+        timers = {name: make_timer(operation) for name, (_, operation) in operations.items()}
+        median_s = measure_interleaved(timers, turns, warm_up=1).medians()
+
+    moved_bytes = {name: count for name, (count, _) in operations.items()}
+    bytes_per_s = {name: moved_bytes[name] / seconds for name, seconds in median_s.items()}
     return {
         "parameters": layout.size,
         "neighbors": neighbors,

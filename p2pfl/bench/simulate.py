@@ -224,17 +224,18 @@ class _ReportCollector:
 
 
 def _measure_scaling(data: "Data", sizes: BenchmarkSizes) -> dict[str, Any]:
-    small_problem, large_problem = (
-        _build_problem(data, "logistic", peers, sizes) for peers in (sizes.peers, sizes.many_peers)
-    )
+    """Compare the round time per peer of a small and a large network, and measure the large one's peak memory."""
+    small_problem = _build_problem(data, "logistic", sizes.peers, sizes)
+    large_problem = _build_problem(data, "logistic", sizes.many_peers, sizes)
     variants = {
         "s_per_peer_256": lambda: _round_time_per_peer(small_problem),
         "s_per_peer_4096": lambda: _round_time_per_peer(large_problem),
     }
     timings = measure_interleaved(variants, sizes.turns)
-    parameter_bytes = (
-        sum(parameter.numel() * 4 for parameter in large_problem.build().parameters()) * large_problem.peers
-    )
+
+    # The memory budget allows four copies of every peer's float32 parameters, the data, and its partition.
+    model_bytes = sum(parameter.numel() * 4 for parameter in large_problem.build().parameters())
+    parameter_bytes = model_bytes * large_problem.peers
     datasets = (data.train, data.test)
     data_bytes = sum(tensor.nbytes for part in datasets for tensor in (part.inputs, part.targets))
     return {

@@ -28,6 +28,7 @@ def check_network_tags(
     unencrypted_tags = {candidate.network for candidate in candidates if len(candidate.peer) != _ALIAS_LENGTH}
     unknown = {tag: count for tag, count in counts.items() if tag not in current_tags and tag not in former_tags}
     discovered_networks = {current_tags[tag] for tag in counts if tag in current_tags}
+
     for tag, count in counts.items():
         if tag in former_tags:
             text = (
@@ -37,6 +38,7 @@ def check_network_tags(
             findings.append(
                 note("former key", f"tag {tag}", text, "wait a minute for the other members to pass on the new key")
             )
+
     if network is not None and network not in current_tags.values():
         create_command = command_line("network create", network)
         fix = (
@@ -45,6 +47,8 @@ def check_network_tags(
         )
         text = f"this machine has no key for network {network!r}"
         findings.append(problem("no key", network, text, fix))
+
+    # An unknown tag belongs to peers without a key, with another key, or of an unrelated network.
     for tag, count in unknown.items():
         if tag == network or tag in current_tags.values():
             text = (

@@ -116,15 +116,19 @@ async def diagnose(network: str | None, seconds: float, addresses: Sequence[str]
     multicast_results, candidates, discovery_notes = await _listen_for_peers(nics, seconds)
     findings += discovery_notes
 
+    # Probe the peers. Each network has a companion network for published data, with a derived key.
     all_rings = [*rings, *(ring.beside(GRID_PURPOSE) for ring in rings)]
     credentials = [TlsCredentials(Identity(secrets.token_bytes(SECRET_BYTES)), ring) for ring in all_rings]
     seeds = addresses or _remembered_addresses(rings, all_rings)
     probes = await _probe(seeds, candidates, credentials, nics, rings)
+
+    # Multicast stays within the LAN, so its faults do not matter if all other peers are elsewhere.
     is_beyond_multicast = not probes.reached_nearby and (probes.is_across_sites or probes.linked)
     if not is_beyond_multicast:
         findings += check_multicast(nics, multicast_results, probes.reached_nearby)
     findings += _check_keys(candidates, network, rings)
 
+    # Check the connections in both directions. A tag is the pseudonym under which a network appears on the LAN.
     tags = {key.tag for ring in all_rings for key in ring.keys}
     local_addresses = {address for nic in nics if not nic.is_loopback for address in nic.addresses}
     expected_tags = tags if network is None else {*tags, network}
@@ -132,7 +136,8 @@ async def diagnose(network: str | None, seconds: float, addresses: Sequence[str]
         is_remembered = not addresses and finding.place in seeds
         findings.append(replace(finding, level="note") if is_remembered else finding)
     reports = [status.reachability for status in probes.linked]
-    reachability = await _find_reachability(reports, probes.remote, credentials[: len(rings)])
+    main_credentials = credentials[: len(rings)]  # without the companion networks
+    reachability = await _find_reachability(reports, probes.remote, main_credentials)
     findings += check_inbound(reachability, local_addresses)
 
     findings += check_protocol_versions(_member_versions(candidates, multicast_results, tags), PROTOCOL_VERSIONS)
@@ -170,14 +175,21 @@ async def _listen_for_peers(
 
 
 def _remembered_addresses(rings: Sequence[KeyRing], all_rings: Sequence[KeyRing]) -> list[str]:
-    """Return the addresses that the user gave when joining a network, and in earlier runs."""
+    """Return the peer addresses that the user entered earlier on this machine, to probe them when --peer is omitted.
+
+    Args:
+        rings: The key rings of the networks to check. Their join addresses come first in the result.
+        all_rings: The same key rings, and those of their companion networks for published data.
+    """
     addresses: list[str] = []
     for ring in rings:
         addresses += load_join_addresses(ring.name)
     for ring in all_rings:
         for peer in load_known_peers(ring.name):
-            addresses += peer.given
-    return list(dict.fromkeys(addresses))[:_MAX_REMEMBERED_ADDRESSES]
+            addresses += peer.given  # entered by the user, as opposed to discovered
+
+    unique_addresses = list(dict.fromkeys(addresses))
+    return unique_addresses[:_MAX_REMEMBERED_ADDRESSES]
 
 
 async def _probe(

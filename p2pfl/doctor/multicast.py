@@ -61,8 +61,10 @@ async def probe_multicast(nics: Sequence[Nic], seconds: float) -> dict[str, Mult
     loop = asyncio.get_running_loop()
     endpoints: list[tuple[asyncio.DatagramTransport, tuple[str, int], str]] = []
     try:
+        # Listen on each interface, once per IP version.
         for nic in nics:
-            result, name = results[nic.name], f"{nonce}-{nic.index}.{_PROBE_SERVICE_TYPE}"
+            result = results[nic.name]
+            name = f"{nonce}-{nic.index}.{_PROBE_SERVICE_TYPE}"
             for version in (4, 6):
                 if nic.first_address(version) is None:
                     continue
@@ -76,7 +78,10 @@ async def probe_multicast(nics: Sequence[Nic], seconds: float) -> dict[str, Mult
                 )
                 group = (_GROUP4, _PORT) if version == 4 else (f"{_GROUP6}%{nic.index}", _PORT)
                 endpoints.append((transport, group, name))
-        for _ in range(2 if seconds > _QUERY_INTERVAL_S else 1):
+
+        # Send the probes twice if there is time, and keep listening until `seconds` have passed.
+        repeats = 2 if seconds > _QUERY_INTERVAL_S else 1
+        for _ in range(repeats):
             for transport, group, name in endpoints:
                 for packet in _build_probe_packets(name):
                     with suppress(OSError):

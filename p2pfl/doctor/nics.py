@@ -76,18 +76,17 @@ def check_nics(all_nics: Sequence[Nic]) -> list[Finding]:
     physical = [nic for nic in all_nics if not nic.is_loopback and not nic.is_virtual]
     usable = [nic for nic in physical if nic.is_usable]
     findings: list[Finding] = []
+
+    # Interfaces that have an address but cannot be used.
     for nic in physical:
         if nic.addresses and not nic.up:
-            findings.append(
-                note(
-                    "interface down", nic.name, "the network interface is disabled", f"run 'ip link set {nic.name} up'"
-                )
-            )
+            fix = f"run 'ip link set {nic.name} up'"
+            findings.append(note("interface down", nic.name, "the network interface is disabled", fix))
         elif nic.addresses and not nic.carrier:
-            fix = "plug in the network cable, or connect to Wi-Fi"
-            findings.append(
-                note("no carrier", nic.name, "the network interface is up but not connected to a network", fix)
-            )
+            text = "the network interface is up but not connected to a network"
+            findings.append(note("no carrier", nic.name, text, "plug in the network cable, or connect to Wi-Fi"))
+
+    # Usable interfaces that may miss some peers.
     can_discover = any(nic.multicast and not nic.is_point_to_point for nic in usable)  # a VPN beside it needs none
     for nic in usable:
         if not nic.multicast and not can_discover:
@@ -106,21 +105,21 @@ def check_nics(all_nics: Sequence[Nic]) -> list[Finding]:
             findings.append(
                 note("IPv6 only", nic.name, text, "configure both IPv4 and IPv6 addresses if some peers only have IPv4")
             )
+
     if not usable:
-        if any(nic.is_virtual and nic.up and nic.addresses for nic in all_nics):
-            names = ", ".join(nic.name for nic in all_nics if nic.is_virtual and nic.addresses)
-            text = (
-                f"only container and virtual machine interfaces are up ({names}), and they cannot reach other machines"
-            )
-            findings.insert(0, problem("only virtual interfaces", names, text, "connect this machine to the network"))
-        else:
-            text = "no network interface is up, so only peers on this machine can be discovered"
-            findings.insert(
-                0, problem("no interface", "this machine", text, "plug in the network cable, or connect to Wi-Fi")
-            )
-    return findings + check_membership_limit(
-        len([nic for nic in all_nics if nic.up and nic.addresses]), _read_membership_limit()
-    )
+        findings.insert(0, _no_usable_nic_problem(all_nics))
+    active_count = len([nic for nic in all_nics if nic.up and nic.addresses])
+    return findings + check_membership_limit(active_count, _read_membership_limit())
+
+
+def _no_usable_nic_problem(all_nics: Sequence[Nic]) -> Finding:
+    """Return the finding for a machine on which no physical interface is usable."""
+    if any(nic.is_virtual and nic.up and nic.addresses for nic in all_nics):
+        names = ", ".join(nic.name for nic in all_nics if nic.is_virtual and nic.addresses)
+        text = f"only container and virtual machine interfaces are up ({names}), and they cannot reach other machines"
+        return problem("only virtual interfaces", names, text, "connect this machine to the network")
+    text = "no network interface is up, so only peers on this machine can be discovered"
+    return problem("no interface", "this machine", text, "plug in the network cable, or connect to Wi-Fi")
 
 
 def check_membership_limit(num_interfaces: int, limit: int | None) -> list[Finding]:

@@ -61,6 +61,7 @@ def install_service(network: str, peer: str, arguments: Sequence[str]) -> tuple[
         raise UsageError(
             f"cannot install a service, because this machine has neither systemd nor launchd. Instead, {manual_hint}"
         )
+
     hub_variables, secrets = _read_hub_variables()
     environment = _base_environment(manager) | hub_variables
     if proxy is not None and proxy.address:
@@ -79,6 +80,8 @@ def install_service(network: str, peer: str, arguments: Sequence[str]) -> tuple[
         session_hint = _LAUNCHD_HINT if manager == "launchd" else _SYSTEMD_HINT
         hint = session_hint if manager_is_running and os.geteuid() != 0 else f"Instead, {manual_hint}"
         raise UsageError(f"{without_period(error)}. {hint}") from error
+
+    # Report the secrets that were left out of the service.
     if proxy is not None and proxy.login:  # other users can read a service file
         commands["proxy"] = "the password was not saved. Add it to HTTPS_PROXY in the service's environment."
     if secrets:
@@ -131,9 +134,14 @@ def _install_systemd_unit(service: ServiceSpec) -> dict[str, str]:
     system = os.geteuid() == 0
     config = os.environ.get("XDG_CONFIG_HOME") or "~/.config"
     folder = Path("/etc/systemd/system" if system else f"{config}/systemd/user").expanduser()
-    unit, control = f"{service.name}.service", ["systemctl", *([] if system else ["--user"])]
+    unit = f"{service.name}.service"
+    scope_flags = [] if system else ["--user"]
+    control = ["systemctl", *scope_flags]
+    journal = ["journalctl", *scope_flags]
     _write_service_file(folder / unit, systemd_unit(service, system=system))
-    journal, enabled = ["journalctl", *([] if system else ["--user"])], False
+
+    # Start the unit, and uninstall it again if that fails.
+    enabled = False
     try:
         _run_manager_command([*control, "daemon-reload"])
         _run_manager_command([*control, "enable", unit])
@@ -147,6 +155,7 @@ def _install_systemd_unit(service: ServiceSpec) -> dict[str, str]:
             raise
         log = shell_join([*journal, "-u", unit])
         raise UsageError(f"{without_period(error)}. The service failed to start. To see why, run  {log}") from error
+
     remove = f"{shell_join([*control, 'disable', '--now', unit])} && rm {shell_quote(folder / unit)}"
     commands = {
         "log": shell_join([*journal, "-f", "-u", unit]),

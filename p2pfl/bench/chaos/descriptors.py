@@ -29,16 +29,19 @@ class DescriptorCount:
 
 def count_descriptors(pids: Iterable[int]) -> dict[int, DescriptorCount]:
     """Count the descriptors of all peers of a network, by process ID. Processes that have exited are left out."""
-    targets: dict[int, list[str]] = {}
-    endpoints: dict[str, tuple[str, str]] = {}
+    targets: dict[int, list[str]] = {}  # what the descriptors of each process refer to
+    endpoints: dict[str, tuple[str, str]] = {}  # the local and the remote address of each TCP socket
     namespaces: set[Path] = set()
     for pid in pids:
         folder = Path(f"/proc/{pid}")
         with suppress(OSError):
-            if (namespace := (folder / "ns/net").readlink()) not in namespaces:
+            namespace = (folder / "ns/net").readlink()
+            if namespace not in namespaces:  # the processes of a network namespace share one table of sockets
                 endpoints |= _tcp_endpoints(folder)
                 namespaces.add(namespace)
             targets[pid] = _descriptor_targets(folder)
+
+    # The other end of a connection is the socket whose two addresses are swapped.
     sockets = {pid: [endpoints[name] for name in names if name in endpoints] for pid, names in targets.items()}
     owners = {ends: pid for pid, all_ends in sockets.items() for ends in all_ends}
     counts = {}

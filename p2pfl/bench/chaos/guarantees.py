@@ -263,17 +263,15 @@ class GuaranteeChecker:
         targets = [self.current_process(position) for position in self._affected_positions(fault)]
         if ended_s is None or any(process.finished_s is None or process.finished_s < ended_s for process in targets):
             return False
-        disrupted = {
-            position
-            for other in self.faults
-            if other is not fault and FAULT_KINDS[other.injection.kind].is_disruptive and other.recovery_s is None
-            for position in self._affected_positions(other)
-        }
-        running = [
-            history[-1]
-            for history in self.process_history
-            if history and history[-1].ended_s is None and history[-1].rounds
-        ]
+
+        # Peers that still suffer from another fault are not expected to be members.
+        disrupted: set[int] = set()
+        for other in self.faults:
+            if other is not fault and FAULT_KINDS[other.injection.kind].is_disruptive and other.recovery_s is None:
+                disrupted.update(self._affected_positions(other))
+
+        latest_processes = [history[-1] for history in self.process_history if history]
+        running = [process for process in latest_processes if process.ended_s is None and process.rounds]
         healthy = [process for process in running if process.position not in disrupted or process in targets]
         names = {self.names[process.position] for process in healthy}
         return all(names <= set(process.members) for process in healthy)
@@ -442,14 +440,22 @@ def find_leaks(snapshots: Sequence[ResourceSnapshot], connected_peers: int = 0) 
     steady = [snapshot for snapshot in snapshots if snapshot.at_s >= snapshots[0].at_s + _WARM_UP_S]
     if not steady or steady[-1].at_s - steady[0].at_s < _MIN_OBSERVATION_S:
         return
+
+    # Compare the first third of the snapshots after the warm-up with the last third.
     third = max(1, len(steady) // 3)
     first, last = steady[:third], steady[-third:]
-    before, after = median(snapshot.memory_mb for snapshot in first), median(snapshot.memory_mb for snapshot in last)
+
+    before = median(snapshot.memory_mb for snapshot in first)
+    after = median(snapshot.memory_mb for snapshot in last)
     if after - before > max(_MAX_GROWTH_MB, _MAX_GROWTH_FRACTION * before):
         yield f"memory use grew from {before:.0f} to {after:.0f} MB"
-    before, after = min(snapshot.descriptors for snapshot in first), min(snapshot.descriptors for snapshot in last)
+
+    before = min(snapshot.descriptors for snapshot in first)
+    after = min(snapshot.descriptors for snapshot in last)
     if after - before > _MAX_EXTRA_FDS:
         yield f"open file descriptors grew from {before:.0f} to {after:.0f}"
-    before, after = min(snapshot.tasks for snapshot in first), min(snapshot.tasks for snapshot in last)
+
+    before = min(snapshot.tasks for snapshot in first)
+    after = min(snapshot.tasks for snapshot in last)
     if after - before > _MAX_EXTRA_TASKS + _INBOUND_TASKS * connected_peers:
         yield f"asyncio tasks grew from {before:.0f} to {after:.0f}"

@@ -176,12 +176,16 @@ def virtual_lan(count: int, nics: int = 1) -> Iterator[list[Host]]:
     bridge = f"{name}-b"
     hosts = [Host(f"{name}-{i}", _ipv4_address(i, 0), bridge, _port_name(i, 0), i, nics) for i in range(count)]
     with ExitStack() as cleanup:
+        # The bridges have a network namespace of their own, as does each host.
         for namespace in (bridge, *(host.namespace for host in hosts)):
             _run("ip", "netns", "add", namespace)
             cleanup.callback(_run, "ip", "netns", "del", namespace)
         for host in hosts:
             cleanup.enter_context(host.cleanup)
-        _run_ip_batch(bridge, *(command for nic in range(nics) for command in _bridge_commands(_bridge_name(nic))))
+
+        # Create the bridges, and connect each interface of each host to one with a virtual cable (veth).
+        bridge_commands = [command for nic in range(nics) for command in _bridge_commands(_bridge_name(nic))]
+        _run_ip_batch(bridge, *bridge_commands)
         for host in hosts:
             # Disable duplicate address detection, which makes a new IPv6 address unusable for a second or two.
             host.run("sysctl", "-qw", "net.ipv6.conf.all.accept_dad=0", "net.ipv6.conf.default.accept_dad=0")

@@ -120,7 +120,6 @@ def plan_faults(seed: int, peers: int, seconds: float, kinds: Sequence[str]) -> 
             "peer fails."
         )
     rng = random.Random(f"p2pfl chaos {seed}")
-    # In a short soak test, faults are shorter and more frequent.
     feasible_kinds = [
         kind
         for kind in kinds
@@ -129,12 +128,18 @@ def plan_faults(seed: int, peers: int, seconds: float, kinds: Sequence[str]) -> 
     if not feasible_kinds:
         min_peers = 3 * min(FAULT_KINDS[kind].target_count for kind in kinds)
         raise UsageError(f"{peers} peers are too few to inject {', '.join(kinds)}. Use --peers {min_peers} or more.")
-    max_duration_s, max_gap_s = seconds / 4, min(_GAP_S[1], max(2 * _GAP_S[0], seconds / 30))
+
+    # In a short soak test, faults are shorter and more frequent.
+    shortest_gap_s, longest_gap_s = _GAP_S
+    max_duration_s = seconds / 4
+    max_gap_s = min(longest_gap_s, max(2 * shortest_gap_s, seconds / 30))
     recovery_s = min(_RECOVERY_S, max_duration_s)
-    free_at = [0.0] * peers
+
+    # At each start time, plan the first pending kind that fits. Every kind is used once before any is repeated.
+    free_at = [0.0] * peers  # when each peer has recovered from its last disruptive fault
     pending_kinds: list[str] = []
     planned: list[Injection] = []
-    at_s = rng.uniform(*_GAP_S) / 4
+    at_s = rng.uniform(shortest_gap_s, longest_gap_s) / 4
     while at_s < seconds:
         if not pending_kinds:
             pending_kinds = rng.sample(feasible_kinds, len(feasible_kinds))
@@ -144,11 +149,10 @@ def plan_faults(seed: int, peers: int, seconds: float, kinds: Sequence[str]) -> 
             kind = FAULT_KINDS[name]
             low, high = (min(bound, max_duration_s) for bound in kind.duration_range_s)
             duration_s = rng.uniform(low, high)
-            has_capacity = (
-                not disrupted
-                if kind.affects_all
-                else disrupted + kind.target_count <= _max_disrupted(peers) and len(free_peers) > 1
-            )
+            if kind.affects_all:
+                has_capacity = not disrupted
+            else:
+                has_capacity = disrupted + kind.target_count <= _max_disrupted(peers) and len(free_peers) > 1
             if (kind.is_disruptive and not has_capacity) or len(free_peers) < 2 or at_s + duration_s > seconds:
                 continue
             targets = _choose_targets(rng, name, free_peers, peers)
@@ -158,7 +162,7 @@ def plan_faults(seed: int, peers: int, seconds: float, kinds: Sequence[str]) -> 
                     free_at[peer] = at_s + duration_s + recovery_s
             pending_kinds.remove(name)
             break
-        at_s += rng.uniform(_GAP_S[0], max_gap_s)
+        at_s += rng.uniform(shortest_gap_s, max_gap_s)
     return tuple(planned)
 
 

@@ -88,8 +88,11 @@ def run_soak_test(config: SoakConfig, folder: Path, on_progress: Callable[[str],
     replaced = [fault.targets[0] for fault in planned if fault.kind == "replace"]
     opener = min(range(config.peers), key=replaced.count)
     planned = tuple(fault for fault in planned if (fault.kind, fault.targets) != ("replace", (opener,)))
+
     names = [f"peer-{position + 1}" for position in range(config.peers)]
-    checker = GuaranteeChecker(names, config.slack * (_MAX_WAIT_S + 1.0), config.slack * 10.0)
+    checker = GuaranteeChecker(
+        names, max_stall_s=config.slack * (_MAX_WAIT_S + 1.0), max_recovery_s=config.slack * 10.0
+    )
     key = NetworkKey(f"chaos-{os.getpid()}", os.urandom(32))
     start_time = time.monotonic()
     files = RunFolderSink(folder, on_progress)
@@ -103,10 +106,13 @@ def run_soak_test(config: SoakConfig, folder: Path, on_progress: Callable[[str],
         for position in range(config.peers):
             swarm.launch(position)
         _wait_for_first_round(swarm, config.slack)
+
         on_progress(f"all {config.peers} peers are training; injecting {len(planned)} faults over {config.seconds:g} s")
         _inject_faults(swarm, planned, config.seconds, stack, on_progress)
         _wait_for_recovery(swarm, config.slack)
         checker.run_final_checks(swarm.now_s)
+
+        # Ask the peers to end the run, and then stop those that remain.
         rounds = min(swarm.checker.current_process(position).round for position in range(config.peers)) + 1
         swarm.give_order("end")
         _wait_for_exits(swarm, _END_TIMEOUT_S * config.slack)
@@ -114,6 +120,7 @@ def run_soak_test(config: SoakConfig, folder: Path, on_progress: Callable[[str],
         for position in range(config.peers):
             checker.current_process(position).is_exit_expected = True
         _wait_for_exits(swarm, 15.0)
+
     weights = read_common_models(folder)
     checker.check_common_model(weights, swarm.now_s)
     reference = _baseline_accuracy(config, min(rounds, _MAX_BASELINE_ROUNDS), on_progress) if config.reference else None
@@ -248,6 +255,11 @@ def _baseline_accuracy(config: SoakConfig, rounds: int, on_progress: Callable[[s
 def _build_report(
     config: SoakConfig, checker: GuaranteeChecker, reference: float | None, rounds: int, wall_s: float
 ) -> dict[str, Any]:
+    """Check that every fault was observed and that accuracy did not suffer, and return the report of the soak test.
+
+    Args:
+        reference: The test accuracy of the same training without faults, if it was measured.
+    """
     table = []
     for name, kind in FAULT_KINDS.items():
         records = [fault for fault in checker.faults if fault.injection.kind == name]
@@ -274,6 +286,7 @@ def _build_report(
                 "back_s": max(recovery_times) if recovery_times and kind.is_disruptive else None,
             }
         )
+
     accuracy = checker.accuracy
     if accuracy is not None and reference is not None and accuracy < reference - _MAX_ACCURACY_DROP:
         checker.record_violation(

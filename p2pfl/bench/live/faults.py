@@ -264,7 +264,7 @@ def measure_churn(peers: int, rounds: int, on_progress: Callable[[str], None]) -
 def _run_with_churn(peers: int, rounds: int, replaced: int, on_progress: Callable[[str], None]) -> dict[str, Any]:
     """Train while `replaced` peers are killed and replaced by new ones, and return the metrics of the survivors."""
     names = [f"peer-{position + 1}" for position in range(peers + peers // 5)]
-    checker = GuaranteeChecker(names, 1e9, 1e9)
+    checker = GuaranteeChecker(names, max_stall_s=1e9, max_recovery_s=1e9)  # only records, without time limits
     settings = {**soak_settings(peers, 0), "rounds": rounds, "steps": 20, "min_peers": peers}
     deaths: list[tuple[float, PeerGone]] = []
     waits: dict[str, list[float]] = {}
@@ -280,28 +280,34 @@ def _run_with_churn(peers: int, rounds: int, replaced: int, on_progress: Callabl
         swarm = Swarm(processes, checker, key, settings, None, sink=record_event)
         for position in range(peers):
             swarm.launch(position)
-        due = [(rounds // 4 + (rounds // 2) * number // max(1, replaced), number) for number in range(replaced)]
+
+        # Every second peer is replaced in turn, at rounds spread evenly over the middle half of the run.
+        due_rounds = [rounds // 4 + (rounds // 2) * number // max(1, replaced) for number in range(replaced)]
+        number = 0  # of the next replacement
         deadline = time.monotonic() + 60.0 + 20.0 * rounds
         while swarm.running_positions:
             swarm.poll_events(0.05)
             current_round = max(
                 (checker.current_process(position).round for position in swarm.running_positions), default=0
             )
-            while due and current_round >= due[0][0]:
-                _, number = due.pop(0)
+            while number < replaced and current_round >= due_rounds[number]:
                 swarm.kill(2 * number)
                 swarm.launch(peers + number)
                 on_progress(f"round {current_round}: killed {names[2 * number]} and started {names[peers + number]}")
+                number += 1
             if time.monotonic() > deadline:
                 raise P2pflError(
                     f"the run did not finish within the time limit: {len(swarm.running_positions)} peers are still "
                     "running"
                 )
+
     killed = {checker.current_process(2 * number).peer for number in range(replaced)}
     survivors = [history[-1] for history in checker.process_history if history and history[-1].peer not in killed]
     accuracies = [process.accuracies[-1] for process in survivors if process.accuracies]
     gaps = [after - before for process in survivors for before, after in pairwise(process.round_ends_s)]
     round_s = statistics.median(gaps)
+
+    # A death is false if the peer that was declared dead had neither been killed nor exited.
     false_deaths = []
     for at_s, event in deaths:
         if event.other not in killed and not _had_exited(checker, event.other, at_s):

@@ -79,6 +79,8 @@ def measure(
             "same training time per round"
         )
         train_results = run_children(_trainer_main, peers, host_addresses, model_mb, secret, sending_s, rounds)
+
+    # With perfect overlap, a round takes as long as the longer of training and sending.
     training_s = statistics.median(s for result in train_results for s in result["training_s"])
     longer_s = max(training_s, sending_s)
     mean = {

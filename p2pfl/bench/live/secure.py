@@ -64,14 +64,18 @@ def measure(parameters: int = 1_000_000, turns: int = 15, peers: int = 5, rounds
 
 
 def _measure_masking(parameters: int, senders: int, turns: int) -> dict[str, float]:
+    """Time masking one model and summing all masked models, and measure the sum's largest rounding error."""
     rng = np.random.default_rng(senders)
     models = [rng.normal(0, 0.1, parameters).astype(np.float32) for _ in range(senders)]
     weights = [1 / (senders + 1)] * senders
-    timings, max_error = Measurements(), 0.0
+    timings = Measurements()
+    max_error = 0.0
     for turn in range(turns):
         keys = [KeyExchange(os.urandom(KEY_BYTES)) for _ in range(senders)]
         sender_records = tuple(SecureSumSender(f"{i}", key.public, weights[i]) for i, key in enumerate(keys))
         sum_spec = SecureSumSpec("bench", "receiver", turn, "layout", sender_records)
+
+        # Each sender masks its model.
         masked_models = []
         for i, (key, model) in enumerate(zip(keys, models, strict=True)):
             words = np.empty(parameters, np.uint32)
@@ -81,6 +85,8 @@ def _measure_masking(parameters: int, senders: int, turns: int) -> dict[str, flo
                     words[offset : offset + len(chunk)] = chunk  # simulates the copy to the socket
                     offset += len(chunk)
             masked_models.append(_words_to_tensor(words))
+
+        # The receiver sums the masked models, which cancels the masks.
         with timings.timing("open", time.thread_time):
             total, _ = sum_masked_models(masked_models)
         exact = sum(weight * model.astype(np.float64) for weight, model in zip(weights, models, strict=True))

@@ -146,6 +146,7 @@ def _fetch_raw(buffer: memoryview, ciphers: set[str]) -> None:
 async def _run_client(
     barrier: Barrier, size: int, repeats: int, small_count: int, connection_count: int
 ) -> dict[str, Any]:
+    """Time transfers and new connections with and without TLS, in step with the server through `barrier`."""
     import numpy as np
 
     from p2pfl.network.http.transport import HttpTransport
@@ -171,6 +172,8 @@ async def _run_client(
 
     async with encrypted.serve(service), plain.serve(service):
         await asyncio.to_thread(barrier.wait)
+
+        # Large transfers of `size` bytes, and new connections.
         for turn in range(repeats + 1):
             with timings.timing("raw_s"):
                 await asyncio.to_thread(_fetch_raw, buffer.data, ciphers)
@@ -185,6 +188,8 @@ async def _run_client(
             if not turn:  # discard the first repetition, which includes page faults
                 timings.clear()
         await asyncio.to_thread(barrier.wait)
+
+        # Transfers of a small model.
         for _ in range(small_count):
             with timings.timing("small_s"):
                 await fetch(encrypted, tls_address, _SMALL_MODEL_BYTES)

@@ -75,12 +75,14 @@ def command(
 
 
 def _print_report(console: Console, report: dict[str, Any], folder: Path) -> None:
+    """Print a table of the injected faults, the totals of the soak test, and any violated guarantees."""
     rows = []
     for row in report["faults"]:
         recovery_time = f"{row['back_s']:.1f} s" if row["back_s"] is not None else ""
-        style = "" if row["held"] == row["times"] == row["seen"] else "red"
-        cells = (f"{row['fault']} ({row['numbers']})", str(row["times"]), str(row["seen"]), row["promise"])
-        rows.append([Text(cell, style=style) for cell in (*cells, str(row["held"]), recovery_time)])
+        has_passed = row["held"] == row["times"] == row["seen"]
+        fault = f"{row['fault']} ({row['numbers']})"
+        cells = (fault, str(row["times"]), str(row["seen"]), row["promise"], str(row["held"]), recovery_time)
+        rows.append([Text(cell, style="" if has_passed else "red") for cell in cells])
     console.print()
     columns = (
         text_column("fault"),
@@ -99,12 +101,14 @@ def _print_report(console: Console, report: dict[str, Any], folder: Path) -> Non
             f"peer was {report['longest_gap_s']:.1f} s (limit: {report['longest_wait_s']:.1f} s)."
         )
     )
+
     baseline_accuracy = report["reference_accuracy"]
     baseline_text = (
         f", compared with {format_percent(baseline_accuracy)} without faults" if baseline_accuracy is not None else ""
     )
     console.print(Text(f"Test accuracy {format_percent(report['accuracy'])}{baseline_text}."))
     console.print(Text(f"{report['common_model_files']} of {report['peers']} peers saved the common model."))
+
     for line in report["told"]:
         console.print(Text(f"violated: {line}", style="red"))
     console.print(

@@ -126,6 +126,8 @@ def command(
     """
     console = printing.console(json)
     check_finite_rounds(settings)
+
+    # A project folder runs like the digits demo, with the project's own data and settings.
     if scenario.lower() not in (DIGITS, *SCENARIOS) and is_project_path(scenario):
         project = read_project(Path(scenario), context, settings, read_settings)
         data = project.data
@@ -160,6 +162,8 @@ def command(
         # Start the web page first, because importing PyTorch takes several seconds.
         stack.enter_context(demo_page.serve(console, page, no_page or (json and page is None), allow_host))
         start_fork_server()
+
+        # Complete the settings with the demo's defaults, and check them.
         user_settings = apply_preset(preset, settings, console)
         defaults |= selected.settings_for(user_settings) if selected else digits_settings(user_settings, data)
         settings = validate_settings(**{**defaults, **user_settings})
@@ -172,6 +176,7 @@ def command(
         check_default_model({**settings, **read_settings, "data": data})
         checks.check_secure_has_tls(settings, insecure)
         demo_page.show_settings(settings)
+
         telemetry = stack.enter_context(start_monitoring(None, log_json, verbose, print_notice))
         metric_options = checks.evaluation_options(metrics, validation, keep)
         sinks = telemetry.sinks
@@ -179,18 +184,19 @@ def command(
             tracked = TrackerSink(resolve_tracker(track), print_notice, folder)
             stack.callback(tracked.close)
             sinks = (*sinks, tracked)
+
         demo = Demo(
-            settings,
-            names,
-            data,
-            read_settings,
-            folder,
-            console,
-            insecure,
-            sinks,
-            demo_page,
-            holder_scenario,
-            metric_options,
+            settings=settings,
+            names=names,
+            data=data,
+            read_settings=read_settings,
+            folder=folder,
+            console=console,
+            insecure=insecure,
+            sinks=sinks,
+            page=demo_page,
+            scenario=holder_scenario,
+            metric_options=metric_options,
         )
         summary = demo.run(baselines)
         if json:

@@ -112,13 +112,14 @@ def parse_answer(typed: str, declared: "ColumnDeclaration") -> Answer:
 
 
 def _parse_category(typed: str, values: Sequence[str]) -> str | None:
+    """Return the category that the user chose by its number, name or unique prefix, or None for a missing value."""
     if typed.isascii() and typed.isdigit() and 1 <= int(typed) <= len(values):
         matches = [values[int(typed) - 1]]
     else:
         labels = {value: _UNKNOWN if value == "missing" else value for value in values}
-        matches = [value for value in values if labels[value] == typed] or [
-            value for value in values if labels[value].startswith(typed)
-        ]
+        matches = [value for value in values if labels[value] == typed]
+        if not matches:
+            matches = [value for value in values if labels[value].startswith(typed)]
     if len(matches) != 1:
         raise UsageError(f"invalid choice. Enter one of the listed values, or its number from 1 to {len(values)}.")
     return None if matches[0] == "missing" else matches[0]

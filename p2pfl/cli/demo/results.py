@@ -36,6 +36,7 @@ def print_results(
     )
     print_prose(console, f"Finished {pluralize(int(summary['rounds']), 'round')} in {summary['wall_s']:.1f} s.")
     console.print()
+
     if "personalization" in summary:
         print_prose(console, f"{summary['personalization']}\n")
     if scenario is not None and summary["members"]:
@@ -43,6 +44,8 @@ def print_results(
         console.print()
         print_combined_gains(console, summary["members"], scenario)
     _print_accuracies(console, read_outcome(summary, {}), scenario.member if scenario is not None else "peer")
+
+    # Report the cost of privacy protection, or suggest a run that has it.
     if scenario is not None and summary["privacy"] is not None:
         console.print()
         _print_privacy_cost(console, summary, summary["privacy"], scenario)
@@ -61,6 +64,7 @@ def print_results(
 
 
 def _print_accuracies(console: Console, outcome: Outcome, member: str) -> None:
+    """Print the test accuracy beside the baselines, or else the test loss. `member` is the demo's word for a peer."""
     results = {
         f"each {member} alone": outcome.baselines.get("alone", {}),
         "together": outcome.scores,
@@ -74,6 +78,7 @@ def _print_accuracies(console: Console, outcome: Outcome, member: str) -> None:
             rows.append(bold_row(row) if title == "together" else row)
     if rows:
         print_table(console, ("test accuracy", number_column("mean"), number_column(f"worst {member}")), rows)
+
     if "accuracy" not in outcome.scores and (loss := outcome.scores.get("loss")) is not None:
         worst = "" if loss.worst is None else f", worst {member} {format_score('loss', loss.worst)}"
         console.print(Text(f"test loss: mean {format_score('loss', loss.mean)}{worst}"))

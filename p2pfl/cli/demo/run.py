@@ -96,15 +96,18 @@ class Demo:
             )
             for index, name in enumerate(self.names)
         ]
+
         files = RunFolderSink(self.folder, lambda text: self.console.print(Text(text)))
         files.encoding_version = lambda: encoding_version(read_options(self.read_settings))
         try:
             files.open()
         except OSError as error:
             self._warn_not_written(error)
+
+        # Train the peers, and then the baselines. Ctrl-C skips the remaining steps.
         demo_peers: DemoPeers | None = None
-        alone: list[float] = []
-        pooled: list[float] = []
+        alone: list[float] = []  # accuracy of each peer when it trains alone
+        pooled: list[float] = []  # accuracy of one model that trains on all data
         members: list[dict[str, Any]] = []
         privacy_cost: dict[str, Any] | None = None
         try:
@@ -131,6 +134,8 @@ class Demo:
             raise
         finally:
             files.close()
+
+        # Write the summary first, so that the results are kept if one of the exceptions below is raised.
         summary = self._write_summary(files, demo_peers, alone, pooled, network_s, members, privacy_cost)
         self.page.show_results(summary, [command for command, _ in self.next_commands()])
         if demo_peers.failure is not None:
@@ -183,14 +188,11 @@ class Demo:
 
         with_pooled = self.scenario is None or self.scenario.pooled
         alone_specs = specs if self.scenario is None else specs[: self.scenario.alone]
-        jobs = [BaselineJob(spec=specs[0], pooled=True)] * with_pooled + [
-            BaselineJob(spec=spec) for spec in alone_specs
-        ]
-        status_text = (
-            "each peer alone"
-            if len(alone_specs) == len(specs)
-            else f"{', '.join(spec.name for spec in alone_specs)} alone"
-        )
+        covers_all_peers = len(alone_specs) == len(specs)
+        jobs = [BaselineJob(spec=specs[0], pooled=True)] if with_pooled else []
+        jobs += [BaselineJob(spec=spec) for spec in alone_specs]
+
+        status_text = "each peer alone" if covers_all_peers else f"{', '.join(spec.name for spec in alone_specs)} alone"
         if with_pooled:
             status_text += ", and one model on all data"
         status_text = f"training baselines: {status_text} …"
@@ -201,15 +203,21 @@ class Demo:
                 status.update(f"{status_text} {count}/{len(jobs)}")
 
             self.page.show_baseline_progress(0, len(jobs))
-            results = run_jobs(processes, jobs, 2, report_progress)
+            results = run_jobs(processes, jobs, max_parallel=2, on_progress=report_progress)
+
+        alone: list[float] = []
+        pooled: list[float] = []
         for job, result in zip(jobs, results, strict=True):
             if result.error:
                 label = "all data in one place" if job.pooled else f"{job.spec.name} alone"
                 self.console.print(Text(f"{label}: {result.error}"))
-        accuracies = [(job.pooled, result.accuracy) for job, result in zip(jobs, results, strict=True)]
-        alone = [accuracy for pooled, accuracy in accuracies if accuracy is not None and not pooled]
-        alone = alone if len(alone_specs) == len(specs) else []
-        return alone, [accuracy for pooled, accuracy in accuracies if accuracy is not None and pooled]
+            if result.accuracy is None:
+                continue
+            if job.pooled:
+                pooled.append(result.accuracy)
+            elif covers_all_peers:
+                alone.append(result.accuracy)
+        return alone, pooled
 
     def _measure_gains_and_privacy(
         self, files: "RunFolderSink"
@@ -280,6 +288,8 @@ class Demo:
         rounds = recipe.rounds
         if demo_peers.stopped or recipe.stops_early:
             rounds = min(finished_rounds.values(), default=0)
+
+        # Collect the final scores of the peers that reported a result.
         accuracy_by_peer: dict[str, float | None] = dict.fromkeys(sorted(finished_rounds))
         accuracies = []
         losses = []
@@ -300,6 +310,7 @@ class Demo:
             planned_rounds=recipe.rounds or None,
             baselines=_baseline_scores(alone, pooled),
         )
+
         summary: DemoSummary = {
             "version": installed_version(),
             "peers": self.peers,

@@ -65,16 +65,7 @@ def list_(json: options.Json = False) -> None:
         return
     console = printing.console(json)
     for kind, title in _SECTION_TITLES.items():
-        has_costs = kind in ("algorithm", "compressor", "robust")
-        rows: list[tuple[str | Text, ...]] = []
-        for entry in choices:
-            if entry.kind == kind:
-                details = Text(
-                    "\n" + " · ".join(filter(None, [f"requires: {entry.needs}", entry.citation])), style="dim"
-                )
-                costs = [_format_multiple(entry.shares), _format_memory(entry)] if has_costs else []
-                rows.append((entry.name, *costs, Text(entry.what).append(details)))
-        print_table(console, (title, *(("traffic", "memory") if has_costs else ()), text_column()), rows)
+        _print_components(console, title, kind, [entry for entry in choices if entry.kind == kind])
         console.print()
     presets = (
         (name, f"{preset.what}: {shell_join(setting_arguments(preset.settings))}") for name, preset in PRESETS.items()
@@ -167,25 +158,38 @@ def example_command(choice: ComponentInfo) -> str:
     return command_line("simulate", "--data", "digits", "--peers", 25, "--alpha", 0.1, *setting_arguments(flags))
 
 
+def _print_components(console: Console, title: str, kind: str, components: list[ComponentInfo]) -> None:
+    """Print the table of the components of one kind, with their traffic and memory if they take part in averaging."""
+    has_costs = kind in ("algorithm", "compressor", "robust")
+    rows: list[tuple[str | Text, ...]] = []
+    for entry in components:
+        details = f"\nrequires: {entry.needs}"
+        if entry.citation:
+            details += f" · {entry.citation}"
+        costs = [_format_multiple(entry.shares), _format_memory(entry)] if has_costs else []
+        rows.append((entry.name, *costs, Text(entry.what).append(Text(details, style="dim"))))
+    cost_titles = ("traffic", "memory") if has_costs else ()
+    print_table(console, (title, *cost_titles, text_column()), rows)
+
+
 def _print_choice(console: Console, choice: ComponentInfo) -> None:
+    """Print the description of one component, followed by its options, costs, source and an example command."""
     console.print(Text(f"{choice.name}: {choice.what}"), style="bold")
     for paragraph in filter(None, choice.more.splitlines()):
         console.print(Text(paragraph))
     option_list = ", ".join(key if value is None else f"{key}={value}" for key, value in choice.options.items())
-    costs = {
-        "traffic": f"{_format_multiple(choice.shares)} the model size, sent to each neighbor per round",
-        "memory": "no extra state"
-        if not choice.memory
-        else f"{_format_multiple(choice.memory)} the model size, stored between "
-        f"rounds{' for each neighbor' if choice.each else ''}",
-    }
-    rows = {
-        "options": option_list or "none",
-        "requires": choice.needs,
-        **(costs if choice.is_averaging_component else {}),
-        **({"source": choice.source} if choice.source else {}),
-        "example": example_command(choice),
-    }
+
+    rows = {"options": option_list or "none", "requires": choice.needs}
+    if choice.is_averaging_component:
+        rows["traffic"] = f"{_format_multiple(choice.shares)} the model size, sent to each neighbor per round"
+        if choice.memory:
+            scope = " for each neighbor" if choice.each else ""
+            rows["memory"] = f"{_format_multiple(choice.memory)} the model size, stored between rounds{scope}"
+        else:
+            rows["memory"] = "no extra state"
+    if choice.source:
+        rows["source"] = choice.source
+    rows["example"] = example_command(choice)
     print_key_values(console, rows.items())
 
 

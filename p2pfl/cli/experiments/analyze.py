@@ -114,6 +114,8 @@ def command(
         warnings: list[str] = []
         search_result = search_run_folders(runs, warnings.append)
         loaded_runs = search_result.runs
+
+        # Diagnose a single run, or compare several.
         folder = out or _default_folder(runs)
         wants_comparison = bool(best or color or panel or metric)
         is_single = search_result.is_single and not wants_comparison
@@ -131,7 +133,9 @@ def command(
     if json:
         printing.print_json(_to_json_types(results))
         return
-    if count := len(results["figures"]) + len(results["tables"]):
+
+    count = len(results["figures"]) + len(results["tables"])
+    if count:
         console.print()
         if "overview" in results:
             printing.print_line(console, f"Overview: {', '.join(results['overview']['files'])}")

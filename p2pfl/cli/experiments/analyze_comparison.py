@@ -63,21 +63,24 @@ def compare_runs(
     """Print and write the comparison of several runs, and return it for the JSON output."""
     from p2pfl.analysis import missing_records, tables
     from p2pfl.analysis.loading.interface import shared_machines_note
-    from p2pfl.analysis.repetitions import REPETITIONS_NOTE
-    from p2pfl.analysis.report import compose
     from p2pfl.analysis.report.lead import leads_to_json
     from p2pfl.analysis.report.sweep_overview import SweepOverview
     from p2pfl.analysis.study import study as build_study
 
+    # Group the runs into a study. Runs that were also tested on each peer's own data get a second overview.
     runs = found.runs
     build = partial(build_study, runs, found.failed, best, found=found, metric=metric)
     study = build(color=color or "auto", panel=panel)
-    overviews = [SweepOverview(study, output.target)]
+    main_overview = SweepOverview(study, output.target)
+    own_data_overviews: list[SweepOverview] = []
     if not metric and any(run.summary.get("own_test") for run in runs):
-        overviews.append(SweepOverview(build(color=color or "auto", panel=panel, on_own_data=True)))
+        own_data_overviews.append(SweepOverview(build(color=color or "auto", panel=panel, on_own_data=True)))
+    overviews = [main_overview, *own_data_overviews]
     if not (color or panel or study.methods or study.has_swept_baselines):
         study = build()  # the names of the other files depend on the default grouping
-    answer = [*overviews[0].answer, *(own.answer[-1] for own in overviews[1:])]
+
+    # Print the answer first, and then the tables behind it.
+    answer = [*main_overview.answer, *(overview.answer[-1] for overview in own_data_overviews)]
     if best and study.best is None:
         answer.append(f"Every value of {best} is shown, because the runs have no comparable score to select one by.")
     completion = found.roster.describe_completion()
@@ -87,39 +90,27 @@ def compare_runs(
         print_line(output.console, line)
     comparison = ComparisonTables.from_study(study, output.target)
     if study.within:  # otherwise the overview repeats the tables that follow
-        _print_overview(output, overviews[0])
+        _print_overview(output, main_overview)
     print_comparison(output.console, comparison, with_tests=not study.within)
-    for overview in overviews[1:]:
+    for overview in own_data_overviews:
         _print_overview(output, overview)
+
+    # Write the plots and tables.
     output.draw(lambda: _plot_comparison(overviews, comparison, runs, answer))
     if csv:
         output.written.append(tables.write(output.folder / "comparison.csv", dataframe_to_csv(comparison.groups)))
         tests = tables.exact_tests_table(comparison.comparisons, study)
         output.written.append(tables.write(output.folder / "tests.csv", dataframe_to_csv(tests)))
     if latex:
-        target = overviews[0].reachable_target
-        columns = tables.main_columns(study, brief=True)
-        brief = for_display(tables.format_comparison(comparison.groups, comparison.labels, columns))
-        caveats = "".join(f" {line}" for line in overviews[0].describe_caveats())
-        if study.has_repetitions:
-            caveats += f" {REPETITIONS_NOTE}."
-        for name, table in (("comparison", brief), ("tests", comparison.tests), ("prediction", comparison.ranks)):
-            if len(table):
-                caption = (
-                    tables.caption(compose.title(study), name, table, target, study.best_adjective, study.pairing)
-                    + caveats
-                )
-                brief, constant_note = tables.drop_constant_columns(for_display(table, study.names), comparison.labels)
-                text = tables.to_latex(brief, caption + constant_note, f"tab:{name}")
-                output.written.append(tables.write(output.folder / f"{name}.tex", text))
+        _write_latex_tables(output, study, comparison, main_overview)
     exported = {each.name.replace("-", "_"): _export_overview(output, each, csv, latex) for each in overviews}
     return {
         "answer": [*answer, *completion],
-        "leads": leads_to_json(overviews[0].study, overviews[0].leads),
+        "leads": leads_to_json(main_overview.study, main_overview.leads),
         "absent": found.roster.to_json(),
         "missing_records": missing_records.missing_records_to_json(runs),
         "shared_machines": shared_machines_note(runs) or None,
-        "warnings": overviews[0].warnings or None,
+        "warnings": main_overview.warnings or None,
         "is_complete": study.is_complete,
         "runs": len(runs),
         **exported,
@@ -137,6 +128,30 @@ def compare_runs(
         ],
         **output.files(),
     }
+
+
+def _write_latex_tables(
+    output: AnalysisOutput, study: "Study", comparison: ComparisonTables, overview: "SweepOverview"
+) -> None:
+    """Write each non-empty table of a comparison as a LaTeX file, with the caveats of the overview in its caption."""
+    from p2pfl.analysis import tables
+    from p2pfl.analysis.repetitions import REPETITIONS_NOTE
+    from p2pfl.analysis.report import compose
+
+    target = overview.reachable_target
+    columns = tables.main_columns(study, brief=True)
+    brief = for_display(tables.format_comparison(comparison.groups, comparison.labels, columns))
+    caveats = "".join(f" {line}" for line in overview.describe_caveats())
+    if study.has_repetitions:
+        caveats += f" {REPETITIONS_NOTE}."
+
+    for name, table in (("comparison", brief), ("tests", comparison.tests), ("prediction", comparison.ranks)):
+        if not len(table):
+            continue
+        caption = tables.caption(compose.title(study), name, table, target, study.best_adjective, study.pairing)
+        varying, constant_note = tables.drop_constant_columns(for_display(table, study.names), comparison.labels)
+        text = tables.to_latex(varying, caption + caveats + constant_note, f"tab:{name}")
+        output.written.append(tables.write(output.folder / f"{name}.tex", text))
 
 
 def _print_overview(output: AnalysisOutput, overview: "SweepOverview") -> None:

@@ -122,6 +122,8 @@ def _print_result(result: "Averaging", console: Console) -> None:
     failure_text = f", each failing with probability {result.failure:g} per round" if result.failure else ""
     restarts_text = f", averaged over {result.restarts} restarts" if result.restarts > 1 else ""
     console.print(f"{result.scheme}{topology_text}: {result.peers:,} peers{failure_text}{restarts_text}\n")
+
+    # Show evenly spaced rounds, each averaged over the restarts.
     means = result.metrics.groupby("round")[["variance", "error"]].mean()
     values = means.to_numpy()
     row_indices = np.unique(np.linspace(0, len(means) - 1, _MAX_TABLE_ROWS).round().astype(int))
@@ -129,6 +131,8 @@ def _print_result(result: "Averaging", console: Console) -> None:
     titles = ("round", "variance of the values", "mean squared error from the true average")
     print_table(console, map(number_column, titles), rows)
     console.print()
+
+    # "reached" is the fraction of the restarts whose variance fell below the threshold.
     for threshold, rounds in result.summary["rounds_below"].items():
         if not rounds["reached"]:
             console.print(f"variance below {threshold}: not reached within {pluralize(result.rounds, 'round')}")

@@ -84,7 +84,7 @@ def command(
         )
     schedule = apply_mixing_method(load_topology_schedule(name, peers, seed), mixing)
     leakage_by_kind: dict[str, LeakageResult] = {}
-    with printing.console(True).status("") as status:
+    with printing.console(json=True).status("") as status:
         for kind in ("plain", "sums"):
 
             def report_progress(done: int, kind: str = kind) -> None:
@@ -108,6 +108,7 @@ def command(
 def _summarize_leakage(
     schedule: "Schedule", rounds: int, leakage_by_kind: "dict[str, LeakageResult]", noise: float | None, delta: float
 ) -> dict[str, Any]:
+    """Return each kind of leakage as JSON values, both per pair of peers and by the number of hops between them."""
     from p2pfl.privacy.leakage import pairwise_epsilon
 
     hops = _hop_distances(schedule, rounds)
@@ -128,18 +129,16 @@ def _summarize_leakage(
                 "mean": sum(epsilons) / len(epsilons) if epsilons else 0.0,
                 "worst": max(epsilons, default=0.0),
             }
-    summary["by_hops"] = [
-        {
-            "hops": distance,
-            "pairs": int((hops == distance).sum()),
-            **{
-                f"{kind}_{statistic}": float(aggregate(view.recovered[hops == distance]))
-                for kind, view in leakage_by_kind.items()
-                for statistic, aggregate in (("mean", _mean), ("worst", _max))
-            },
-        }
-        for distance in sorted({int(distance) for distance in hops[is_reachable]})
-    ]
+
+    summary["by_hops"] = []
+    for distance in sorted({int(distance) for distance in hops[is_reachable]}):
+        is_at_distance = hops == distance
+        entry: dict[str, float] = {"hops": distance, "pairs": int(is_at_distance.sum())}
+        for kind, view in leakage_by_kind.items():
+            recovered = view.recovered[is_at_distance]
+            entry[f"{kind}_mean"] = float(_mean(recovered))
+            entry[f"{kind}_worst"] = float(_max(recovered))
+        summary["by_hops"].append(entry)
     return summary
 
 
@@ -169,7 +168,7 @@ def _hop_distances(schedule: "Schedule", rounds: int) -> "npt.NDArray[np.int64]"
 
 
 def _print_leakage(summary: dict[str, Any]) -> None:
-    console = printing.console(False)
+    console = printing.console(json=False)
     column_keys = ("plain_mean", "plain_worst", "sums_mean", "sums_worst")
     rows = [
         (str(row["hops"]), str(row["pairs"]), *(f"{row[key]:.3f}" for key in column_keys)) for row in summary["by_hops"]

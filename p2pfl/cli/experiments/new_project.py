@@ -108,32 +108,37 @@ def load_user_dataset(data: str, settings: Mapping[str, Setting]) -> UserDataset
     return UserDataset("table", dataset, {**settings, **{key: value for key, value in added.items() if value}}, ignored)
 
 
+def _render_example_files(name: str) -> dict[str, str]:
+    """Return the files of a project for which the user named no data, so that `data.py` provides example data."""
+    settings: dict[str, str | int | float] = {
+        "model": _CUSTOM_MODEL,
+        "data": "data.py:examples",
+        "peers": _MAX_PEERS,
+        "topology": "ring",
+        "alpha": 0.3,
+        "rounds": 20,
+        "epochs": 1,
+        **project_templates.SUGGESTED_SETTINGS,
+    }
+    return {
+        "model.py": project_templates.MODEL,
+        "data.py": project_templates.DATA,
+        RECIPE_FILE: project_templates.render_recipe(settings, has_user_data=False),
+        "README.md": project_templates.render_readme(name, data_kind="", has_model_file=True),
+    }
+
+
 def _render_files(folder: Path, user_data: UserDataset | None, data: str | None) -> dict[str, str]:
     """Return the contents of each project file, keyed by file name."""
     name = folder.resolve().name
     if user_data is None or data is None:
-        settings: dict[str, str | int | float] = {
-            "model": _CUSTOM_MODEL,
-            "data": "data.py:examples",
-            "peers": _MAX_PEERS,
-        }
-        settings |= {
-            "topology": "ring",
-            "alpha": 0.3,
-            "rounds": 20,
-            "epochs": 1,
-            **project_templates.SUGGESTED_SETTINGS,
-        }
-        return {
-            "model.py": project_templates.MODEL,
-            "data.py": project_templates.DATA,
-            RECIPE_FILE: project_templates.render_recipe(settings, has_user_data=False),
-            "README.md": project_templates.render_readme(name, data_kind="", has_model_file=True),
-        }
-    sample_count, kind = len(user_data.dataset.train), user_data.dataset.preparation.get("kind")
+        return _render_example_files(name)
+
+    sample_count = len(user_data.dataset.train)
+    kind = user_data.dataset.preparation.get("kind")
     owners = len(user_data.dataset.holders) if len(user_data.dataset.holders) > 1 else _MAX_PEERS
     peers = max(2, min(_MAX_PEERS, owners, sample_count // _MIN_SAMPLES))
-    settings = {
+    settings: dict[str, str | int | float] = {
         "model": AUTO,
         "data": _data_path_for_recipe(folder, data),
         **user_data.settings,
@@ -145,6 +150,7 @@ def _render_files(folder: Path, user_data: UserDataset | None, data: str | None)
     vocabulary = VOCABULARY_OPTION.search(data) if kind == "text" else None
     if vocabulary is not None:  # all peers need the same vocabulary, so it is copied into the project
         settings["data"] = VOCABULARY_OPTION.sub(_VOCABULARY_FILE, str(settings["data"]))
+
     contents = {
         "model.py": project_templates.IMAGE_MODEL if kind == "image" else project_templates.MODEL,
         RECIPE_FILE: project_templates.render_recipe(settings, has_user_data=not is_built_in),

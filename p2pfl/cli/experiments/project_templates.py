@@ -116,6 +116,7 @@ def render_recipe(settings: Mapping[str, str | int | float], *, has_user_data: b
         assignment = tomlkit.dumps({name: value}).strip()
         lines.append(f"# {assignment}" if name in SUGGESTED_SETTINGS else assignment)
     width = max(len(line) for line in lines if len(line) <= 40)
+
     comments = {name: SETTINGS[name].about.text for name in settings}
     comments.update(_SETTING_COMMENTS)
     if has_user_data:
@@ -124,13 +125,15 @@ def render_recipe(settings: Mapping[str, str | int | float], *, has_user_data: b
         comments["data"] = _BUILT_IN_DATA_COMMENT
     if ".py:" not in str(settings.get("model", ".py:")):
         comments["model"] = "auto also chooses how to train; to use your own model, write 'model.py:Model'"
+
+    # Comments are aligned beside their settings. A line that is too long for that has its comment above it.
     commented = []
     for name, line in zip(settings, lines, strict=True):
         separator = "\n" if name in ("peers", "rounds") else ""
-        is_long = len(line) > width
-        commented.append(
-            f"{separator}# {comments[name]}\n{line}" if is_long else f"{separator}{line:<{width}}  # {comments[name]}"
-        )
+        if len(line) > width:
+            commented.append(f"{separator}# {comments[name]}\n{line}")
+        else:
+            commented.append(f"{separator}{line:<{width}}  # {comments[name]}")
     return _RECIPE_HEADER + "\n" + "\n".join(commented) + "\n"
 
 
@@ -155,19 +158,27 @@ def render_readme(
     is_built_in = is_built_in or not data_kind
     uses_model_file = not data_kind
     role = "the model" if uses_model_file else "an alternative to `auto` that you can name in `recipe.toml`"
-    files = [("`model.py`", f"a PyTorch module: {role}")] if has_model_file else []
-    files += [] if data_kind else [("`data.py`", "a function that returns the training and test data")]
-    files.append(("`recipe.toml`", "the training settings" + (" and the location of the data" if data_kind else "")))
-    files += (
-        [(f"`{vocabulary}`", "the model's vocabulary, which must be the same on all machines")] if vocabulary else []
-    )
-    data_flags = (" --part 1/2", " --part 2/2") if is_built_in else ("", " --data ITS-OWN-DATA")
-    data_note = (
-        f"Each machine trains on its own {data_kind}. The data never leaves that machine."
-        if not is_built_in
-        else "In this example, each machine trains on half of the same dataset. If each machine has its own data, "
-        "omit `--part`."
-    )
+
+    files: list[tuple[str, str]] = []
+    if has_model_file:
+        files.append(("`model.py`", f"a PyTorch module: {role}"))
+    if data_kind:
+        files.append(("`recipe.toml`", "the training settings and the location of the data"))
+    else:
+        files.append(("`data.py`", "a function that returns the training and test data"))
+        files.append(("`recipe.toml`", "the training settings"))
+    if vocabulary:
+        files.append((f"`{vocabulary}`", "the model's vocabulary, which must be the same on all machines"))
+
+    if is_built_in:
+        first_machine_flags, second_machine_flags = " --part 1/2", " --part 2/2"
+        data_note = (
+            "In this example, each machine trains on half of the same dataset. If each machine has its own data, "
+            "omit `--part`."
+        )
+    else:
+        first_machine_flags, second_machine_flags = "", " --data ITS-OWN-DATA"
+        data_note = f"Each machine trains on its own {data_kind}. The data never leaves that machine."
     if uses_model_file:
         data_note += " Both machines need the same `model.py`, because a peer never runs code sent by another peer."
     return f"""# {name}
@@ -191,13 +202,13 @@ p2pfl demo .
 
 ```sh
 p2pfl network create home
-p2pfl start .{data_flags[0]}
+p2pfl start .{first_machine_flags}
 ```
 
 In another terminal, run `p2pfl network invite` to get a code. Copy this folder to the second machine and run there:
 
 ```sh
-p2pfl start .{data_flags[1]} --join CODE
+p2pfl start .{second_machine_flags} --join CODE
 ```
 
 {textwrap.fill(data_note, 120)}

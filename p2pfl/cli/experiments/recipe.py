@@ -87,7 +87,7 @@ def new(
         path.write_text(recipe_template(sweep), encoding="utf-8")
     except OSError as error:
         raise UsageError(f"cannot write {file}: {error.strerror}") from error
-    console = printing.console(False)
+    console = printing.console(json=False)
     console.print(Text(f"Wrote {file}. Next:"))
     print_line(console, f"  {command_line('sweep' if sweep else 'simulate', file)}")
     if not path.suffix:
@@ -98,7 +98,7 @@ def new(
 
 def _create_project(folder: Path, data: str | None, read_settings: Settings, force: bool) -> None:
     """Create a starter project, from the user's data if provided, and print the files written and the next command."""
-    console = printing.console(False)
+    console = printing.console(json=False)
     if data is None and read_settings:
         flag = read_arguments(read_settings)[:1] or ["--target"]
         raise UsageError(f"{flag[0]} applies to a data file, but none was specified. Add --data FILE.")
@@ -178,13 +178,15 @@ def _summarize_recipe(recipe: "Recipe", file: Path) -> dict[str, Any]:
         _, engine, engine_reason = select_engine(problem)
     except P2pflError as error:
         raise type(error)(f"{file}: {error}") from error
+
     topology = problem.schedule.at(0)
     sizes = [len(part) for part in problem.parts]
     layout = problem.recipe.model_layout(problem.build())
     share_bytes = build_averaging(problem.recipe, layout, "0").max_share_bytes
     skew = measure_heterogeneity(problem.parts, labels_of(problem.data))
-    degrees = sorted({topology.degree(node) for node in range(topology.nodes)})
-    degree_text = f"{degrees[0]}" if len(degrees) == 1 else f"{degrees[0]} to {degrees[-1]}"
+    degrees = {topology.degree(node) for node in range(topology.nodes)}
+
+    degree_text = f"{min(degrees)}" if len(degrees) == 1 else f"{min(degrees)} to {max(degrees)}"
     skew_text = (
         "" if skew.total_variation is None else f", label skew {skew.total_variation:.2f} (total variation distance)"
     )

@@ -114,6 +114,8 @@ def command(
     if engines:
         _print_engines(console, json)
         return
+
+    # Check what can be checked before the slow import of PyTorch.
     checks.check_resume_has_folder(resume, out)
     checks.check_steps_or_epochs(settings)
     check_page_options(page, allow_host=allow_host)
@@ -146,12 +148,14 @@ def command(
             )
         _run_scalar_averaging(full_recipe, json)
         return
+
     # A recipe does not show that a flag was given with its default value.
     typed_defaults: dict[str, Any] = {name: settings[name] for name in given_settings({}, settings)}
     if "buffers" in settings:
         typed_defaults["buffers"] = settings["buffers"]
     if states_seed(settings, source):
         typed_defaults["seed"] = full_recipe.seed
+
     topology = "auto" if is_auto(full_recipe.model) else safe_file_name(full_recipe.topology.partition(":")[0])
     folder = out or create_run_folder(topology)
     columns = (
@@ -235,6 +239,7 @@ def describe_run(recipe: "Recipe") -> str:
     attack_text = ""
     peers = pluralize(recipe.peers, "peer")
     data = recipe.data
+
     if recipe.clients:  # their number is not known yet
         peers = f"clients {recipe.clients[:60]}"
         if not client_key(recipe):
@@ -342,13 +347,19 @@ def _print_results(
     console.print()
     if summary["ended_early"]:
         console.print(Text(summary["ended_early"], style="bold"))
-    ending = "Stopped after" if summary["stopped"] else "Converged after" if outcome.end == "converged" else "Finished"
+    if summary["stopped"]:
+        ending = "Stopped after"
+    elif outcome.end == "converged":
+        ending = "Converged after"
+    else:
+        ending = "Finished"
     simulated_text = (
         f" ({summary['simulated_s']:.1f} s of simulated time)" if summary["simulated_s"] is not None else ""
     )
     print_prose(
         console, f"{ending} {pluralize(summary['rounds'], 'round')} in {summary['wall_s']:.1f} s{simulated_text}."
     )
+
     (label_heading, *score_headings), rows = comparison_table(summary, outcome)
     if any(row[0] == TOGETHER for row in rows):
         styled_rows = [bold_row(row) if row[0] == TOGETHER else row for row in rows]
@@ -356,14 +367,16 @@ def _print_results(
         if costs:
             print_prose(console, costs)
         console.print()
-    if 0 < len(own := summary.get("own_test", {}).get("by_peer", {})) <= _MAX_CLIENTS_SHOWN:
-        _print_own_scores(console, own)
+    own_scores = summary.get("own_test", {}).get("by_peer", {})
+    if 0 < len(own_scores) <= _MAX_CLIENTS_SHOWN:
+        _print_own_scores(console, own_scores)
     for line in _statistics_lines(summary, outcome):
         print_prose(console, line)
     if hint:
         print_prose(console, hint)
     if summary.get("personalization"):
         print_prose(console, summary["personalization"])
+
     print_line(console, f"Files: {summary['folder']}")
     console.print(Text("Next:", style="bold"))
     if summary["stopped"]:
@@ -386,18 +399,24 @@ def _print_own_scores(console: Console, by_peer: Mapping[str, Mapping[str, Any]]
 
 
 def _statistics_lines(summary: SimulationSummary, outcome: Outcome) -> list[str]:
+    """Return the lines below the results table: custom metrics, best round, majority baseline, traffic, failures."""
     from p2pfl.migrations.simulations import custom_metric_names
 
     lines = []
     names = [name for name in custom_metric_names(summary) if name in outcome.scores]
-    if metrics := {name: outcome.scores[name].mean for name in names if not name.startswith("validation_")}:
+    metrics = {name: outcome.scores[name].mean for name in names if not name.startswith("validation_")}
+    if metrics:
         metrics_text = ", ".join(f"{name} {value:.4g}" for name, value in metrics.items())
         lines.append(f"Final custom metrics (per-peer metrics are averaged): {metrics_text}.")
     if best := summary.get("best"):
         lines.append(format_best_round(best))
-    accuracy, majority = summary["accuracy"], summary.get("trivial")
+
+    # Accuracy misleads if always predicting the most common class does as well, or already scores high.
+    accuracy = summary["accuracy"]
+    majority = summary.get("trivial")
     if accuracy and majority and (accuracy["mean"] <= majority + 1e-6 or majority >= 0.8):
         lines.append(format_majority(accuracy["mean"], majority))
+
     bytes_per_peer_round = summary["bytes_sent"] / max(1, summary["peers"] * summary["rounds"])
     lines.append(
         f"Sent {format_bytes(summary['bytes_sent'])} of models ({format_bytes(int(bytes_per_peer_round))} per peer "

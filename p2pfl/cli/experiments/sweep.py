@@ -186,6 +186,7 @@ def command(
     checks.check_steps_or_epochs(settings)
     check_page_options(page, allow_host=allow_host)
     console = printing.console(json)
+
     varied_values = parse_grid(grid or [])
     if folds is not None:
         varied_values["fold"] = expand_folds(folds)
@@ -194,15 +195,21 @@ def command(
         from p2pfl.recipe.toml import Sweep, read_sweep
         from p2pfl.sweeps.sweep import sweep
 
+    # Build the plan: the command line overrides the sweep file, and a preset does not set what varies.
     plan = read_sweep(file) if file is not None else Sweep({})
     merged_settings = apply_preset(preset, {**settings, **dict.fromkeys(varied_values, "")}, console)
-    plan = plan.with_overrides(
-        {key: value for key, value in merged_settings.items() if key not in varied_values}, varied_values
-    )
+    fixed_settings = {key: value for key, value in merged_settings.items() if key not in varied_values}
+    plan = plan.with_overrides(fixed_settings, varied_values)
     if worst is not None and worst.replace("-", "_") not in {**varied_values, **plan.grid}:
         raise UsageError(f"--worst {worst}: this setting does not vary in the sweep. Add values for it with --grid.")
     _describe_tables(console, plan)
-    sweep_name = "sweep" if file is None else file.resolve().name if file.is_dir() else file.stem
+
+    if file is None:
+        sweep_name = "sweep"
+    elif file.is_dir():
+        sweep_name = file.resolve().name
+    else:
+        sweep_name = file.stem
     folder = out or Path("runs") / safe_file_name(sweep_name)
     with (
         serve_run_page(console, folder, "sweep", page, allow_host),
@@ -228,7 +235,10 @@ def command(
             say=progress.print_line,
             shard=shard,
         )
-    varied = list(frame.columns[: list(frame.columns).index("accuracy_mean")])
+
+    # The results have one row per run. The varied settings are the columns before the first score.
+    column_names = list(frame.columns)
+    varied = column_names[: column_names.index("accuracy_mean")]
     roster = _roster_of_latest_call(folder)
     planned = _with_absent_runs(_with_final_scores(frame), varied, roster)
     worst_cases = [] if worst is None else _worst_cases(planned, varied, worst.replace("-", "_"))

@@ -135,7 +135,7 @@ def show(
     """Predict a topology's convergence speed, remaining disagreement between models, and traffic per round."""
     model_bytes = model_size_bytes(parameters, dtype, model_mb)
     check_plot_options(plot, width)
-    with printing.console(True).status(f"computing {name} …"):
+    with printing.console(json=True).status(f"computing {name} …"):
         prediction = predict_topologies([name], peers, mixing, seed)[0]
         summary = prediction_to_json(prediction, model_bytes) | {"mixing": mixing}
         if plot is not None:
@@ -143,7 +143,7 @@ def show(
     if json:
         printing.print_json(summary)
     else:
-        _print_prediction(summary, prediction, model_bytes, printing.console(False))
+        _print_prediction(summary, prediction, model_bytes, printing.console(json=False))
         if plot is not None:
             typer.echo(f"Saved the plot to {plot}")
 
@@ -159,7 +159,7 @@ def plot(
 ) -> None:
     """Plot the graph, mixing matrix and eigenvalues of a topology."""
     check_plot_options(file, width)
-    with printing.console(True).status(f"drawing {name} …"):
+    with printing.console(json=True).status(f"drawing {name} …"):
         _save_plot(predict_topologies([name], peers, mixing, seed)[0], file, width)
     typer.echo(f"Saved the plot to {file}")
 
@@ -248,25 +248,31 @@ def _skipped_metrics(summary: dict[str, Any], exact_unknown: bool) -> Iterable[s
 def predict_topologies(
     names: Sequence[str], peers: int | None, mixing: str, seed: int, default_peers: int = 0
 ) -> "list[Prediction]":
+    """Predict the properties of the named topologies, which are generated (such as ring) or read from files.
+
+    Without `peers`, generated topologies take the size of the topology files, or `default_peers` if there are none.
+    """
     from p2pfl.graphs.prediction import predict
     from p2pfl.graphs.weighting import apply_mixing_method
     from p2pfl.recipe.size_limits import check_topology_size
 
     for name in filter(_is_generated, names):
         check_topology_size(name, peers or default_peers or 1, for_prediction=True)
-    file_schedules = (
-        {} if peers else {name: load_topology_schedule(name, None, seed) for name in names if not _is_generated(name)}
-    )
-    sizes = {schedule.nodes for schedule in file_schedules.values()}
-    peers = sizes.pop() if len(sizes) == 1 else peers  # generated topologies use the size of the topology files
-    peers = peers or (None if sizes else default_peers or None)
-    return predict(
-        [
-            apply_mixing_method(file_schedules.get(name) or load_topology_schedule(name, peers, seed), mixing)
-            for name in names
-        ],
-        seed,
-    )
+
+    file_schedules: dict[str, Schedule] = {}
+    if not peers:
+        file_schedules = {name: load_topology_schedule(name, None, seed) for name in names if not _is_generated(name)}
+    file_sizes = {schedule.nodes for schedule in file_schedules.values()}
+    if len(file_sizes) == 1:
+        peers = file_sizes.pop()
+    if not peers:
+        peers = default_peers if default_peers and not file_sizes else None
+
+    schedules = []
+    for name in names:
+        schedule = file_schedules.get(name) or load_topology_schedule(name, peers, seed)
+        schedules.append(apply_mixing_method(schedule, mixing))
+    return predict(schedules, seed)
 
 
 def load_topology_schedule(name: str, peers: int | None, seed: int) -> "Schedule":

@@ -145,6 +145,8 @@ def command(
         upload_limit=upload_limit, download_limit=download_limit, network_file=network_file, step_s=step_s
     )
     budget = NetworkBudget(seconds, bandwidth, latency)
+
+    # With data, compare the topologies on it, and recommend settings from short trials.
     if data is not None or "clients" in provided:
         has_size_option = parameters or model_mb or dtype != "float32"
         has_plot_option = plot or width is not None
@@ -164,6 +166,8 @@ def command(
         if json:
             printing.print_json(report)
         return
+
+    # Without data, rank the topologies by their predicted properties.
     _reject_trial_options(provided, budget, has_limits=bool(limits))
     if not names:
         raise UsageError(
@@ -176,7 +180,7 @@ def command(
         model_mb = file.model_mb
     model_bytes = model_size_bytes(parameters, dtype, model_mb)
     check_plot_options(plot, width)
-    with printing.console(True).status(f"computing {', '.join(names)} …"):
+    with printing.console(json=True).status(f"computing {', '.join(names)} …"):
         ranked = predict_topologies(names, peers, mixing, seed, len(file.names))
         rows = [{**prediction_to_json(prediction, model_bytes), "mixing": mixing} for prediction in ranked]
         if plot is not None:
@@ -213,7 +217,26 @@ def _reject_trial_options(provided: Mapping[str, Setting], budget: NetworkBudget
         )
 
 
+def _cells_by_title(row: dict[str, Any]) -> dict[str, str]:
+    """Format the predicted properties of one topology as table cells, keyed by column title."""
+    cells = {
+        "edges": format_number(row["edges"], 3),
+        "degree": format_range(row["degree"]),
+        "spectral gap": format_number(row["spectral_gap"], 3),
+        "effective neighbors": format_number(row["effective_neighbors"]["0.9"], 3),
+        "noise floor": format_noise_floor(row),
+        "rounds to consensus": _format_consensus_rounds(row),
+        "MB per round": format_number(row["bytes_per_round"] / 1e6, 3),
+    }
+    if "round_s" in row:
+        cells.update(zip(TIME_TITLES, format_times(row), strict=True))
+    return cells
+
+
 def _print_ranking(rows: Sequence[dict[str, Any]], ranked: "Sequence[Prediction]", model_bytes: int) -> None:
+    """Print one line per topology, from its JSON entry in `rows`, followed by a legend, notes and warnings."""
+    from p2pfl.graphs.weighting import drift_warning
+
     titles: tuple[str, ...] = (
         "edges",
         "degree",
@@ -223,35 +246,23 @@ def _print_ranking(rows: Sequence[dict[str, Any]], ranked: "Sequence[Prediction]
         "rounds to consensus",
         "MB per round",
     )
-    cells: list[tuple[str, ...]] = [
-        (
-            row["name"],
-            format_number(row["edges"], 3),
-            format_range(row["degree"]),
-            format_number(row["spectral_gap"], 3),
-            format_number(row["effective_neighbors"]["0.9"], 3),
-            format_noise_floor(row),
-            _format_consensus_rounds(row),
-            format_number(row["bytes_per_round"] / 1e6, 3),
-        )
-        for row in rows
-    ]
-    from p2pfl.graphs.weighting import drift_warning
-
     order = "Sorted by noise floor, best first."
-    if "round_s" in rows[0]:
+    if "round_s" in rows[0]:  # times were predicted, and their columns replace some of the others
         titles = ("degree", "spectral gap", "noise floor", "MB per round", *TIME_TITLES)
-        cells = [
-            (cell[0], *cell[2:4], cell[5], cell[7], *format_times(row)) for cell, row in zip(cells, rows, strict=True)
-        ]
         order = (
             f"Sorted by time to consensus among {rows[0]['peers']} peers, best first. The slowest peer trains for "
             f"{rows[0]['training_s']:.3g} s per round (--steps, --step-s), and the latency is "
             f"{rows[0]['latency_s']:g} s (--latency)."
         )
-    console = printing.console(False)
+
+    cells: list[tuple[str, ...]] = []
+    for row in rows:
+        by_title = _cells_by_title(row)
+        cells.append((row["name"], *(by_title[title] for title in titles)))
+    console = printing.console(json=False)
     print_table(console, ("topology", *map(number_column, titles)), cells)
     print_legend(console, titles)
+
     gamma_note = " Effective neighbors are for γ=0.9." if "effective neighbors" in titles else ""
     estimate_note = " ~ marks an estimate." if any(cell.startswith("~") for row in cells for cell in row[1:]) else ""
     notes = [
@@ -277,7 +288,7 @@ def _compare_on_data(names: Sequence[str], settings: Mapping[str, Setting], json
     """Return how well each topology mixes and represents the clients' labels, and print it unless `json` is set."""
     with (
         suggest_table_options(str(settings.get("data", "")), read_options(settings)),
-        printing.console(True).status(f"computing {', '.join(names)} …"),
+        printing.console(json=True).status(f"computing {', '.join(names)} …"),
     ):
         from p2pfl.graphs.prediction import Prediction
 
@@ -292,7 +303,7 @@ def _compare_on_data(names: Sequence[str], settings: Mapping[str, Setting], json
             for name, (prediction, skew) in zip(names, predictions, strict=True)
         ]
     if not json:
-        console, titles = printing.console(False), ("degree", "spectral gap", "neighborhood skew")
+        console, titles = printing.console(json=False), ("degree", "spectral gap", "neighborhood skew")
         cells = [
             (name, format_range(degree), format_number(gap, 3), format_number(skew, 3))
             for name, degree, gap, skew in map(dict.values, rows)

@@ -53,18 +53,20 @@ def command(
 
     if out.exists():
         raise UsageError(f"{out} already exists. Delete it, or choose another file with --out.")
+
     run_folders = _find_run_folders(folders)
     machines = {folder: read_machines(folder, RunFolder(folder).summary_or_empty()) for folder in run_folders}
     lan_runs = [folder for folder in run_folders if machines[folder]]
     chosen = None  # the run of a sweep that is measured
     caveat = ""
-    with printing.console(True).status("reading the run …"):
+    with printing.console(json=True).status("reading the run …"):
         if lan_runs:
             chosen, run = _observe_best_run(lan_runs)
             caveat = describe_shared_machines([machines[chosen]])
         else:
             run = _observe(run_folders)
         network = estimate_network(run)
+
     header = f"{_HEADER}# {caveat}\n" if caveat else _HEADER
     try:
         atomic_files.write(out, f"{header}\n{format_network_file(network)}".encode(), mode=SHARED_FILE_MODE)
@@ -74,7 +76,8 @@ def command(
         source = {} if chosen is None else {"run": str(chosen), "machines": machines[chosen]}
         printing.print_json({"file": str(out), "rounds": run.rounds, **source, **msgspec.to_builtins(network)})
         return
-    console = printing.console(False)
+
+    console = printing.console(json=False)
     _print_limits(console, network)
     rounds = pluralize(run.rounds, "round")
     if chosen is not None:

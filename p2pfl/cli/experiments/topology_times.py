@@ -36,9 +36,13 @@ def predict_times(prediction: "Prediction", network: NetworkOptions, model_bytes
         raise UsageError(f"--steps is {network.steps}, but it must be positive")
     schedule = prediction.schedule
     file = read_network_file(network.network_file)
+
+    # Identify the peers by name if the network file names any of them, and by number otherwise.
     labels = schedule.at(0).labels
-    is_named = not {name.casefold() for name in file.names}.isdisjoint(map(str.casefold, labels))
+    names_in_file = {name.casefold() for name in file.names}
+    is_named = any(label.casefold() in names_in_file for label in labels)
     limits = NetworkLimits(network, labels if is_named else [str(peer) for peer in range(schedule.nodes)])
+
     steps_by_peer = [network.steps or steps or 1 for steps in limits.steps]
     training_s = [step_s * steps for step_s, steps in zip(limits.step_s, steps_by_peer, strict=True)]
     latency_s = network.latency or file.latency_s or 0.0

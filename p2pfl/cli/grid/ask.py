@@ -71,10 +71,14 @@ def command(
     """
     request = fits.parse_fit_options(fit, formula, times, save, has_columns=bool(columns or bins))
     if plan or check or out:
-        _check_study_options(plan, out, is_valid=check != bool(out) and not (request or columns or bins))
+        has_one_action = check != bool(out)  # a study is either checked, or run and written to --out
+        _check_study_options(plan, out, is_valid=has_one_action and not (request or columns or bins))
     key_ring = resolve_key_ring(network, None)
     console = printing.console(json)
-    column_names, column_bins = columns or [], parse_bins(bins or (), columns or [])
+    column_names = columns or []
+    column_bins = parse_bins(bins or (), column_names)
+
+    # The result is printed only after the connection and the status display have closed.
     with console.status(f"requesting statistics from the owners of {query!r} …"):
         from p2pfl.grid.catalog.queries import CatalogQuery
         from p2pfl.grid.client import connect

@@ -64,9 +64,12 @@ def command(
             err=True,
         )
         run_epsilon = _zero_epsilon
+
+    # The models that a run sent are summarized per run instead of listed one by one.
     entries = [item for item in log.entries if item.request.startswith(request.lower()) and not item.is_run_model]
     runs = [] if request else summarize_sent_models(log.entries, run_epsilon)
-    latest = slice(-last, None)
+    latest = slice(-last, None)  # selects everything if `last` is 0
+
     report: dict[str, Any] = {"path": str(log.path), "entries": len(log.entries), "head": log.heads[-1].hex()}
     if verify:
         report |= _compare_with_ledger(log)
@@ -86,8 +89,11 @@ def command(
     if not entries and not runs:
         console.print(Text("this machine has not released any data" + (" for this request" if request else "")))
         return
+
+    # Print one sentence per run or request, oldest first, and then the tables.
     names = _load_display_names(log.entries, runs)
-    for item in summarize_releases(entries, runs, names, run_epsilon)[::-1][latest]:
+    summaries = list(reversed(summarize_releases(entries, runs, names, run_epsilon)))
+    for item in summaries[latest]:
         printing.print_line(console, f"{datetime.fromtimestamp(item.last, UTC):%Y-%m-%d %H:%M}  {item}.")
     if runs:
         console.print()
@@ -160,15 +166,25 @@ def _print_sent_models(console: Console, runs: "list[RunReleaseSummary]") -> Non
     print_table(console, columns, (tuple(map(printable, row)) for row in rows))
 
 
+def _format_to_minute(iso_time: str) -> str:
+    """Shorten an ISO 8601 time to the form 2025-01-31 09:30."""
+    return iso_time[:16].replace("T", " ")
+
+
 def _sent_model_row(run: "RunReleaseSummary", sent: "RecipientSummary") -> tuple[str, ...]:
+    """Return the table row for the models that one run sent to one recipient."""
     recipient = f"{sent.name or 'a peer'} ({sent.to[:8]})" if sent.to else "others"
     protections = ["secure aggregation" if sent.masked else "readable by the recipient"]
     protections += ["over TLS" if run.encrypted else "NOT ENCRYPTED"]
     if run.epsilon is not None:
         protections.append(f"differential privacy with epsilon {run.epsilon:.2f}")
-    first, last = (time[:16].replace("T", " ") for time in (sent.first, sent.last))
-    last += " or later" if sent.unsure else ""
-    count = f"up to {sent.count}" if sent.unsure else str(sent.count)
+
+    first = _format_to_minute(sent.first)
+    last = _format_to_minute(sent.last)
+    count = str(sent.count)
+    if sent.unsure:
+        last += " or later"
+        count = f"up to {count}"
     return first, last, run.network, run.data, recipient, count, ", ".join(protections)
 
 

@@ -120,8 +120,12 @@ def command(
         settings["min_peers"] = owners
     settings = {**_read_recipe_settings(recipe), **settings}
     resolved_recipe = build_network_recipe(settings)  # reject invalid settings before contacting any owner
-    model, rounds = str(settings.pop("model", resolved_recipe.model)), settings.pop("rounds", 0)
+
+    # These settings are separate arguments of `propose`.
+    model = str(settings.pop("model", resolved_recipe.model))
+    rounds = settings.pop("rounds", 0)
     recipe_optimizer = str(settings.pop("optimizer", "")) or None
+
     with connect(key_ring.name, peers=tuple(peer or ()), interface=interface) as client:
         with console.status(f"sending the proposal to the owners of {data!r} …"):
             run = client.propose(
@@ -139,6 +143,7 @@ def command(
             choices = ", ".join(f"{setting} {value}" for setting, value in run.choices.items())
             printing.print_line(console, printable(f"auto: the proposal uses {choices}"))
         record = follow_run(console, run) if wait else run.refresh()
+
     print_run(console, record, json)
     if record.state == "incomplete":
         raise typer.Exit(EXIT_INCOMPLETE)

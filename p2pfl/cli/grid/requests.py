@@ -46,7 +46,8 @@ def list_(
     from p2pfl.grid.policy.queue import RequestQueue
     from p2pfl.grid.policy.study_queue import read_study_requests
 
-    log, now = open_release_log().entries, datetime.now(UTC)
+    log = open_release_log().entries
+    now = datetime.now(UTC)
     requests = [(request, request_stage(request, log, now)) for request in RequestQueue().all()]
     shown = [(request, stage) for request, stage in requests if all or stage in OPEN_STAGES]
     all_studies = read_study_requests()
@@ -57,36 +58,10 @@ def list_(
         return
     console = printing.console(json)
     if studies:
-        cells_by_study = [(s.id[:8], s.state(now), s.scientist_name, s.dataset, s.plan.title) for s in studies]
-        headings = ("id", "state", "scientist", "data", text_column("study"))
-        print_table(console, headings, [tuple(map(printable, each)) for each in cells_by_study])
+        _print_study_table(console, studies, now)
     if shown:
-        columns = (
-            "id",
-            "state",
-            "proposer",
-            "data",
-            text_column("purpose"),
-            number_column("epsilon"),
-            number_column("model"),
-        )
-        rows = []
-        for request, stage in shown:
-            purpose, size = (
-                request.proposal.purpose or request.proposal.name,
-                printing.format_bytes(request.proposal.weights_bytes),
-            )
-            cells = (
-                request.id[:8],
-                _state_label(request, stage),
-                _proposer_label(request),
-                request.dataset,
-                purpose,
-                _format_epsilon(request.epsilon),
-                size,
-            )
-            rows.append(tuple(map(printable, cells)))
-        print_table(console, columns, rows)
+        _print_training_table(console, shown)
+
     hidden_count = len(requests) + len(all_studies) - len(shown) - len(studies)
     hint = f"use --all to include finished or denied requests ({hidden_count} hidden)" if hidden_count else ""
     if not shown and not studies:
@@ -180,9 +155,9 @@ def approve(
         if will_lack_epsilon(request):
             warnings.append(f"{NO_EPSILON_WARNING} To withdraw, run: {command_line('requests revoke', request.id[:8])}")
         for warning in warnings:
-            print_line(printing.console(False), printable(f"warning: {warning}"))
+            print_line(printing.console(json=False), printable(f"warning: {warning}"))
     message = f"request {request.id[:8]} is approved until {until:%Y-%m-%d}. To see what is released, run: p2pfl log"
-    print_line(printing.console(False), message)
+    print_line(printing.console(json=False), message)
 
 
 @app.command(epilog='Example:\n\np2pfl requests deny ju43 --reason "the consent does not cover it"')
@@ -195,7 +170,7 @@ def deny(
     """Deny a request permanently."""
     from p2pfl.grid.owner_decisions import deny_request
 
-    print_line(printing.console(False), f"request {deny_request(id, reason).id[:8]} is denied")
+    print_line(printing.console(json=False), f"request {deny_request(id, reason).id[:8]} is denied")
 
 
 @app.command(epilog='Example:\n\np2pfl requests ask ju43 "Has an ethics committee approved the study?"')
@@ -210,7 +185,7 @@ def ask(
     request = RequestQueue().add_question(id, question, datetime.now(UTC))
     hint = f"To check for an answer, run: {command_line('requests show', request.id[:8])}"
     print_line(
-        printing.console(False),
+        printing.console(json=False),
         printable(f"your question is sent to {proposer_display_name(request)} while p2pfl serve is running. {hint}"),
     )
 
@@ -225,7 +200,7 @@ def revoke(id: _RequestId) -> None:
 
     revoked = revoke_request(id)
     print_line(
-        printing.console(False),
+        printing.console(json=False),
         f"revoked the approval of request {revoked.id[:8]}. Nothing more will be released for it.",
     )
 
@@ -339,6 +314,41 @@ def _training_outcome(request: "TrainingRequest", log: "Sequence[ReleaseLogEntry
     return {**msgspec.to_builtins(training), "epsilon": epsilon_spent(request, log, Ledger())}
 
 
+def _print_study_table(console: Console, studies: Sequence["StudyRequest"], now: datetime) -> None:
+    """Print one row per request to run a study."""
+    rows = []
+    for study in studies:
+        cells = (study.id[:8], study.state(now), study.scientist_name, study.dataset, study.plan.title)
+        rows.append(tuple(map(printable, cells)))
+    print_table(console, ("id", "state", "scientist", "data", text_column("study")), rows)
+
+
+def _print_training_table(console: Console, requests: Sequence[tuple["TrainingRequest", "RequestStage"]]) -> None:
+    """Print one row per request to train."""
+    columns = (
+        "id",
+        "state",
+        "proposer",
+        "data",
+        text_column("purpose"),
+        number_column("epsilon"),
+        number_column("model"),
+    )
+    rows = []
+    for request, stage in requests:
+        cells = (
+            request.id[:8],
+            _state_label(request, stage),
+            _proposer_label(request),
+            request.dataset,
+            request.proposal.purpose or request.proposal.name,
+            _format_epsilon(request.epsilon),
+            printing.format_bytes(request.proposal.weights_bytes),
+        )
+        rows.append(tuple(map(printable, cells)))
+    print_table(console, columns, rows)
+
+
 def _format_outcome(outcome: dict[str, Any]) -> list[tuple[str, str]]:
     """Format the training status of a request as (label, text) pairs."""
     from p2pfl.grid.training.training_records import display_reason
@@ -346,25 +356,18 @@ def _format_outcome(outcome: dict[str, Any]) -> list[tuple[str, str]]:
     members_note = f" with {', '.join(outcome['members'])}" if outcome["members"] else ""
     reason = f": {display_reason(outcome['why'])}" if outcome["why"] else ""
     lines = [("trained", f"{outcome['round']} of {outcome['rounds']} rounds{members_note}; {outcome['state']}{reason}")]
+
     joint_metrics, local_metrics = outcome["metrics"], outcome["alone"]
     for name, value in joint_metrics.items():
         if name.startswith("epsilon"):
             continue  # the epsilon spent is added below
         local_value = format_score(name, local_metrics[name]) if name in local_metrics else "not yet measured"
         test_size_note = f", on {outcome['tested']:,} test samples" if outcome["tested"] else ""
-        lines.append(
-            (
-                "test loss" if name == "loss" else name,
-                f"{format_score(name, value)} trained together, {local_value} alone{test_size_note}",
-            )
-        )
-    spent = outcome["epsilon"]
-    lines.append(
-        (
-            "spent",
-            f"epsilon {spent:.2f}"
-            if spent is not None
-            else "unbounded, because the run does not use differential privacy",
-        )
-    )
+        label = "test loss" if name == "loss" else name
+        lines.append((label, f"{format_score(name, value)} trained together, {local_value} alone{test_size_note}"))
+
+    if outcome["epsilon"] is None:
+        lines.append(("spent", "unbounded, because the run does not use differential privacy"))
+    else:
+        lines.append(("spent", f"epsilon {outcome['epsilon']:.2f}"))
     return lines

@@ -55,7 +55,7 @@ def list_(context: typer.Context, json: options.Json = False) -> None:
     if json:
         printing.print_json({"runs": [run_to_json(run) for run in records]})
         return
-    console = printing.console(False)
+    console = printing.console(json=False)
     if not records:
         console.print(
             Text('You have not proposed any training runs yet. To propose one, run:  p2pfl propose --data "#mnist"')
@@ -195,6 +195,7 @@ def follow_run(console: Console, run: "ProposedRun", poll_interval_s: float = _P
 
 
 def _poll_until_finished(console: Console, run: "ProposedRun", poll_interval_s: float) -> "RunRecord":
+    """Show a run's progress until it ends, download its model if there is one, and return its final record."""
     from p2pfl.grid.training.participation import describe_participation
     from p2pfl.grid.training.run_records import TRAINED_STATES
 
@@ -204,20 +205,23 @@ def _poll_until_finished(console: Console, run: "ProposedRun", poll_interval_s: 
     with console.status("") as status:
         while (record := run.refresh()).state in _ACTIVE_STATES:
             running = [answer.standing for answer in record.answers if answer.standing.state == "running"]
-            progress = (
-                f"{max(owner_status.round for owner_status in running)} of {running[0].rounds} rounds done"
-                if running
-                else record.state
-            )
+            progress: str = record.state
+            if running:
+                rounds_done = max(owner_status.round for owner_status in running)
+                progress = f"{rounds_done} of {running[0].rounds} rounds done"
             participants = describe_participation(record)
-            line = (
-                f"run {record.id[:8]}: {progress}{_score_suffix(record)}{f'; {participants}' if participants else ''}"
-            )
+            line = f"run {record.id[:8]}: {progress}{_score_suffix(record)}"
+            if participants:
+                line += f"; {participants}"
             status.update(Text(printable(f"{line} (Ctrl-C stops this display, but training continues)")))
+
+            # Without a terminal, print a line after each tenth of the rounds, and when the state or owners change.
             tenth = max((10 * owner_status.round // max(1, owner_status.rounds) for owner_status in running), default=0)
             if not console.is_terminal and last_printed != (record.state, participants, tenth):
                 print_line(console, printable(line))
             last_printed = record.state, participants, tenth
+
+            # Print warnings and questions only when they change.
             if record.epsilon_warning not in ("", warning):
                 warning = record.epsilon_warning
                 print_line(console, printable(f"warning: {warning}"))

@@ -81,7 +81,9 @@ def command(
         raise UsageError("--out writes the preparation file of one table. Describe each table separately.")
     if out is not None and out.exists() and (not force or out.suffix.lower() != ".toml"):
         raise UsageError(f"{out} already exists. Choose another name, or add --force to replace a .toml file.")
-    console, reading = printing.console(json), read_options({"if_present": len(files) > 1, **read_settings})
+
+    console = printing.console(json)
+    reading = read_options({"if_present": len(files) > 1, **read_settings})
     with console.status("reading the data …"):
         descriptions = [_describe(path.expanduser(), reading) for path in dict.fromkeys(files)]
         errors, warnings = _compare(descriptions)
@@ -136,6 +138,8 @@ def _compare(descriptions: Sequence[_Description]) -> tuple[Sequence[str], Seque
     datasets = {str(each.path): each.data for each in descriptions if each.data is not None}
     if len(datasets) == len(descriptions):
         return compare_datasets(datasets) if len(datasets) > 1 else ((), ())
+
+    # Some files could not be loaded as datasets, so only the kinds and categories of their columns are compared.
     by_name: dict[str, dict[Path, ColumnSummary]] = {}
     for description in descriptions:
         for column in description.columns:
@@ -143,13 +147,15 @@ def _compare(descriptions: Sequence[_Description]) -> tuple[Sequence[str], Seque
                 by_name.setdefault(match_key(column.name), {})[description.path] = column
     differences = []
     for columns in by_name.values():
-        contents = {path: (column.kind, *map(match_key, column.categories)) for path, column in columns.items()}
-        if len(columns) < len(descriptions) or len({*map(frozenset, contents.values())}) > 1:
-            sides = (
-                f"{each.path} {f'has {columns[each.path].values}' if each.path in columns else 'does not use it'}"
-                for each in descriptions
-            )
-            differences.append(f"column {next(iter(columns.values())).name!r}: {'; '.join(sides)}")
+        variants = {frozenset((column.kind, *map(match_key, column.categories))) for column in columns.values()}
+        if len(columns) == len(descriptions) and len(variants) == 1:
+            continue
+        sides = []
+        for description in descriptions:
+            path = description.path
+            sides.append(f"{path} has {columns[path].values}" if path in columns else f"{path} does not use it")
+        name = next(iter(columns.values())).name  # as the first file spells it
+        differences.append(f"column {name!r}: {'; '.join(sides)}")
     return (), differences
 
 
@@ -175,6 +181,7 @@ def _to_json(description: _Description) -> Mapping[str, object]:
 
 
 def _print_description(console: Console, description: _Description, out: Path | None) -> None:
+    """Print the columns of one table file, its notes and errors, and the command that trains on it."""
     columns = description.columns
     size = f"{pluralize(description.rows, 'row')}, {pluralize(len(columns), 'column')}"
     print_line(console, printable(f"{description.path}: {size}"), style="bold")
@@ -190,6 +197,7 @@ def _print_description(console: Console, description: _Description, out: Path | 
         print_line(console, printable(f"note: {note}"))
     if description.error:
         print_line(console, printable(f"error: {description.error}"), style="red")
+
     flags = {"preparation": out} if out else {**description.options, "if_present": False}
     target = [] if description.schema.target else ["--target", "COLUMN"]
     start = command_line("start", "--data", str(description.path), *target, *read_arguments(flags), "--model", "auto")

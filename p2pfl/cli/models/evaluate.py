@@ -107,6 +107,8 @@ def command(
     is_table_file = dataset.preparation.get("kind") == "table" and bool(dataset.test.origin)
     is_whole = whole and (is_table_file or len(dataset.train) == 1)
     select_rows = partial(select_evaluation_rows, file, metadata, data, dataset, is_whole=is_whole, use_all=use_all)
+
+    # Models that predict the next word have their own scores and report.
     is_chat_data = dataset.preparation.get("kind") == "next word"
     if is_chat_data:
         _check_compatibility(file, metadata, dataset)
@@ -116,6 +118,8 @@ def command(
         build = partial(load_for_inference, file, metadata, model)
         evaluate_next_word_model(file, metadata, build, data, rows.data, rows.entries, json)
         return
+
+    # Match the classes. Those of a table that the model lacks are listed after the model's own.
     other_classes = dataset.labels[len(metadata.labels) :] if is_table_file and metadata.labels else ()
     known = replace(dataset, labels=dataset.labels[: len(dataset.labels) - len(other_classes)])
     positions, labels, note = _check_compatibility(file, metadata, known)
@@ -133,13 +137,16 @@ def command(
         for warning in unknown_code_warnings(module, dataset.test.rows.frame, table):
             _print_note(data, warning)
     outputs = compute_outputs(str(file), module, dataset.test)
+
     all_labels = [*labels, *map(printable, other_classes)]
 
     def score(selected: "slice | torch.Tensor") -> dict[str, Any]:
+        """Return the scores on the selected test samples."""
         own_outputs, targets = outputs[selected], dataset.test.targets[selected]
         if dataset.task != "classification":
             return _regression_metrics(file, own_outputs, targets, dataset.preparation)
-        true = targets.new_tensor([*positions, *range(len(labels), len(all_labels))])[targets]
+        model_index_by_class = targets.new_tensor([*positions, *range(len(labels), len(all_labels))])
+        true = model_index_by_class[targets]
         scores = _classification_metrics(file, own_outputs, true, metadata, len(labels), len(other_classes))
         if len(labels) == 2 and (is_known := true < 2).any():
             groups = sample_groups(dataset.test, dataset.preparation)[selected][is_known]
@@ -169,7 +176,7 @@ def command(
         print_report(
             report,
             "test sample" if report["selection"] == "test set" else row_noun(dataset),
-            printing.console(False),
+            printing.console(json=False),
         )
 
 
@@ -255,6 +262,7 @@ def _load_evaluation_data(
     all_columns: bool,
     whole: bool,
 ) -> "Data":
+    """Load the dataset `name`, preprocessed as the model in `file` expects, and print the notes about it."""
     import torch
 
     from p2pfl.data.feature_ranges import feature_indices, with_features
@@ -270,6 +278,8 @@ def _load_evaluation_data(
         return load_text_dataset(file, metadata, name, target, whole)
     if kind == "array" and (leaf_data := _load_leaf_files(name, reading)) is not None:
         return leaf_data
+
+    # Check that the data is of the kind that the model was trained on.
     is_images = kind == "image" and image_source(name, reading) is not None
     is_tabular = is_table(name, target or kind == "table") and not is_images
     if is_tabular and kind not in (None, "table"):
@@ -281,6 +291,8 @@ def _load_evaluation_data(
         raise UsageError(f"{file} does not record which column of {name} it predicts. Add --target COLUMN.")
     if not is_tabular and kind == "table" and parse_name(name) != HEART:
         raise ModelError(f"{file} expects table rows, but {name} is not a table. Pass a .csv file to --data.")
+
+    # Load it with the preprocessing that the model file records.
     table_preprocessing = metadata.preparation if is_tabular and kind == "table" else None
     if is_tabular and table_preprocessing is None:
         typer.echo(
@@ -313,6 +325,8 @@ def _load_evaluation_data(
             f"evaluate needs one input and one class or row of numbers per sample, but in {name}, {data.test.reason}. "
             "Load the model with p2pfl.load_model(), and evaluate it in Python."
         )
+
+    # Print the notes, including warnings about columns that differ from the training data.
     notes = data.notes
     if table_preprocessing is not None:
         import pandas as pd
@@ -362,6 +376,7 @@ def _check_compatibility(file: Path, metadata: "ModelMetadata", data: "Data") ->
         )
     if regression:
         return [], [], ""
+
     names = list(metadata.labels or data.labels)
     if metadata.outputs and len(names) != metadata.outputs:
         raise ModelError(

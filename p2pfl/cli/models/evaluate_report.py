@@ -98,7 +98,9 @@ def _format_confidence_intervals(metrics: Mapping[str, Any]) -> str:
 
 
 def _confusion_table(confusion: Sequence[Sequence[int]], labels: Sequence[str]) -> Table:
+    """Return the confusion matrix as a table, with a row per true class and a column per predicted class."""
     table = Table(box=None, pad_edge=False, padding=(0, 1, 0, 0), header_style="bold")
+    # If any label is too long for a heading, the columns show class numbers, which the rows then explain.
     short = all(cell_len(label) <= _MAX_HEADER_LENGTH for label in labels)
     table.add_column("", no_wrap=True)
     for index, label in enumerate(labels):

@@ -57,6 +57,8 @@ def select_evaluation_rows(
         return EvaluationRows(data, entries)
     if metadata.is_untrained:
         return EvaluationRows(data, entries | {"selection": "all"})
+
+    # Look up the rows in this machine's record of what the model was trained on.
     record = TrainingRecord(_warn)
     has_record = record.include_model(file, metadata)
     if not record.ids and metadata.data in BUNDLED and not metadata.fold:  # these are not recorded during the run
@@ -72,6 +74,8 @@ def select_evaluation_rows(
         )
     for warning in matches.warnings:
         _warn(warning)
+
+    # Leave out the rows that the model has seen. Rows that merely have equal values stay, as `copies`.
     noun = row_noun(data)
     by_group = int(matches.same_group.sum())
     detail = f", {by_group} of them through other rows of their group (see --group)" if by_group else ""
@@ -95,6 +99,7 @@ def select_evaluation_rows(
     if is_seen.any():
         _warn(f"left out {entries['left_out']} of {len(is_seen)} {noun}s that the model was trained on{detail}")
         data = replace(data, test=select(data.test, ~is_seen))
+
     groups = None if data.test.rows is None else data.test.rows.groups
     if groups is not None and len({*groups}) < len(groups):
         _warn(

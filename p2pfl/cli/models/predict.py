@@ -84,7 +84,10 @@ def command(
     file = select_model_file(file)
     saved = open_saved_model(file, model)
     warn_if_untrained(file, saved.facts)
-    metadata, kind = saved.facts, saved.facts.preparation.get("kind")
+    metadata = saved.facts
+    kind = metadata.preparation.get("kind")
+
+    # The inputs are one table row if all of them have the form COLUMN=VALUE.
     files = [Path(name) for name in inputs]
     cells = [text for text, path in zip(inputs, files, strict=True) if "=" in text and not path.exists()]
     is_typed_row = len(cells) == len(inputs)
@@ -94,10 +97,12 @@ def command(
             f"{file_flags[0]} applies only to table files. Remove it, and give any typed values in the model's units."
         )
     is_next_word = "next word" in (kind, metadata.preparation.get("predicts"))
-    labels, answers = () if is_next_word else metadata.labels, list[Answer]()
+    labels = () if is_next_word else metadata.labels
     if out is not None:
         check_output_file(out, ".csv", [file, *files])
-        top = len(labels) or top
+        top = len(labels) or top  # the file has the probability of every class
+
+    answers: list[Answer] = []
     if kind in ("text", "next word"):
         predictions = _predict_texts(saved, inputs, top)
     elif kind == "image":
@@ -117,10 +122,14 @@ def command(
             f"{file} {problem}, and this command only supports images, texts and tables. Load the model in Python with "
             "p2pfl.load_model instead."
         )
+
     if rule := describe_decision(labels, metadata.decision_weights):
         _print_note(printable(rule))
     if out is not None:
-        answers = answers or [({key: one[key] for key in ("input", "row") if key in one}, one) for one in predictions]
+        if not answers:
+            for prediction in predictions:
+                identifiers = {key: prediction[key] for key in ("input", "row") if key in prediction}
+                answers.append((identifiers, prediction))
         write_output(out, _format_answers(answers, labels).encode(errors="surrogateescape"), mode=0o600)
         skipped = len(answers) - len(predictions)
         remark = f" ({skipped} empty or skipped, and so without a prediction)" if skipped else ""
@@ -128,7 +137,7 @@ def command(
     if json:
         printing.print_json({"model": str(file), "task": metadata.task, "predictions": predictions})
     elif out is None:
-        _print_predictions(predictions, printing.console(False), is_next_word)
+        _print_predictions(predictions, printing.console(json=False), is_next_word)
 
 
 def _predict_texts(model: "SavedModel", inputs: Sequence[str], top: int | None) -> list[dict[str, Any]]:
@@ -136,7 +145,8 @@ def _predict_texts(model: "SavedModel", inputs: Sequence[str], top: int | None) 
     from p2pfl.data.text.reading import TEXT_COLUMN_EXAMPLE, TEXT_EXTENSIONS, parse_text_source, read_texts
     from p2pfl.learning.inference.predict_text import NUM_SUGGESTIONS, predict_texts, predicts_next_word
 
-    queries: list[tuple[dict[str, Any], str]] = []
+    texts: list[str] = []
+    origins: list[dict[str, Any]] = []  # for each text, the argument and the table row that it came from
     for argument in inputs:
         source = parse_text_source(argument) if argument else None
         if source is None:
@@ -145,16 +155,18 @@ def _predict_texts(model: "SavedModel", inputs: Sequence[str], top: int | None) 
                     f"no text was found in {argument}. Check the path. For a table, also name the text column, as in "
                     f"{TEXT_COLUMN_EXAMPLE}."
                 )
-            queries.append(({"input": argument}, argument))
+            texts.append(argument)
+            origins.append({"input": argument})
             continue
         corpus = read_texts(replace(source, predict="words"))
         locations = [{"row": row} for row in corpus.rows] or [{}] * len(corpus.texts)
-        queries += [
-            ({"input": argument, **location}, text) for location, text in zip(locations, corpus.texts, strict=True)
-        ]
+        for location, text in zip(locations, corpus.texts, strict=True):
+            texts.append(text)
+            origins.append({"input": argument, **location})
+
     default_top = NUM_SUGGESTIONS if predicts_next_word(model.facts) else 1
-    predictions = predict_texts(model, [text for _, text in queries], top or default_top)
-    return [{**location, **prediction} for (location, _), prediction in zip(queries, predictions, strict=True)]
+    predictions = predict_texts(model, texts, top or default_top)
+    return [{**origin, **prediction} for origin, prediction in zip(origins, predictions, strict=True)]
 
 
 def _predict_tables(

@@ -44,16 +44,22 @@ def join_command(
         from p2pfl.network.addresses.interfaces import insecure_warning
 
         arguments = ["--network", network, "--insecure"]
-        arguments += [] if warning == insecure_warning(("127.0.0.1",)) else ["--interface", "ITS-ADDRESS"]
-    is_partitioned = part is not None and (part[1] > 1 or not part[0])
+        is_loopback_only = warning == insecure_warning(("127.0.0.1",))
+        if not is_loopback_only:
+            arguments += ["--interface", "ITS-ADDRESS"]
+
+    # If the peers split one dataset, the next machine takes the next part. Otherwise it has its own data.
+    part_number, part_count = part or (1, 1)  # the number is 0 for --part auto
+    is_partitioned = part_count > 1 or not part_number
     if project is not None:
         arguments += [project.name if project.is_file() else f"{project.resolve().name}/"]
     if project is None or not (is_partitioned or is_function_reference(data)):
         spec = f"ITS-OWN-DATA{_shared_data_options(data) if project is None else ''}"  # a project already sets them
         arguments += ["--data", data if is_partitioned or data == "mnist10k" else spec]
     arguments += data_arguments
-    if is_partitioned and part is not None:
-        arguments += ["--part", f"{part[0] % part[1] + 1}/{part[1]}" if part[0] else "auto"]
+    if is_partitioned:
+        arguments += ["--part", f"{part_number % part_count + 1}/{part_count}" if part_number else "auto"]
+
     settings = settings or {}
     shared = _shared_settings(settings, project)
     if is_partitioned:
@@ -176,14 +182,18 @@ def passed_arguments(context: typer.Context, without: Container[str], *, absolut
     """
     arguments = []
     for option in context.command.params:
-        name, value = option.name or "", context.params.get(option.name or "")
+        name = option.name or ""
+        value = context.params.get(name)
         source = context.get_parameter_source(name)
         if source is None or source.name != "COMMANDLINE" or name in without:
             continue
         if isinstance(value, bool):
-            arguments.append((option.opts if value else option.secondary_opts)[0])
+            spellings = option.opts if value else option.secondary_opts  # such as --models or --no-models
+            arguments.append(spellings[0])
             continue
-        for item in value if isinstance(value, list | tuple) else [value]:
+
+        items = value if isinstance(value, list | tuple) else [value]
+        for item in items:
             if option.param_type_name == "argument":
                 arguments.insert(0, str(Path(str(item)).absolute() if absolute else item))
                 continue
@@ -191,5 +201,6 @@ def passed_arguments(context: typer.Context, without: Container[str], *, absolut
                 name in ("data", "preparation") and Path(str(item)).expanduser().exists()
             )
             text = str(Path(str(item)).expanduser().absolute()) if absolute and is_path else str(item)
-            arguments += [f"{option.opts[0]}={text}"] if text.startswith("-") else [option.opts[0], text]
+            flag = option.opts[0]
+            arguments += [f"{flag}={text}"] if text.startswith("-") else [flag, text]
     return arguments

@@ -35,6 +35,7 @@ def infer_table_options(path: Path, current: ReadOptions, notes: list[str] | Non
     uses = text_uses(table) if encoding_version(current) > 1 else {}
 
     def is_unusable(name: str, cells: "pd.Series[Any]") -> bool:
+        """Return whether a column is empty, or contains text, IDs, dates or names that training cannot use."""
         if uses.get(name) in ("words", "dates", "spare"):
             return False
         is_text = column_kind(cells) == "text" and not (current.get("auto_encoding") and is_text_code(name, cells))
@@ -46,6 +47,8 @@ def infer_table_options(path: Path, current: ReadOptions, notes: list[str] | Non
     if notes is not None:
         sources = (column.file_name for column in table.schema.columns if column.name in excluded)
         notes += filter(None, map(table.file.column_errors.get, sources))
+
+    # Prefer filling in the empty cells of inputs. An empty target cannot be filled in, so its row is dropped.
     incomplete = [column for name, column in inputs.items() if name not in excluded and column.hasnans]
     options = ReadOptions()
     if incomplete and table.schema.missing != "drop":

@@ -21,6 +21,7 @@ class EventPrinter:
         self._refusal_sampler = RepeatCounter()  # keeps repeated refusals from flooding the terminal
 
     def __call__(self, event: RunEvent) -> None:
+        """Print a line for an event that the user should see, and ignore all other events."""
         match event:
             case Listening(peer=peer, name=name, addresses=addresses):
                 if self._json:
@@ -30,8 +31,9 @@ class EventPrinter:
                     style="bold",
                 )
             case CatalogChanged(peer=peer, other=other, name=name, datasets=datasets, models=models):
-                published = ", ".join((*datasets, *(f"model {model_name}" for model_name in models))) or "nothing"
-                self.print_message(f"{'you publish' if other == peer else f'{name} publishes'} {published}")
+                items = [*datasets, *(f"model {model_name}" for model_name in models)]
+                subject = "you publish" if other == peer else f"{name} publishes"
+                self.print_message(f"{subject} {', '.join(items) or 'nothing'}")
             case PeerJoined(name=name):
                 self.print_message(f"{name} is online")
             case PeerGone(name=name, reason=reason):

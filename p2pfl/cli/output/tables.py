@@ -155,12 +155,15 @@ def _build_table(columns: Sequence[_FilledColumn], width: int) -> Table:
             min_width=column.min_width,
             width=None if column.layout.wraps else column.full_width,
         )
+
+    # Narrow the columns that save the most width, until the table fits.
     excess = sum(column.full_width + _COLUMN_GAP for column in columns) - _COLUMN_GAP - width
     savings = [column.full_width - column.min_width for column in columns]
     for index in sorted(range(len(columns)), key=lambda index: -savings[index]):
         if excess > 0 and not columns[index].layout.wraps:
             table.columns[index].width = columns[index].min_width
             excess -= savings[index]
+
     for row in zip(*(column.cells for column in columns), strict=True):
         table.add_row(*row)
     return table

@@ -59,18 +59,23 @@ def command(
         raise typer.Exit(1)
 
 
+def _nic_to_json(nic: Any, traffic: Any) -> dict[str, Any]:
+    """Return a network interface and its multicast `traffic`, which is None if it was not tested, as JSON values."""
+    if traffic is None:
+        return {**asdict(nic), "own_heard": None, "machines_heard": [], "peers_heard": []}
+    return {
+        **asdict(nic),
+        "own_heard": traffic.own,
+        "machines_heard": sorted(traffic.hosts),
+        "peers_heard": sorted(traffic.peers),
+    }
+
+
 def _report_to_json(report: Any) -> dict[str, Any]:
+    """Return a `Diagnosis` as the output of --json."""
     return {
         "healthy": report.healthy,
-        "interfaces": [
-            {
-                **asdict(nic),
-                "own_heard": report.heard[nic.name].own if nic.name in report.heard else None,
-                "machines_heard": sorted(report.heard[nic.name].hosts) if nic.name in report.heard else [],
-                "peers_heard": sorted(report.heard[nic.name].peers) if nic.name in report.heard else [],
-            }
-            for nic in report.nics
-        ],
+        "interfaces": [_nic_to_json(nic, report.heard.get(nic.name)) for nic in report.nics],
         "announced": [asdict(entry) for entry in report.candidates],
         "answers": [_answer_to_json(entry) for entry in report.answers],
         "reachability": report.reachability and asdict(report.reachability),
@@ -85,37 +90,60 @@ def _answer_to_json(answer: Any) -> dict[str, Any]:
     return fields
 
 
+def _print_interfaces(report: Any, console: Console) -> None:
+    """Print a table of the network interfaces, with the results of their multicast tests."""
+    rows: list[tuple[str, ...]] = []
+    for nic in report.nics:
+        if not nic.up:
+            state = "down"
+        elif not nic.carrier:
+            state = "no carrier"
+        else:
+            state = "up"
+        if not nic.multicast:
+            state += ", no multicast"
+
+        traffic = report.heard.get(nic.name)
+        if traffic is None:
+            test_cells = ("–", "–", "–")
+        else:
+            self_test = "received" if traffic.own else "not received"
+            test_cells = (self_test, str(len(traffic.hosts)), str(len(traffic.peers)))
+        rows.append((nic.name, state, "\n".join(nic.addresses) or "–", *test_cells))
+    test_columns = ("local announcement", number_column("machines found"), number_column("peers found"))
+    print_table(console, ("interface", text_column("state"), "addresses", *test_columns), rows)
+
+
+def _print_probe_results(report: Any, console: Console) -> None:
+    """Print a table of the probed addresses, with the result of connecting to each."""
+    from p2pfl.printable import printable
+
+    rows = []
+    for answer in report.answers:
+        if not answer.member:
+            outcome = answer.why
+        elif answer.insecure:
+            outcome = "accepted, unencrypted"
+        else:
+            outcome = "accepted as a member, with TLS"
+        cells = (answer.address, answer.peer[:8] or "–", answer.tag or "–", answer.tcp, outcome)
+        rows.append(tuple(map(printable, cells)))
+    print_table(console, ("address", "announced peer ID", "network", "TCP", text_column("connection result")), rows)
+
+
 def _print_report(report: Any, console: Console) -> None:
     """Print the network interfaces, peers and findings, with control characters in remote data escaped."""
     from p2pfl.live.access.list_peers import describe_links
     from p2pfl.printable import printable
 
-    columns = ("interface", text_column("state"), "addresses", "local announcement", number_column("machines found"))
-    rows: list[tuple[str, ...]] = []
-    for nic in report.nics:
-        traffic = report.heard.get(nic.name)
-        state = ("up" if nic.carrier else "no carrier") if nic.up else "down"
-        if not nic.multicast:
-            state += ", no multicast"
-        self_test = "–" if traffic is None else "received" if traffic.own else "not received"
-        counts = ("–", "–") if traffic is None else (str(len(traffic.hosts)), str(len(traffic.peers)))
-        rows.append((nic.name, state, "\n".join(nic.addresses) or "–", self_test, *counts))
-    print_table(console, (*columns, number_column("peers found")), rows)
+    _print_interfaces(report, console)
     if report.answers:
         console.print()
-        rows = []
-        for answer in report.answers:
-            outcome = (
-                ("accepted, unencrypted" if answer.insecure else "accepted as a member, with TLS")
-                if answer.member
-                else answer.why
-            )
-            cells = (answer.address, answer.peer[:8] or "–", answer.tag or "–", answer.tcp, outcome)
-            rows.append(tuple(map(printable, cells)))
-        print_table(console, ("address", "announced peer ID", "network", "TCP", text_column("connection result")), rows)
+        _print_probe_results(report, console)
     for status in dict.fromkeys(answer.status for answer in report.answers if answer.status.links):
         console.print(Text(printable(f"links of {status.name}: {describe_links(status.links)}")))
     console.print()
+
     if report.device:
         console.print(Text(printable(f"device: {report.device}")))
     for finding in report.findings:

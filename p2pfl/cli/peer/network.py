@@ -54,7 +54,7 @@ def create(name: Name, json: options.Json = False) -> None:
     if json:
         print_json({"name": name, "token": ring.token, "file": str(path), "tag": ring.key.tag})
         return
-    console = printing.console(False)
+    console = printing.console(json=False)
     for line in (
         f"{state}. Anyone who has this file can join: {path}",
         f"to start a peer:  {command_line('start', '--network', name, '--part', '1/2', '--model', 'auto')}",
@@ -105,11 +105,15 @@ def invite(
             print_json(fields)
         else:
             _print_invitation(console, invitation)
-        note, shown = "" if json else invitation.note, 0
+
+        # While waiting, print each change of the invitation's note, and each machine that joins.
+        note = "" if json else invitation.note
+        shown = 0
         with console.status("") as status:
             while not invitation.wait(1.0):
                 if invitation.note != note:
-                    print_line(console, note := invitation.note)
+                    note = invitation.note
+                    print_line(console, note)
                 for name in invitation.newcomer_names[shown:] if machines > 1 else ():
                     shown += 1
                     print_line(console, f"{shown} of {machines} joined: {name}")
@@ -216,10 +220,10 @@ def join(
     if json:
         print_json({"name": ring.name, "file": str(key_path(ring.name)), "tag": ring.key.tag, "epoch": ring.epoch})
         return
-    print_line(printing.console(False), f"Saved the key of network {ring.name!r}. To start a peer, run:")
-    print_line(printing.console(False), f"  {command_line('start', '--network', ring.name)}")
+    print_line(printing.console(json=False), f"Saved the key of network {ring.name!r}. To start a peer, run:")
+    print_line(printing.console(json=False), f"  {command_line('start', '--network', ring.name)}")
     print_line(
-        printing.console(False),
+        printing.console(json=False),
         "To publish data or train on other members' data, use:  p2pfl dataset add …, p2pfl serve, p2pfl search",
     )
 
@@ -251,9 +255,9 @@ def list_(json: options.Json = False) -> None:
     if json:
         print_json({"networks": entries})
     elif entries:
-        _print_networks(entries, printing.console(False))
+        _print_networks(entries, printing.console(json=False))
         for ring in networks():
-            _print_members(ring, printing.console(False))
+            _print_members(ring, printing.console(json=False))
     else:
         typer.echo(
             "p2pfl: this machine has no network key. To create a network, run: p2pfl network create home", err=True
@@ -314,10 +318,10 @@ def retire(name: Name, json: options.Json = False) -> None:
     text = (
         f"{key_count} of network {name!r} {'are' if len(ring.former) > 1 else 'is'} no longer accepted on this machine"
     )
-    print_line(printing.console(False), text if ring.former else f"network {name!r} has no old keys to retire")
+    print_line(printing.console(json=False), text if ring.former else f"network {name!r} has no old keys to retire")
     if ring.former:
         print_line(
-            printing.console(False),
+            printing.console(json=False),
             "other machines stop accepting old keys after a few minutes, or when you run this command on them",
         )
 
@@ -348,9 +352,11 @@ def renew(
         return
     for network, peers in renewed.items():
         for peer, id in peers.items():
-            print_line(printing.console(False), f"{peer} in network {network!r} has a new identity: {id}")
+            print_line(printing.console(json=False), f"{peer} in network {network!r} has a new identity: {id}")
     if not any(renewed.values()):
-        print_line(printing.console(False), "nothing was changed, because no peer on this machine has an identity yet")
+        print_line(
+            printing.console(json=False), "nothing was changed, because no peer on this machine has an identity yet"
+        )
 
 
 @app.command(epilog="Examples:\n\np2pfl network remove home\n\np2pfl network remove home --yes")
@@ -377,7 +383,7 @@ def remove(
         print_json({"name": name, "removed": True})
     else:
         print_line(
-            printing.console(False), f"deleted network {name!r} from this machine (other members are not affected)"
+            printing.console(json=False), f"deleted network {name!r} from this machine (other members are not affected)"
         )
 
 
@@ -400,7 +406,7 @@ def _rotate_key(ring: "KeyRing", banned: str | None, json: bool) -> None:
             fields |= {"banned": banned, "all_banned": changed.banned, "left_out": changed.left_out}
         print_json(fields)
         return
-    console = printing.console(False)
+    console = printing.console(json=False)
     if banned is not None:
         print_line(console, f"Peer {banned} is now banned from network {ring.name!r}, regardless of which key it has.")
         if linked_bans := changed.describe_linked_bans(banned):

@@ -105,11 +105,17 @@ def command(
 
     with suppress(OSError):
         list_interfaces(interface)  # raises if the interface does not exist
-    console = printing.console(False)
+    console = printing.console(json=False)
     check_page_options(page, allow_host=allow_host)
     shared = is_shared(page, allow_host)
     read_only = shared and bool(folders)
-    title = ", ".join(map(str, folders)) if folders else "this machine" if shared else "overview of this machine"
+    if folders:
+        title = ", ".join(map(str, folders))
+    elif shared:
+        title = "this machine"
+    else:
+        title = "overview of this machine"
+
     with ExitStack() as stack:
         site = stack.enter_context(
             closing(MachineSite(folders or (), None if read_only else NetworkScanner(interface)))
@@ -124,6 +130,7 @@ def command(
         address = stack.enter_context(
             serve_page(console, site, page_record, page, desk=desk, allow_host=allow_host, read_only=read_only)
         )
+
         if read_only:  # omit the other pages' addresses, so that the output is safe to share
             print_viewer_address(console, title, address)
         else:

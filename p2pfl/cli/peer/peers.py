@@ -70,9 +70,9 @@ def command(
         printing.print_json({"peers": entries, "strangers": discovery.unknown_peer_count})
         return
     if discovery.peers:
-        _print_peers(discovery.peers, printing.console(False), admissions)
+        _print_peers(discovery.peers, printing.console(json=False), admissions)
         if discovery.unknown_peer_count:
-            printing.console(False).print(Text(_unknown_peers_message(discovery.unknown_peer_count)))
+            printing.console(json=False).print(Text(_unknown_peers_message(discovery.unknown_peer_count)))
 
 
 def _warn(line: str) -> None:
@@ -134,7 +134,17 @@ def _print_peers(
             console.print(Text(f"links of {peer.name}: {peer.link_summary}"))
 
 
+def _state_cell(peer: ListedPeer) -> Text:
+    """Return a peer's state, highlighted if the peer attacks, is isolated or could not be reached."""
+    if peer.attacks:
+        return Text(f"ATTACKER: {peer.attacks}", style="bold red")
+    if peer.isolated:
+        return Text(f"{peer.state}, ALONE", style="bold yellow")
+    return Text(peer.state or "–", style="" if peer.answered or peer.linked_to else "yellow")
+
+
 def _peer_cells(peer: ListedPeer) -> tuple[Text, ...]:
+    """Return the cells of one peer's row in the table of peers."""
     encrypted = {True: "yes", False: "no", None: "–"}[peer.encrypted]
     return (
         Text(peer.name or "–", style="bold"),
@@ -143,11 +153,7 @@ def _peer_cells(peer: ListedPeer) -> tuple[Text, ...]:
         Text(encrypted, style="red" if peer.encrypted is False else ""),
         Text(peer.model or "–"),
         Text("–" if peer.round is None else str(peer.round)),
-        Text(f"ATTACKER: {peer.attacks}", style="bold red")
-        if peer.attacks
-        else Text(f"{peer.state}, ALONE", style="bold yellow")
-        if peer.isolated
-        else Text(peer.state or "–", style="" if peer.answered or peer.linked_to else "yellow"),
+        _state_cell(peer),
         Text(peer.version or "–"),
         Text("\n".join(peer.addresses)),
     )

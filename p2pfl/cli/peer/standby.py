@@ -96,6 +96,7 @@ async def _serve(node: GridNode, terms: Terms, on_ready: Callable[[], None]) -> 
 
 
 def _typed_terms(options: StartOptions, network: str, folder: Path) -> Terms:
+    """Return the terms on which this machine accepts submitted runs, as given on the command line."""
     source = options.context.get_parameter_source("data")
     data = options.data if source is not None and source.name == "COMMANDLINE" else ""
     known_names = sorted(set(known_peer_names(network).values()))

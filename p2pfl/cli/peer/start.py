@@ -155,15 +155,23 @@ class _PeerStart:
             advice = "Add --resume to continue that run, or choose another folder with --out."
             self._context.with_resource(lock_new_run_folder(out, advice) if self._is_new_run else lock_run_folder(out))
         metric_functions, address = checks.split_metrics_option(options.metrics or ())
-        targets = (None, None) if options.service else (address, options.log_json)  # a service starts its own
+
+        # A service starts its own monitoring and web page, so the process that installs it starts neither.
+        monitoring_targets = (None, None) if options.service else (address, options.log_json)
         with start_monitoring(
-            *targets, options.verbose, lambda text: console.print(Text(printable(text))), self._rotation
+            *monitoring_targets, options.verbose, lambda text: console.print(Text(printable(text))), self._rotation
         ) as telemetry:
             self._network = self._join_network()
-            page_options = (
-                (None, True, None) if options.service else (options.page, options.no_page, options.allow_host)
+            page_server = serve_peer_page(
+                console,
+                self._name,
+                self._network,
+                page=None if options.service else options.page,
+                no_page=options.service or options.no_page,
+                allow_host=None if options.service else options.allow_host,
             )
-            page = self._context.with_resource(serve_peer_page(console, self._name, self._network, *page_options))
+            page = self._context.with_resource(page_server)
+
             self._builder = self._create_builder(metric_functions)
             self._folder = self._read_data_and_choose_folder()
             if self._device.warning:
@@ -253,6 +261,8 @@ class _PeerStart:
         data = self._options.data
         folder_name = "-".join(safe_file_name(text) for text in (self._network, options.run_name, self._name) if text)
         folder = options.out or Path("runs", folder_name)
+
+        # Start from this peer's checkpoint, or from a model that an extension supplies.
         has_checkpoint = not self._is_new_run and any(folder.glob("checkpoints/*"))
         recipe = build_network_recipe(options.settings)
         checkpoint = RunFolder(folder).checkpoint_file(file_stem(self._name)) if has_checkpoint else None
@@ -267,9 +277,11 @@ class _PeerStart:
             is_model_open = "model" not in options.settings and recipe.min_peers > 1  # another peer may choose `auto`
             if recipe.privacy or options.service or not (is_model_open and builder.await_auto(error)):
                 raise
-        if self._part and not self._part[0] and not is_builtin_data(builder.read()):
+        is_part_auto = self._part and not self._part[0]  # --part auto has the part number 0
+        if is_part_auto and not is_builtin_data(builder.read()):
             raise UsageError(f"--part auto only deals built-in datasets, not {data}. Remove it, or pass I/N.")
         _print_dataset_summary(self._console, builder)
+
         if options.out is None and not options.service:
             folder = create_run_folder(folder_name)
             self._context.with_resource(lock_run_folder(folder))
@@ -310,6 +322,7 @@ class _PeerStart:
         )
 
     def _create_peer(self, sinks: tuple[Sink, ...]) -> "Peer":
+        """Create the peer, which reports its events to the run folder, the terminal and `sinks`."""
         from p2pfl.budget.ledger import name_of
         from p2pfl.live.peer import Peer
         from p2pfl.telemetry.run_folder.writer import RunFolderSink
@@ -392,9 +405,11 @@ class _PeerStart:
         return run, result, resume_hint
 
     def _print_result(self, summary: PeerSummary, result: "Result", resume_hint: str) -> None:
+        """Print how the run ended, and the command that resumes it or offers its model to peers that lack it."""
         console = self._console
         if result.history:
-            print_summary(console, summary, "\n".join(filter(None, (each.warning() for each in self._extensions))))
+            warnings = [extension.warning() for extension in self._extensions]
+            print_summary(console, summary, "\n".join(filter(None, warnings)))
             for extension in self._extensions:
                 extension.print_result(summary, result)
             if not resume_hint and (hint := suggest_auto(result.settings, list(self._printer.scores))):

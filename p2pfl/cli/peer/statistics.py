@@ -102,6 +102,7 @@ def command(
         from p2pfl.runtime.run_sync import make_sync
         from p2pfl.storage.keys.known_peers import load_join_addresses
 
+    # The options that every peer must repeat, for the command that is suggested to the other peers.
     shared: dict[str, Sequence[str | None]] = {
         "--column": column,
         "--bins": bins or (),
@@ -125,6 +126,7 @@ def command(
         "sinks": (_EventPrinter(console, ring.name, min_peers, _command_for_other_peers(shared, min_peers)),),
         "dataset": str(data),
     }
+
     if request is not None:
         from p2pfl.fits.peers import secure_fit
 
@@ -165,6 +167,8 @@ def _read_columns(
     store_row_hashes(data, spends=False)
     if refusal := totals_refusal_reason(data):
         raise UsageError(refusal)
+
+    # Check each column that is used.
     is_fit = isinstance(asked, FitRequest)
     for name in parse_request(asked).columns if isinstance(asked, FitRequest) else asked:
         if (found := find_name(name, frame.columns)) is None:
@@ -179,12 +183,16 @@ def _read_columns(
                 f"{path.name}, column {name!r}: {empty_count} {'cell is' if empty_count == 1 else 'cells are'} empty. "
                 "Fill in the values, or add --missing drop to skip empty cells."
             )
+
+    # Apply the declared categories, except to the columns that are summed as numbers.
     summed = [] if isinstance(asked, FitRequest) else [find_name(name, frame.columns) for name in asked]
     for column in table.schema.columns:
         if column.categories and column.name in frame.columns and column.name not in summed:
             frame[column.name] = with_declared_categories(frame[column.name], column.categories)
+
     group = next(iter(table.schema.names("group")), None)
-    return frame.assign(**{group: table.frame[group]} if group else {}), group
+    group_column = {group: table.frame[group]} if group else {}
+    return frame.assign(**group_column), group
 
 
 def parse_bins(specs: Sequence[str], columns: Sequence[str]) -> dict[str, tuple[float, float, int]]:

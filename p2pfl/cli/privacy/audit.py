@@ -71,7 +71,7 @@ def command(
     Nothing is sent. With --data, the audit uses the full dataset. Otherwise it uses the partition of the recipe's first
     peer. Exits with status 1 if a sample can be reconstructed.
     """
-    console = printing.console(True)
+    console = printing.console(json=True)
     request = find_request(recipe, settings)
     checks.check_size_limits(recipe, {**settings, "peers": 1})  # the audit trains only one model
     with console.status("loading PyTorch …") as status:
@@ -137,6 +137,7 @@ def _as_live_recipe(recipe: "Recipe") -> "Recipe":
 
 
 def _report_to_json(recipe: "Recipe", report: "Report") -> dict[str, Any]:
+    """Return the results of an audit as the output of --json. A canary is a sample that the attacks try to recover."""
     from dataclasses import asdict
 
     from p2pfl.audit.report import MARGIN_DB, MARGIN_SSIM
@@ -149,7 +150,11 @@ def _report_to_json(recipe: "Recipe", report: "Report") -> dict[str, Any]:
             "noise": report.plan.noise,
             "guess_accuracy": max_attack_accuracy(spend.per_sample(guarantee.unit) for spend in guarantee.spends),
         }
-    membership = report.membership
+
+    membership = None
+    if report.membership is not None:
+        chance_level = {"auc": 0.5, "tpr": report.membership.fpr}
+        membership = {**asdict(report.membership), "floor": chance_level}
     return {
         "verdict": report.verdict,
         "margin": {"psnr": MARGIN_DB, "ssim": MARGIN_SSIM},
@@ -173,9 +178,7 @@ def _report_to_json(recipe: "Recipe", report: "Report") -> dict[str, Any]:
             for canary in report.canaries
         ],
         "labels": None if report.chance is None else {"hits": report.correct_label_count, "chance": report.chance},
-        "membership": None
-        if membership is None
-        else {**asdict(membership), "floor": {"auc": 0.5, "tpr": membership.fpr}},
+        "membership": membership,
         "near": report.units.near if report.units is not None else {},
         "ran_out": report.ran_out,
     }
@@ -200,7 +203,7 @@ def _plot_reconstructions(report: "Report", out: Path) -> str | None:
 
 
 def _print_report(result: dict[str, Any], report: "Report") -> None:
-    console = printing.console(False)
+    console = printing.console(json=False)
 
     def print_line(text: str, style: str = "") -> None:
         printing.print_line(console, printable(text), style=style)
@@ -272,6 +275,7 @@ def _format_similarity(similarity: "dict[str, Any] | None") -> str:
 
 
 def _summary_lines(result: dict[str, Any], report: "Report") -> list[str]:
+    """Return the closing lines of an audit, whose JSON form is `result`: attack scores, epsilon and caveats."""
     from p2pfl.audit.findings import describe_cell_scoring, describe_worst_case
 
     lines = [describe_cell_scoring(report)] if report.units is not None else []
@@ -287,6 +291,8 @@ def _summary_lines(result: dict[str, Any], report: "Report") -> list[str]:
             f"membership inference: AUC {auc:.3f} (chance level: 0.5), true positive rate "
             f"{format_percent(tpr)} at {fpr} false positives (chance level: {fpr})"
         )
+
+    # What differential privacy guarantees.
     privacy = result["privacy"]
     ledger = result["ledger"]
     request = result.get("request")
@@ -307,6 +313,8 @@ def _summary_lines(result: dict[str, Any], report: "Report") -> list[str]:
             f"starting from even odds, any membership inference attack on this {subject} is correct in "
             f"{accuracy_bound} cases"
         )
+
+    # What the audit assumes, and how to extend it.
     if request is None:
         lines.append(
             "the audit assumes the worst case: a training step on a single sample, observed by a neighbor that knows "

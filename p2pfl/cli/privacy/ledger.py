@@ -3,7 +3,7 @@
 import os
 from collections.abc import Callable
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated
+from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 from rich.text import Text
@@ -53,16 +53,15 @@ def ledger(json: options.Json = False) -> None:
         typer.echo(f"warning: {printable(problem)}", err=True)
     budget_limits = limits()
     peers = known_peer_names()
-    names = dict.fromkeys(
-        map(strip_reader_options, [*(release.data for release in privacy_ledger.releases), *budget_limits])
-    )
+    recorded_data = [*(release.data for release in privacy_ledger.releases), *budget_limits]
+    names = dict.fromkeys(map(strip_reader_options, recorded_data))
     budgets = [budget_usage(privacy_ledger, name, peers) for name in names]
     if json:
         printing.print_json(
             {"path": str(privacy_ledger.path), "releases": len(privacy_ledger.releases), "data": budgets}
         )
         return
-    console = printing.console(False)
+    console = printing.console(json=False)
     if not budgets:
         console.print(
             "no differentially private training has been recorded yet. Runs without noise are not counted. To train "
@@ -83,18 +82,7 @@ def ledger(json: options.Json = False) -> None:
         )
     for budget in budgets:
         for recipient in budget["recipients"] or ():
-            limit_text = f" of {recipient['limit']:g}" if recipient["limit"] is not None else ""
-            recipient_label = (
-                f"{recipient['name']} ({recipient['peer'][:8]})" if recipient["name"] else recipient["peer"][:16]
-            )
-            console.print(
-                Text(
-                    printable(
-                        f"{budget['data']}, spent on releases to {recipient_label}: "
-                        f"{recipient['epsilon']:.2f}{limit_text}"
-                    )
-                )
-            )
+            console.print(Text(printable(_describe_recipient_spending(budget["data"], recipient))))
     for budget in budgets:
         _print_shared_budgets(privacy_ledger, budget["data"])
         if not problem and has_unaccounted_training(budget["data"], privacy_ledger, open_release_log().entries):
@@ -122,7 +110,7 @@ def limit(
     check_privacy_parameters(delta if delta is not None else 1e-5, epsilon)
     name = _resolve_ledger_name(data, name_of(data))
     _load_limit(name)
-    printing.print_line(printing.console(False), printable(set_privacy_budget(name, epsilon, delta)))
+    printing.print_line(printing.console(json=False), printable(set_privacy_budget(name, epsilon, delta)))
 
 
 def approve(
@@ -154,7 +142,7 @@ def approve(
         f"{peer} ({peer_id[:16]}) may receive models trained on {name} up to epsilon {epsilon:g}, within the dataset's "
         f"total budget of {current_limit.epsilon:g}"
     )
-    printing.print_line(printing.console(False), printable(message))
+    printing.print_line(printing.console(json=False), printable(message))
     for other, other_limit in Ledger().limits_for(name).items():
         if other_limit.recipients is not None and (allowed := other_limit.recipients.get(peer_id, 0.0)) < epsilon:
             command = command_line("privacy approve", peer, other, "--epsilon", f"{epsilon:g}")
@@ -162,7 +150,7 @@ def approve(
                 f"{other} contains the same rows and limits {peer} to epsilon {allowed:g}. To raise that limit, run: "
                 f"{command}"
             )
-            printing.print_line(printing.console(False), printable(note))
+            printing.print_line(printing.console(json=False), printable(note))
 
 
 def separate(
@@ -182,25 +170,25 @@ def separate(
 
     name = _resolve_ledger_name(data, name_of(data))
     names = [_resolve_ledger_name(other, name_of(other)) for other in others]
-    with printing.console(False).status("reading the data …"):
+    with printing.console(json=False).status("reading the data …"):
         store_row_hashes(name, spends=False, others=names)
     separate_rows(name, names)
     privacy_ledger = Ledger()
     if privacy_ledger.shared_budget_note(name):
         _print_shared_budgets(privacy_ledger, name)
     else:
-        printing.print_line(printing.console(False), printable(f"{name} now has a separate privacy budget"))
+        printing.print_line(printing.console(json=False), printable(f"{name} now has a separate privacy budget"))
 
 
 def _print_shared_budgets(privacy_ledger: "Ledger", name: str) -> None:
     """Print which datasets share a privacy budget with a dataset, and how to separate them if possible."""
     for line in filter(None, (privacy_ledger.shared_budget_note(name), privacy_ledger.separate_budget_hint(name))):
-        printing.print_line(printing.console(False), printable(line))
+        printing.print_line(printing.console(json=False), printable(line))
 
 
 def _load_limit(name: str) -> "Limit":
     """Record the row hashes of a dataset, report any shared budget, and return its privacy limits."""
-    with printing.console(False).status("reading the data …"):
+    with printing.console(json=False).status("reading the data …"):
         from p2pfl.budget.ledger import Ledger
         from p2pfl.budget.row_hashes import store_row_hashes
 
@@ -243,7 +231,7 @@ def rebuild() -> None:
     from p2pfl.grid.policy.queue import RequestQueue
     from p2pfl.storage.files.home import home
 
-    console = printing.console(False)
+    console = printing.console(json=False)
     log_problem = _problem_message(open_release_log)
     if log_problem:
         printing.print_line(console, printable(log_problem))
@@ -268,6 +256,13 @@ def rebuild() -> None:
         console.print(Text("to raise a budget, run:  p2pfl privacy limit DATA --epsilon N"))
     elif was_outdated:
         console.print(Text("restored all missing entries of the ledger from the release log"))
+
+
+def _describe_recipient_spending(data: str, recipient: dict[str, Any]) -> str:
+    """Return the line that states how much of a dataset's privacy budget was spent on one recipient."""
+    limit_text = f" of {recipient['limit']:g}" if recipient["limit"] is not None else ""
+    label = f"{recipient['name']} ({recipient['peer'][:8]})" if recipient["name"] else recipient["peer"][:16]
+    return f"{data}, spent on releases to {label}: {recipient['epsilon']:.2f}{limit_text}"
 
 
 def _problem_message(probe: Callable[[], object]) -> str:
