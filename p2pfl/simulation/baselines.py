@@ -70,14 +70,23 @@ def _scores_of_baseline(name: str, summary: Mapping[str, Any]) -> dict[str, Scor
 def drop_incomplete_baselines(summary: Mapping[str, Any], folder: Path, rounds: int) -> dict[str, Any]:
     """Return a run's summary without the baselines that were stopped early or ran a different number of rounds."""
     paths = dict(summary.get("references") or {})
-    complete = {
-        name: path
-        for name, path in paths.items()
-        if not (baseline_summary := RunFolder(folder / path).summary_or_empty()).get("stopped")
-        and (baseline_summary.get("rounds") == rounds or baseline_summary.get("converged"))
-    }
-    incomplete = dict.fromkeys((name for name in BASELINE_NAMES if summary.get(name) and name not in complete), None)
+    complete = {name: path for name, path in paths.items() if _is_complete(folder / path, rounds)}
+    incomplete = [name for name in BASELINE_NAMES if summary.get(name) and name not in complete]
+
+    cleaned = dict(summary)
     if (outcome := stored_outcome(summary)) is not None:
         kept = {name: scores for name, scores in outcome.baselines.items() if name not in incomplete}
-        summary = {**summary, "outcome": msgspec.structs.replace(outcome, baselines=kept).to_dict()}
-    return {**summary, **incomplete, **({"references": complete} if paths else {})}
+        cleaned["outcome"] = msgspec.structs.replace(outcome, baselines=kept).to_dict()
+    for name in incomplete:
+        cleaned[name] = None
+    if paths:
+        cleaned["references"] = complete
+    return cleaned
+
+
+def _is_complete(baseline_folder: Path, rounds: int) -> bool:
+    """Return whether a baseline was not interrupted, and either ran `rounds` rounds or converged."""
+    summary = RunFolder(baseline_folder).summary_or_empty()
+    if summary.get("stopped"):
+        return False
+    return bool(summary.get("rounds") == rounds or summary.get("converged"))

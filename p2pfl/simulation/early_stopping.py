@@ -69,12 +69,14 @@ class _Supervisor:
     """A `Recorder` that checks each round for divergence and convergence before it passes the round on."""
 
     def __init__(self, problem: Problem, record: SimulationRecorder, begin: InitialState, layout: ModelLayout) -> None:
+        """Set up the stopping rules, and restore their state if `begin` comes from a checkpoint that has it."""
         self._problem = problem
         self._record = record
         self._layout = layout
         memory = {name: tensor for name, tensor in begin.memory.items() if not name.startswith(_STATE_PREFIX)}
         self.last_good = replace(begin, memory=memory)
         self.pending_warning = ""
+
         recipe = problem.recipe
         peers = list(range(problem.peers))
         groups = [[peer] for peer in peers] if recipe.algorithm == "alone" else [peers]  # alone, each peer decides
@@ -83,7 +85,9 @@ class _Supervisor:
         self._average = MovingAverage()
         self._validation = [problem.validation_of(peer) for peer in peers]
         self._first_loss = self._previous_loss = self._training_loss(module_to_vector(problem.build(), layout))
-        if len(memory) < len(begin.memory):
+
+        has_saved_state = len(memory) < len(begin.memory)
+        if has_saved_state:
             self._restore({name.removeprefix(_STATE_PREFIX): tensor for name, tensor in begin.memory.items()})
 
     def _state(self) -> StateTensors:
@@ -125,6 +129,11 @@ class _Supervisor:
         self._record.keep(round, vectors, lambda: {**memory(), **self._state()})
 
     def report(self, report: RoundReport) -> None:
+        """Check a round for divergence and convergence, and record it.
+
+        Raises:
+            TrainingDiverged: Rollback is enabled, and the training loss of the average model has diverged.
+        """
         if not (self._problem.recipe.stops_early or self._problem.recipe.rollback):
             self._record.report(report)
             return
@@ -132,14 +141,18 @@ class _Supervisor:
             self.warn("this simulation engine does not provide intermediate models, so stop_after has no effect")
             self._record.report(report)
             return
-        models, present = report.models().clone(), np.flatnonzero(report.present).tolist()
+        models = report.models().clone()
+        present = np.flatnonzero(report.present).tolist()
+
         if self._problem.recipe.rollback and present:
             loss = self._training_loss(models[present].mean(0))
             diverged = has_diverged(loss, self._first_loss, self._previous_loss, is_retry=bool(self.pending_warning))
             if diverged and not self._problem.recipe.attack:  # a lower learning rate does not help against an attack
                 raise TrainingDiverged(f"the loss became {loss:.3g} in round {report.round + 1}. Check the data.")
             elapsed_s = float(np.nan_to_num(report.simulated_time_s).max())
-            self.last_good, self._previous_loss = InitialState(report.round + 1, models, {}, elapsed_s), loss
+            self.last_good = InitialState(report.round + 1, models, simulated_s=elapsed_s)
+            self._previous_loss = loss
+
         if self.pending_warning:
             self.warn(self.pending_warning)
             self.pending_warning = ""
@@ -177,24 +190,28 @@ class _Supervisor:
             rule.record(report.round, losses, candidates[group])
 
     def with_best_models(self, ending: FinalState) -> FinalState:
-        """Return the final state with the best or common models."""
+        """Replace the last round's models by those that validated best, or by one common model if the recipe asks."""
         record = self._record
         last = self._record.last
         recipe = self._problem.recipe
         has_best = all(rule.best_model is not None for _, rule in self._rules)
         if last is None or record.stopped or not (has_best or recipe.common_model):
             return replace(ending, memory={**ending.memory, **self._state()})  # a stopped run may be resumed
+
         best = ending.vectors
         present = np.flatnonzero(last.present).tolist()
         if has_best:
             best = torch.cat([rule.best_model for _, rule in self._rules if rule.best_model is not None])
         if recipe.common_model and present:
             best = self._with_common_model(best, present)
+
+        # Look up the metrics of the best round, which may be from before the run was resumed.
         rows = record.rounds
         if record.first_round and record.folder is not None:
             rows = [*read_rounds_before(record.folder, record.first_round), *rows]
         best_round = max(rule.best_round for _, rule in self._rules)
         row = next((dict(row) for row in rows if row["round"] == best_round), {})
+
         record.has_replaced_models = True
         if has_best:
             record.best = BestRound.of(row, is_final=True)

@@ -166,6 +166,7 @@ def simulate(
     model, train, test, clients, loss, topology, engine, metrics, track, save_models, schedule, references = (
         given.pop(name, None) for name in keywords
     )
+
     FUNCTION.check(say=say, stopped=stopped, schedule=schedule)
     FLAG.check(resume=resume, save_models=save_models)
     PATH.check(out=out)
@@ -176,6 +177,8 @@ def simulate(
     references = _baseline_names(references)
     model = str(model) if isinstance(model, Path) else model
     folder = Path(out) if out is not None else None
+
+    # Separate the settings, which form the recipe, from the Python objects.
     watch([model, train, test, clients, loss, topology, metrics, schedule, given])
     watch(recipe if isinstance(recipe, Mapping) else None)
     inputs = {"train": train, "test": test, "clients": clients, "schedule": schedule, "model": model}
@@ -188,6 +191,7 @@ def simulate(
     check_references(full_recipe, references)
     if save_models and folder is None:
         warn_unused("save_models", "there is no output folder. Pass one as out")
+
     with seeded_run(full_recipe.seed, full_recipe.seed_for("data")):
         with limit_threads():
             problem = resolve_with_objects(full_recipe, objects, folder if resume else None)
@@ -197,6 +201,7 @@ def simulate(
         else:
             has_seed = states_seed(settings, recipe)
         problem = replace(problem, has_secret_noise=_uses_private_noise(problem) and not has_seed)
+
         options = SimulationOptions(
             folder, resume, None, say, save_models, stopped, objects.get("engine"), address, warnings=WarningOutput(say)
         )
@@ -483,10 +488,10 @@ def _report_setup(requested: Recipe, problem: Problem, say: Callable[[str], None
     if problem.data.preparation.get("kind") != "table":  # a table's summary already includes the notes
         for note in problem.data.notes:
             say(f"note: {note}")
-    if not problem.recipe.clients and (
-        writers_note := mixed_writers(problem.data, problem.peers, requested.alpha or None)
-    ):
-        say(f"note: {writers_note}")
+    if not problem.recipe.clients:
+        writers_note = mixed_writers(problem.data, problem.peers, requested.alpha or None)
+        if writers_note:
+            say(f"note: {writers_note}")
 
 
 def _stop_runs(records: Sequence[SimulationRecorder]) -> bool:
@@ -506,6 +511,11 @@ def _run_baselines(
     summary: Mapping[str, Any],
     after_setup: StateMark,
 ) -> dict[str, SimulatedRun]:
+    """Run the baselines that the main run's `summary` lacks, until one is stopped, and return the finished ones.
+
+    Args:
+        after_setup: The state of the user's code before the main run, from which each baseline starts.
+    """
     runs: dict[str, SimulatedRun] = {}
     for name in names:
         if options.resume and summary.get(name):

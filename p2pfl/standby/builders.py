@@ -57,6 +57,7 @@ class OwnDataBuilder(HostedBuilder):
     accepted_classes: tuple[str, ...] = ()
 
     def _prepare(self, recipe: NetworkRecipe) -> tuple[Data, Examples | None]:
+        """Prepare the data, or raise `RunRefused` if the run has settings or classes that this machine rejects."""
         if misfit := find_training_misfit(asdict(recipe), self.validation):  # another peer may have added settings
             raise RunRefused("refused", f"this machine refuses the settings of the other peers: {misfit}.")
         data, validation = super()._prepare(recipe)

@@ -187,6 +187,7 @@ class HostedPeers:
             self._record(recorder.result_entry(result))
 
     def _create_builder(self, seat: int, model: str) -> HostedBuilder:
+        """Return the builder of one hosted peer, which uses this machine's own data or part of a built-in dataset."""
         terms = self._job.terms
         metrics = [self._in_project(function) for function in self._spec.metrics]
         create: Callable[..., HostedBuilder] = BuiltinDataBuilder

@@ -73,10 +73,13 @@ async def find_machines(node: GridNode, peers: int) -> list[FoundMachine]:
     while time.monotonic() < start_time + _SEARCH_S:
         standing_by = [each.peer for each in node.online_members if each.seat == STANDBY_SEAT]
         if new := [peer for peer in standing_by if peer not in answered]:
-            found |= zip(new, await asyncio.gather(*(describe_machine(node, each) for each in new)), strict=True)
+            descriptions = await asyncio.gather(*(describe_machine(node, each) for each in new))
+            found.update(zip(new, descriptions, strict=True))
             answered = {peer: machine for peer, machine in found.items() if machine.refusal != _NO_ANSWER}
             if not answered.keys().isdisjoint(new):
                 change_time = time.monotonic()
+
+        # Stop once there is enough capacity and no further machine has answered for a while.
         capacity = sum(1 if machine.offer is None else machine.offer.max_peers for machine in answered.values())
         if capacity >= peers and time.monotonic() > change_time + _SETTLE_S:
             break

@@ -139,6 +139,7 @@ class LanRunFolder:
         self._files.recipe = self._recipe
 
     def _check(self, entry: Entry) -> None:
+        """Raise `ValueError` if an entry from a machine does not fit the run. Also collects the names of metrics."""
         if entry.seat not in self._started:
             raise ValueError("an entry precedes the peer's start")
         if getattr(entry, "other", 0) >= len(self._names):
@@ -203,6 +204,7 @@ class LanRunFolder:
         return summary
 
     def _summarize(self) -> LanSummary:
+        """Merge the results of all peers into the summary of the run."""
         results = [self._results[seat] for seat in range(len(self._names))]
         outcome = merge_outcomes([self._outcome_of(result) for result in results])
         metrics = {name: score.mean for name, score in outcome.scores.items() if name not in ("accuracy", "loss")}
@@ -212,6 +214,7 @@ class LanRunFolder:
         topology = str(self._job.settings.get("topology", self._recipe.topology))
         if topology.endswith(".toml"):
             topology = Path(topology).stem
+
         summary: LanSummary = {
             "version": installed_version(),
             "peers": len(results),

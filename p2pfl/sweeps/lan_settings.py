@@ -35,14 +35,21 @@ def build_run_spec(job: SweepJob) -> RunSpec:
     """
     recipe = convert_types(job.settings, Recipe)
     _check_is_live(job, recipe)
+
+    # Keep the settings that live peers share, without the alternatives that the job does not use.
     settings = {key: value for key, value in job.settings.items() if key in NetworkSettings.__struct_fields__}
     settings.pop("epochs" if recipe.steps else "steps", None)
-    settings = {key: value for key, value in settings.items() if value or key not in ("epsilon", "noise")}
+    for key in ("epsilon", "noise"):
+        if not settings.get(key):
+            settings.pop(key, None)
+
     if recipe.data == OWN_DATA and needs_drop_last(settings):
         settings["drop_last"] = True
     if is_quadratic(recipe):
         recipe = with_quadratic_options(recipe)
         settings["model"] = "point" if recipe.model == SETTINGS["model"].default else recipe.model
+
+    # Paths on this machine mean nothing on the others.
     if "topology" in settings:
         settings["topology"] = _topology_as_data(recipe)
     settings |= {key: plugins.strip_directory(str(settings[key])) for key in CODE_SETTINGS if key in settings}
@@ -94,6 +101,7 @@ def _functions(settings: Mapping[str, Setting]) -> list[str]:
 
 
 def _check_is_live(job: SweepJob, recipe: Recipe) -> None:
+    """Raise `UsageError` if a job needs code or data from this machine, or has a setting that live peers lack."""
     if objects := sorted(job.objects.keys() - {"track"}):
         raise UsageError(f"{objects[0]} is a Python object, but only settings travel to the machines. Name it instead.")
     for function in _functions(job.settings):

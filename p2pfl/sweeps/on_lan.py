@@ -81,6 +81,8 @@ class LanSweep:
         """
         if any(plan.sweep.references for plan in plans):
             raise UsageError("baselines only exist in simulations. Remove the references, or simulate them elsewhere.")
+
+        # The choice of data is open if the sweep names no dataset.
         is_data_open = not any("data" in plan.sweep.base or "data" in plan.axes for plan in plans)
         if is_data_open and (self._placement.has_own_data or any(map(_sets_columns, plans))):
             plans = with_own_data()
@@ -90,6 +92,8 @@ class LanSweep:
         self._code = read_code_files(jobs)
         if peers <= len(self._placement.seats):
             return plans
+
+        # Find more seats. If the choice is still open and every machine has its own data, the sweep uses that.
         machines = self._session.run_coroutine(partial(find_machines, self._session.node, peers))
         offers = [machine.offer for machine in machines if machine.offer is not None]
         if is_data_open and not self._placement.seats and offers and all(offer.data == OWN_DATA for offer in offers):
@@ -121,6 +125,7 @@ class LanSweep:
     def _describe_shortage(
         self, peers: int, seats: int, machines: Sequence[FoundMachine], problems: Mapping[PeerId, str], spec: RunSpec
     ) -> str:
+        """Return the error message, with a fix, for a sweep that needs `peers` peers but has only `seats` seats."""
         node = self._session.node
         needs = f"the sweep needs {pluralize(peers, 'peer')}"
         command = "p2pfl start --standby"

@@ -180,6 +180,7 @@ class ExactAverageRun:
         return ring_traffic(self._problem.peers, model_bytes)
 
     def _measure(self, timed: TimedRound, losses: PeerFloats, traffic: ExchangeTraffic, is_due: bool) -> RoundReport:
+        """Return the report of the current round, with test scores if an evaluation `is_due`."""
         peers = self._problem.peers
         present = np.flatnonzero(timed.present).tolist()
         steps = np.zeros(peers, dtype=np.int64)

@@ -60,8 +60,9 @@ class MembershipOracle:
         self._view_by_round.clear()
 
     def _build_view(self, round: int) -> RoundView:
+        """Return the members of a round. All rounds between two membership changes share one cached view."""
         round = max(round, self._first_round)  # earlier rounds share its cached view
-        epoch = bisect_right(self._changes, round)
+        epoch = bisect_right(self._changes, round)  # the number of changes up to this round
         if epoch not in self._views:
             present = sorted(
                 (peer, since)

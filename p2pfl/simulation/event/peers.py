@@ -132,6 +132,7 @@ class SimulatedPeerGroup:
         self._vectors = list(vectors)
         self._first_round = round
         self._emits_all_events = emit_all_events
+
         self.ids = simulated_peer_ids(problem.peers)
         self.index: dict[PeerId, int] = {id: index for index, id in enumerate(self.ids)}
         members = tuple(
@@ -140,6 +141,7 @@ class SimulatedPeerGroup:
         )
         initial_peers = [index for index in range(problem.peers) if index not in network_model.initially_absent]
         self.oracle = MembershipOracle(members, initial_peers, round)
+
         self._sample_counts = [len(part) if recipe.sample_weight_fn is not None else 0 for part in problem.parts]
         self._needs_overlap_average = recipe.overlap and recipe.secure and bool(recipe.churn)
         self._full_steps = [problem.steps(peer) for peer in range(problem.peers)]
@@ -149,6 +151,7 @@ class SimulatedPeerGroup:
         self._schedules: dict[int, Schedule] = {}  # keyed by number of members
         if recipe.algorithm != "alone":
             self._schedules[problem.peers] = problem.schedule
+
         self.by_id: dict[PeerId, SimulatedPeer] = {}
         self.return_round: dict[PeerId, float] = {}
         self._peers_per_round: Counter[int] = Counter()  # number of peers that are in, or waiting for, each round
@@ -160,6 +163,8 @@ class SimulatedPeerGroup:
         self._offers_imply_status = recipe.algorithm == "alone" or (schedule.static and not schedule.at(0).directed)
         self._offers_imply_status &= not (self._prepared.rules.waits_for_all and recipe.secure)  # may withhold offers
         self.completed_rounds = round
+
+        # Callbacks, which do nothing until the caller replaces them.
         self.on_event: Callable[[RunEvent, float], None] = _ignore
         self.on_snapshot: Callable[[SimulatedPeer, ModelOffer, Vector | str], None] = _ignore
         self.on_mixed: Callable[[int, Mix], None] = _ignore
@@ -367,6 +372,7 @@ class SimulatedPeerGroup:
     # Training
 
     def _train(self, peer: SimulatedPeer, effect: TrainRound) -> None:
+        """Run the local steps that fit a peer's time budget, and schedule their end on the virtual clock."""
         peer.training_start_time = self._clock.now
         step_s, full_steps = self._network_model.step_s[peer.index], self._full_steps[peer.index]
         steps = steps_within_budget(effect.budget_s, step_s, full_steps)
@@ -380,6 +386,7 @@ class SimulatedPeerGroup:
                 f"{self.name(peer.index)} takes {steps} of {full_steps}). To let every peer take all steps, set "
                 "wait_for_all (--wait-for-all)."
             )
+
         if effect.plan.overlaps:
             self._train_with_overlap(peer, effect, steps, full_steps)
             return
@@ -497,8 +504,9 @@ class SimulatedPeerGroup:
             owner.rounds.on_requested(event)
 
     def _on_fetched(self, peer: SimulatedPeer, owner: SimulatedPeer, offer: ModelOffer, request_time: float) -> None:
+        """End a peer's download from `owner`, and pass the model or the failure to the peer."""
         now = self._clock.now
-        result = owner.end_upload(offer, request_time, now)
+        result = owner.end_upload(offer, request_time, now)  # the model, or a string with the reason for a failure
         if not isinstance(result, str) or result == "broken off":
             self.on_sent(owner.index, offer)
         if not peer.is_present or offer.token not in peer.fetching:
@@ -507,6 +515,7 @@ class SimulatedPeerGroup:
         if offer.kind == "snapshot":
             self.on_snapshot(peer, offer, result)
             return
+
         if not isinstance(result, str) and self._network_model.is_lost(offer.round, owner.index, peer.index):
             result = "broken off"
         if isinstance(result, str):
@@ -517,7 +526,7 @@ class SimulatedPeerGroup:
         if self._emits_all_events:
             index = None if offer.slice is None else offer.slice.index
             self.emit(ShareSent(peer=owner.id, round=offer.round, other=peer.id, bytes=offer.bytes, slice_index=index))
-        self.execute_effects(peer, peer.rounds.on_fetched(Fetched(owner.id, offer, result, True), now))
+        self.execute_effects(peer, peer.rounds.on_fetched(Fetched(owner.id, offer, result, finite=True), now))
 
     def emit(self, event: RunEvent) -> None:
         """Emit an event that round reports do not need, but only if all events were requested."""

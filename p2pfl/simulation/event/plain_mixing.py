@@ -18,18 +18,29 @@ def mix_one(effect: Mix, out: Vector, start_model: Vector | None, parameter_coun
     """Write the weighted average of one peer's model and its received models to `out`.
 
     Args:
+        effect: The peer's request to mix, with its own model, the received models and their weights.
         start_model: The peer's model at the start of the round, or None to skip the divergence check.
         parameter_count: Number of leading model elements that are checked for divergence.
     """
-    if effect.slices is not None:
+    if effect.slices is not None:  # the model was averaged in slices, which only need to be joined
         join_slices(effect.slices.vectors, effect.own, out)
         return MixResult(effect.slices.distance)
-    inbox = MixInputs(
-        effect.own, effect.own_weight, effect.received, effect.steps, effect.parties, effect.total, effect.since
+
+    inputs = MixInputs(
+        own=effect.own,
+        own_weight=effect.own_weight,
+        received=effect.received,
+        steps=effect.steps,
+        senders=effect.parties,
+        total=effect.total,
+        since=effect.since,
     )
-    return mix_peer(
-        inbox, out, None if start_model is None else DivergenceGuard(start_model[:parameter_count], lambda: start_model)
-    )
+    if start_model is None:
+        return mix_peer(inputs, out, None)
+
+    # If the peer's own training has diverged, its model from the start of the round is averaged instead.
+    guard = DivergenceGuard(start_parameters=start_model[:parameter_count], untrained_share=lambda: start_model)
+    return mix_peer(inputs, out, guard)
 
 
 def mixes_without_divergence(mixes: Sequence[tuple[int, Mix]], parameter_count: int) -> list[tuple[int, Mix]]:

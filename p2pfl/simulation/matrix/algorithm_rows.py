@@ -90,6 +90,8 @@ class AlgorithmRows(ModelRows):
         self._seats = problem.seats
         self._lr_at = recipe.lr_at
         self._prox = recipe.proximal_step_weight
+
+        # The algorithm's state, such as momentum, has one row per peer.
         initial_memory = algorithm.begin(torch.zeros_like(self._models[:1]))
         self._memory = {name: zeros((peers, value.shape[1])) for name, value in initial_memory.items()}
         # everything that checkpoints store
@@ -130,6 +132,7 @@ class AlgorithmRows(ModelRows):
             self._trained_shared = zeros(self._models.shape)
         else:
             self._trained_shared = shared.extract(self.trained)
+
         self._overlap: OverlapRows | None = None
         if recipe.overlap:
             self._overlap = OverlapRows(models, shared, self._steps, metrics, zeros)
@@ -138,6 +141,7 @@ class AlgorithmRows(ModelRows):
             tree = schedule.at(0)
             self._checkpoint_arrays["came"] = zeros((len(tree.links), layout.size))
             self._tree_sums = TreeSumRows(tree, self._checkpoint_arrays["came"], self._trained_shared)
+
         self._parameter_count = parameter_element_count(shared.layout)
         self._rule = recipe.method.rule
         mixing_setup = choose_mixing(problem, share_compressor, self._vectors, self._size, self._merge_with_private)
@@ -383,16 +387,22 @@ class AlgorithmRows(ModelRows):
             write_shares(self.algorithm, replace(local, after=before), memory, share)
             return share[0].cpu()
 
+        # Collect the shares as a live peer would see them.
         sends_differences = self.algorithm.own_as_sent
-        inbox = self._mix_inputs(round, peer, (self._sent_shares if sends_differences else self._local_shares)[peer])
+        own_shares = self._sent_shares if sends_differences else self._local_shares
+        inbox = self._mix_inputs(round, peer, own_shares[peer])
         is_rounded = self._compression is not None and not sends_differences and not self._sparse
         inbox = inbox._replace(
             as_sent=self._sent_shares[peer].cpu() if is_rounded else None,
             sparse=self._sparse,
             neighbor_sum_count=len(inbox.received) if self.algorithm.counts else None,
         )
-        after = self._trained_shared[peer, : self._parameter_count].cpu() if sends_differences else None
-        guard = DivergenceGuard(before[0, : self._parameter_count].cpu().clone(), untrained_share, after)
+
+        # The guard detects diverged models by comparing them with the start of the round.
+        trained = self._trained_shared[peer, : self._parameter_count].cpu() if sends_differences else None
+        start_parameters = before[0, : self._parameter_count].cpu().clone()
+        guard = DivergenceGuard(start_parameters, untrained_share, trained)
+
         robust = None if self._rule is None else RobustCall(self._rule, round, peer_loss_function(self._losses, peer))
         mixed = torch.empty_like(inbox.own)
         result = mix_peer(inbox, mixed, guard, robust, self._size)

@@ -62,17 +62,19 @@ def choose_mixing(
     peers = problem.peers
     method = recipe.method
     honest_row_count = peers if compressor is None else 2 * peers
+    first_sent_row = honest_row_count - peers
     mixing = cache_per_topology(
         schedule, lambda topology: MixingMatrix(topology, vectors.dtype, weights, problem.whole)
     )
+
     attackers: Attackers | None = None
     if recipe.attack:
-        attackers = Attackers(
-            recipe, peers, cache_per_topology(schedule, lambda topology: make_neighbor_index(weights(topology)))
-        )
+        honest_index = cache_per_topology(schedule, lambda topology: make_neighbor_index(weights(topology)))
+        attackers = Attackers(recipe, peers, honest_index)
 
     def build_neighbor_index(topology: Topology) -> NeighborIndex:
-        neighbor_index = make_neighbor_index(weights(topology), honest_row_count - peers)
+        """Return the rows of `vectors` that each peer receives. An attacker's neighbors get its forged share."""
+        neighbor_index = make_neighbor_index(weights(topology), first_sent_row)
         return neighbor_index if attackers is None else attackers.redirect_to_forged(neighbor_index, honest_row_count)
 
     neighbor_index = cache_per_topology(schedule, build_neighbor_index)
@@ -80,6 +82,7 @@ def choose_mixing(
     sparse = compressor is not None and compressor.sparse and not mixes_sent_share
     rule = method.rule or (None if attackers is None else PLAIN_MEAN_RULE)
     losses = None if rule is None else LocalLossEvaluator(problem, vectors.dtype, vectors.device, merge_with_private)
+
     mixer: MixingStrategy
     if sparse:
         mixer = SparseShareMixer(vectors, neighbor_index, rule, losses)
@@ -87,6 +90,6 @@ def choose_mixing(
         mixer = RobustMixer(rule, vectors, neighbor_index, mixing, losses)
     else:
         local = vectors[:peers]
-        sent = vectors[honest_row_count - peers : honest_row_count]
+        sent = vectors[first_sent_row:honest_row_count]
         mixer = MatrixProductMixer(size, sent, None if mixes_sent_share else local, mixing, method.algorithm.counts)
     return MixingSetup(mixer, mixing, sparse, attackers, losses)

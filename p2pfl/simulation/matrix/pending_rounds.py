@@ -102,6 +102,8 @@ class PendingRounds:
         self._outcomes = []
         self._evaluations = {}
         self._wall_s = []
+
+        # Measure the models of all rounds at once. Models from before mixing are only kept for evaluated rounds.
         start_time = time.perf_counter()
         squared_distances, squared_norms = spreads_of_rounds(self._models[: len(outcomes)], self._mask)
         peers = self._models.shape[1]
@@ -109,9 +111,11 @@ class PendingRounds:
         if self._unmixed is not None and evaluations:
             squares, _ = spreads_of_rounds(self._unmixed[: len(evaluations)], self._mask)
             distances_before[list(evaluations)] = squares / peers
+        measuring_s_per_round = (time.perf_counter() - start_time) / len(outcomes)
+
         span = RoundSpan(
             rounds=range(outcomes[0].round, outcomes[-1].round + 1),
-            wall_s=wall_s + (time.perf_counter() - start_time) / len(outcomes),
+            wall_s=wall_s + measuring_s_per_round,
             consensus_distance=squared_distances / peers,
             norm=np.sqrt(squared_norms),
             distance_before=distances_before,

@@ -28,9 +28,8 @@ class TreeSumRows:
         links = tree.links
         self._received_sums, self._trained = received_sums, trained
         self._senders: list[int] = links[:, 1].tolist()
-        self._reverse_link: list[int] = np.lexsort(
-            (links[:, 0], links[:, 1])
-        ).tolist()  # index of each link's reverse link
+        # For each link, the index of the link in the opposite direction.
+        self._reverse_link: list[int] = np.lexsort((links[:, 0], links[:, 1])).tolist()
         self._starts: list[int] = np.searchsorted(links[:, 0], np.arange(tree.nodes + 1)).tolist()
 
     def add_received_sums(self, rows: torch.Tensor, begin: int, end: int) -> None:
@@ -42,22 +41,23 @@ class TreeSumRows:
     def update_link_sums(self, shares: torch.Tensor, begin: int, end: int) -> None:
         """Update the RelaySGD sums on the tree links of peers `begin` to `end`, in both directions.
 
-        Each link is handled by its lower-indexed peer. A neighbor's share includes the peer's previous contribution,
-        which is the sum stored for the reverse link.
+        A link's sum adds up the models from the sender's side of the tree. A neighbor's share also contains an echo:
+        the sum that the peer last sent to it, which must be subtracted. Each link is handled by its lower-indexed peer.
 
         Args:
             shares: Shares [peers, share size], which include the previously received sums.
         """
         for peer in range(begin, end):
             for link in self._links(peer):
-                other = self._senders[link]
-                if other > peer:
+                neighbor = self._senders[link]
+                if neighbor > peer:
+                    reverse_link = self._reverse_link[link]
                     update_edge_sums(
-                        shares[peer],
-                        shares[other],
-                        True,
-                        self._received_sums[link],
-                        self._received_sums[self._reverse_link[link]],
+                        share=shares[peer],
+                        neighbor_share=shares[neighbor],
+                        includes_echo=True,
+                        received_sum=self._received_sums[link],
+                        sent_sum=self._received_sums[reverse_link],  # what the neighbor received from this peer
                     )
 
     def __call__(self, round: int, begin: int, end: int) -> Iterator[MixedBlock]:
@@ -70,4 +70,5 @@ class TreeSumRows:
             yield MixedBlock(peer, peer + 1, mixed, distance_as_array(distance))
 
     def _links(self, peer: int) -> range:
+        """Return the indices of the links on which a peer receives."""
         return range(self._starts[peer], self._starts[peer + 1])

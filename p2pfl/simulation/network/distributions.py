@@ -85,26 +85,31 @@ def parse_distribution(text: str, setting: str) -> Distribution:
 
 
 def _make_distribution(text: str, name: str, values: list[float], setting: str) -> Distribution:
-    first, last = values[0], values[-1]
+    """Validate and create a distribution, whose option `values` are in the order of `DISTRIBUTION_OPTIONS`."""
     match name:
         case "constant":
-            return _constant_distribution(text, first)
+            [value] = values
+            return _constant_distribution(text, value)
         case "uniform":
-            if last < first:
+            low, high = values
+            if high < low:
                 raise RecipeError(f"{setting} is {text!r}, but the option high must be greater than or equal to low")
-            return Distribution(text, None, lambda rng, n: rng.uniform(first, last, n))
+            return Distribution(text, None, lambda rng, n: rng.uniform(low, high, n))
         case "lognormal":
-            if not first:
+            median, sigma = values
+            if not median:
                 raise RecipeError(f"{setting} is {text!r}, but the option median must be greater than 0")
-            return Distribution(text, None, lambda rng, n: rng.lognormal(math.log(first), last, n))
+            return Distribution(text, None, lambda rng, n: rng.lognormal(math.log(median), sigma, n))
         case "stragglers":
-            if last > 1:
+            usual, slow, share = values
+            if share > 1:
                 raise RecipeError(
                     f"{setting} is {text!r}, but the option share (the fraction of stragglers) must be between 0 and 1"
                 )
-            return Distribution(text, None, lambda rng, n: np.where(rng.random(n) < last, values[1], first))
-        case _:
-            return Distribution(text, None, lambda rng, n: rng.exponential(first, n))
+            return Distribution(text, None, lambda rng, n: np.where(rng.random(n) < share, slow, usual))
+        case _:  # exponential
+            [mean] = values
+            return Distribution(text, None, lambda rng, n: rng.exponential(mean, n))
 
 
 def _constant_distribution(text: str, value: float) -> Distribution:

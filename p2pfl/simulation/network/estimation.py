@@ -99,6 +99,8 @@ def estimate_network(run: Observations) -> NetworkFile:
     """Return the network file that describes a live run."""
     links = _MeasuredLinks(run)
     everyone = links.everyone
+
+    # Collect the possible bottlenecks. A slow link that none of them explains gets a limit of its own.
     uplinks = [links.examine(frozenset({peer}), everyone) for peer in sorted(everyone)]
     downlinks = [links.examine(everyone, frozenset({peer})) for peer in sorted(everyone)]
     shared = links.shared_candidates()
@@ -111,6 +113,7 @@ def estimate_network(run: Observations) -> NetworkFile:
     explanations = _count_explanations(uplinks, downlinks, shared)
 
     def limit(candidate: _Candidate) -> Limit:
+        """Return a candidate's rate in MB/s, as a lower bound unless the run shows that it is the capacity."""
         mb_per_s = _rounded(candidate.rate / BYTES_PER_MB)
         is_reached = any(explanations[link] == 1 and link in measurable for link in candidate.explained)
         is_exact = is_reached and not links.is_partial
@@ -119,7 +122,13 @@ def estimate_network(run: Observations) -> NetworkFile:
     peers = {}
     for index, name in enumerate(run.names):
         step_s = _rounded(run.compute_s[index] / run.steps[index])
-        peers[name] = PeerEntry(limit(uplinks[index]), limit(downlinks[index]), step_s, run.steps[index])
+        peers[name] = PeerEntry(
+            upload_limit=limit(uplinks[index]),
+            download_limit=limit(downlinks[index]),
+            step_s=step_s,
+            steps=run.steps[index],
+        )
+
     entries = {}
     for candidate in shared:
         if candidate.senders == everyone and measurable.isdisjoint(candidate.fractions):
@@ -129,9 +138,17 @@ def estimate_network(run: Observations) -> NetworkFile:
         name = "all peers" if senders == receivers else f"{_describe(senders)} to {_describe(receivers)}"
         if name in entries:
             name += "'"
-        entries[name] = SharedEntry(limit(candidate), (), senders, receivers)
+        entries[name] = SharedEntry(limit(candidate), senders=senders, receivers=receivers)
+
     model_mb = _rounded(run.model_bytes / BYTES_PER_MB)
-    return NetworkFile(round(run.latency_s, 5), model_mb, True, links.is_partial, peers, entries)
+    return NetworkFile(
+        latency_s=round(run.latency_s, 5),
+        model_mb=model_mb,
+        scalable=True,
+        partial=links.is_partial,
+        peers=peers,
+        shared=entries,
+    )
 
 
 def _unexplained_links(links: set[_Link], candidates: Sequence[_Candidate]) -> list[_Link]:
@@ -184,21 +201,30 @@ def _examine(senders: _Peers, receivers: _Peers, downloads: Sequence[Download]) 
 def _peak_rate(downloads: Sequence[Download]) -> float:
     """Return the highest ratio of the bytes that were sent entirely within an interval to its length."""
     by_end = sorted(downloads, key=lambda each: each.end_s)
-    starts, ends, sizes = (np.array([getattr(d, name) for d in by_end]) for name in ("start_s", "end_s", "bytes"))
-    rates = (
-        np.max(np.cumsum(sizes[starts >= start]) / (ends[starts >= start] - start))
-        for start in np.unique(starts)[:: 1 + len(starts) // _MAX_WINDOW_STARTS]
-    )
+    starts = np.array([download.start_s for download in by_end])
+    ends = np.array([download.end_s for download in by_end])
+    sizes = np.array([download.bytes for download in by_end])
+
+    # An interval runs from the start of one download to the end of another. The stride bounds the work.
+    stride = 1 + len(starts) // _MAX_WINDOW_STARTS
+    rates: list[float] = []
+    for start in np.unique(starts)[::stride]:
+        is_inside = starts >= start
+        rates.append(np.max(np.cumsum(sizes[is_inside]) / (ends[is_inside] - start)))
     return float(max(rates, default=0.0))
 
 
 def _replay(downloads: Sequence[Download], rate: float) -> Iterator[tuple[int, float]]:
     """Yield the index and the end time of each download, if they start as observed and share only this rate."""
-    now, served = 0.0, 0.0  # `served` grows by the bytes that each active download receives
-    active: list[tuple[float, int]] = []
-    for index, (start_s, size) in enumerate([*((each.start_s, each.bytes) for each in downloads), (np.inf, 0)]):
+    now = 0.0
+    served = 0.0  # grows by the bytes that each active download receives
+    active: list[tuple[float, int]] = []  # a heap of (value of `served` at which a download ends, its index)
+    arrivals = [(each.start_s, each.bytes) for each in downloads]
+    arrivals.append((np.inf, 0))  # lets all remaining downloads finish
+    for index, (start_s, size) in enumerate(arrivals):
         while active and (end_s := now + (active[0][0] - served) * len(active) / rate) <= start_s:
-            now, (served, finished) = end_s, heappop(active)
+            now = end_s
+            served, finished = heappop(active)
             yield finished, now
         served += (start_s - now) * rate / len(active) if active else 0.0
         now = start_s

@@ -100,10 +100,16 @@ class NetworkLimits:
         return [capacity for capacity in (self._uploads[sender], self._downloads[receiver], *shared) if capacity]
 
     def _members(self, names: Sequence[str | int]) -> set[int]:
-        listed = {text if (text := str(name)) in self.file.peers else text.casefold() for name in names}
-        return {
-            i for i, name in enumerate(self._file_names) if not listed.isdisjoint((name, name.casefold(), EVERY_PEER))
-        }
+        """Return the indices of the peers that a list in the file names.
+
+        A name matches exactly if the file has a table for it, and otherwise in any letter case.
+        """
+        listed = {name if name in self.file.peers else name.casefold() for name in map(str, names)}
+        members: set[int] = set()
+        for peer, name in enumerate(self._file_names):
+            if name in listed or name.casefold() in listed or EVERY_PEER in listed:
+                members.add(peer)
+        return members
 
     def _shared_capacity(self, entry: SharedEntry) -> Capacity | None:
         """Return a shared capacity. If a single link was copied with its peers, the copies may have more than that."""
@@ -190,15 +196,21 @@ def _match_names(file: NetworkFile, names: Sequence[str], path: str) -> list[str
     spellings = {name.casefold(): name for name in listed} | {name: name for name in listed}
     matched = [spellings.get(name) or spellings.get(name.casefold(), "") for name in names]
     unknown = sorted(set(listed).difference(matched), key=listed.index)
+
+    # A scalable file must list every peer. Any other file may omit peers, but must not list unknown ones.
     is_numbered = list(names) == [str(peer) for peer in range(len(names))]
     is_scaled = is_numbered and len(names) != len(listed)
     matches_by_name = (all(matched) and not is_scaled) if file.scalable else not unknown
     if not listed or matches_by_name:
         return matched
+
+    # Spread the numbered peers evenly over the file's peers, in order.
     if is_numbered and (file.scalable or len(unknown) == len(listed) == len(names)):
         return [listed[peer * len(listed) // len(names)] for peer in range(len(names))]
+
     if file.scalable:
-        raise RecipeError(f"network_file: {path} has no peer {names[matched.index('')]!r}. Add a table for that peer.")
+        unmatched = names[matched.index("")]
+        raise RecipeError(f"network_file: {path} has no peer {unmatched!r}. Add a table for that peer.")
     shown = ", ".join(listed[:_MAX_SHOWN])
     if len(listed) > _MAX_SHOWN:
         shown += ", …"

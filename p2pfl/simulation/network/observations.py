@@ -55,17 +55,24 @@ def observe_run(events: Iterable[RunEvent]) -> Observations:
     received = _received_shares(logs, peers, rounds)
     if not received or not all(event.seconds for _, _, event in received):
         raise DataError(f"the run recorded no download times. {_REPEAT}")
+
+    # Convert each download from the receiver's clock to the common one, and exclude the latency at both ends.
     offsets, latency_s = _align_clocks([logs[peer] for peer in peers], received)
     downloads = []
     for sender, receiver, event in received:
-        end_s, margin_s = event.time_s - offsets[receiver], min(latency_s, event.seconds / 4)
-        downloads.append(Download(sender, receiver, end_s - event.seconds + margin_s, end_s - margin_s, event.bytes))
+        received_s = event.time_s - offsets[receiver]
+        requested_s = received_s - event.seconds
+        margin_s = min(latency_s, event.seconds / 4)
+        downloads.append(Download(sender, receiver, requested_s + margin_s, received_s - margin_s, event.bytes))
+
+    # Describe each peer's training by its median round.
     steps = []
     compute_s = []
     for report in reports:
         measured = [report[number] for number in rounds]
         steps.append(max(1, round(median(event.steps for event in measured))))
         compute_s.append(median(event.train_s + event.mix_s for event in measured))
+
     model_bytes = median(event.model_bytes or event.bytes for _, _, event in received)
     ordered_names = [names[peer] for peer in peers]
     return Observations(ordered_names, len(rounds), downloads, latency_s, steps, compute_s, model_bytes)
@@ -135,14 +142,18 @@ def _align_clocks(
     times = [{(e.state, e.round): e.time_s for e in log if isinstance(e, StateChanged)} for log in logs]
     delays: defaultdict[tuple[int, int], list[float]] = defaultdict(list)
     for sender, receiver, event in received:
-        start_s, offered_s = event.time_s - event.seconds, times[sender].get(("gathering", event.round))
+        start_s = event.time_s - event.seconds
+        offered_s = times[sender].get(("gathering", event.round))
         if offered_s is not None and start_s > times[receiver].get(("training", event.round), np.inf) + _MIN_WAIT_S:
             delays[sender, receiver].append(start_s - offered_s)
+
+    # The unknowns are the offset of each clock, followed by the latency.
     equations = np.zeros((len(delays) + 1, len(logs) + 1))
     for row, (sender, receiver) in enumerate(delays):
         equations[row, [sender, receiver, -1]] = -1, 1, 1
     equations[-1, -1] = 1e-3  # the latency is taken as 0 if the links do not determine it
     if np.linalg.matrix_rank(equations) < len(logs):
         raise DataError(f"the peers' clocks cannot be compared in this run. {_REPEAT}")
-    solution = np.linalg.lstsq(equations, [*map(min, delays.values()), 0.0], rcond=None)[0].tolist()
-    return solution[:-1], max(0.0, solution[-1])
+    shortest_delays = [min(link_delays) for link_delays in delays.values()]
+    *offsets, latency_s = np.linalg.lstsq(equations, [*shortest_delays, 0.0], rcond=None)[0].tolist()
+    return offsets, max(0.0, latency_s)

@@ -118,7 +118,8 @@ def run_on_cluster(
         ray: The Ray module.
         actors: List to which the started actors are appended, so that the caller can stop them.
     """
-    recipe, (problem, adapt) = problem.recipe, with_round_topologies(problem, recorder.warn)
+    recipe = problem.recipe
+    problem, adapt = with_round_topologies(problem, recorder.warn)
     dtype = torch.float64 if recipe.dtype == "float64" else torch.float32
     with DEFAULT_RNG_LOCK, single_threaded():
         module = problem.build_as(dtype)
@@ -127,6 +128,8 @@ def run_on_cluster(
         block_size = make_trainer(path, problem, dtype, _CPU).peers_per_block
         learner_state = allocate_learner_states(path, problem, module)
         begin = restore_learners(learner_state, begin, recorder)
+
+    # Start one actor for each shard, which is a group of peers that runs on one core.
     cores = int(ray.cluster_resources().get("CPU", 1))
     shards = _assign_shards(problem, block_size, min(recipe.workers or cores, cores))
     test = ray.put(None if problem.test is None else problem.test.without_rows())
@@ -134,10 +137,13 @@ def run_on_cluster(
     started = []
     for blocks in shards:
         spec = make_shard_spec(problem, blocks, path, module)
-        shard_peers, members = np.array(spec.peers, dtype=np.int64), shard_members(problem, spec.peers)
+        shard_peers = np.array(spec.peers, dtype=np.int64)
+        members = shard_members(problem, spec.peers)
         shard_learner_state = {name: rows.numpy()[shard_peers] for name, rows in learner_state.arrays.items()}
-        actors.append(actor_class.remote(spec, test, members, _shard_start_state(begin, members), shard_learner_state))
-        started.append(_Actor(actors[-1], shard_peers, members))
+        actor = actor_class.remote(spec, test, members, _shard_start_state(begin, members), shard_learner_state)
+        actors.append(actor)
+        started.append(_Actor(actor, shard_peers, members))
+
     ready_futures = [actor.ready.remote() for actor in actors]
     _, late = ray.wait(ready_futures, num_returns=len(ready_futures), timeout=_ACTOR_START_TIMEOUT_S)
     if late:
@@ -145,7 +151,8 @@ def run_on_cluster(
             f"{len(late)} of {len(ready_futures)} Ray actors did not start within {_ACTOR_START_TIMEOUT_S:.0f} s. The "
             "cluster may have no free cores. Check `ray status`, or lower --workers."
         )
-    ray.get(ready_futures)
+    ray.get(ready_futures)  # raises the error of an actor that failed to start
+
     backend = RayBackend(ray, started, problem, layout, learner_state, facts)
     loop = RoundLoop(problem, recorder, backend, layout, adapt)
     return loop.build_result(loop.run(begin.round))

@@ -106,6 +106,8 @@ class Shard:
         torch.set_num_threads(1)
         recipe = spec.recipe
         seed_worker(recipe.seed, recipe.seed_for("data"))
+
+        # Rebuild the problem for training. Its topology is a placeholder, because mixing uses `_topologies`.
         portable, loss, scheduler = spec.model_and_loss.value
         peers = len(spec.parts)
         placeholder_schedule = Schedule.from_topology(Topology("shard", 1, ()))
@@ -124,6 +126,7 @@ class Shard:
             of_object=spec.of_object,
             scheduler=scheduler,
         )
+
         layout = recipe.model_layout(module)
         shared = select_shared_tensors(layout, recipe.share, recipe.buffers)
         self._peers = list(spec.peers)
@@ -150,6 +153,7 @@ class Shard:
                 topology.weights, topology.links, topology.dense, layout.torch_dtype, len(local_rows)
             )
 
+        # Allocate one row of models for each member.
         models = module_to_vector(module, layout).repeat(len(members.peers), 1)
         if begin.vectors is not None:
             models.copy_(begin.vectors)

@@ -80,6 +80,7 @@ def explain_recommendation(
 
 
 def _explain_topology(best: Trial, trials: Sequence[Trial], topologies: Sequence[TopologyCandidate], peers: int) -> str:
+    """Describe the traffic and consensus of the recommended topology, and the scores of the others that were tried."""
     recommended = next(candidate for candidate in topologies if candidate.name == best.choice.topology)
     recipients = recommended.shares / peers
     text = (
@@ -92,48 +93,56 @@ def _explain_topology(best: Trial, trials: Sequence[Trial], topologies: Sequence
         text += (
             f", and the predicted consensus distance under unit noise is {recommended.noise_floor:.2g} (noise floor)"
         )
+
     for other in topologies:
         pair = _find_comparison_pair(best, trials, "topology", other.name)
-        if pair is not None:
-            alternative, counterpart = pair
-            algorithm_note = (
-                "" if alternative.choice.algorithm == best.choice.algorithm else f" with {alternative.choice.algorithm}"
-            )
-            traffic_ratio = f"{other.shares / recommended.shares:.2g} times as many models per round"
-            rounds_note = (
-                ""
-                if alternative.rounds == best.rounds
-                else (f" in {format_rounds(alternative.rounds)} (the same training time)")
-            )
-            comparison = _comparison_clause(best, counterpart, recommended.name)
-            text += (
-                f". Topology {other.name}, which sends {traffic_ratio}, reached "
-                f"{format_score(alternative.score)}{algorithm_note}{rounds_note}{comparison}"
-            )
+        if pair is None:
+            continue
+        alternative, counterpart = pair
+        traffic_ratio = f"{other.shares / recommended.shares:.2g} times as many models per round"
+        text += f". Topology {other.name}, which sends {traffic_ratio}, reached {format_score(alternative.score)}"
+        if alternative.choice.algorithm != best.choice.algorithm:
+            text += f" with {alternative.choice.algorithm}"
+        if alternative.rounds != best.rounds:
+            text += f" in {format_rounds(alternative.rounds)} (the same training time)"
+        text += _comparison_clause(best, counterpart, recommended.name)
     return text
 
 
 def _explain_algorithm(best: Trial, trials: Sequence[Trial]) -> str:
+    """Give the reason for the recommended algorithm, and compare its score with that of each other one tried."""
     name = best.choice.algorithm
     results: dict[str, list[str]] = {}  # other algorithms' results, by the result they are compared with
     topologies = (best.choice.topology, trials[0].choice.topology)  # other topologies were tried only to reduce traffic
-    for other in dict.fromkeys(trial.choice.algorithm for trial in trials if trial.choice.algorithm != name):
-        pairs = [
-            (rival, counterpart)
-            for rival in trials
-            if rival.choice.algorithm == other and rival.scores and rival.choice.topology in topologies
-            for counterpart in (_find_comparable_trial(rival, name, trials),)
-            if counterpart is not None
-        ]
+    other_algorithms = dict.fromkeys(trial.choice.algorithm for trial in trials if trial.choice.algorithm != name)
+    for other in other_algorithms:
+        pairs = _pair_with_counterparts(other, name, trials, topologies)
         if pairs:
+            # Compare the rival that trained longest, and among those the best.
             rival, counterpart = max(pairs, key=lambda pair: (pair[0].rounds, pair[0].score))
             result = (
                 f"{format_score(counterpart.scores[rival.rounds])} after {format_rounds(rival.rounds)} on "
                 f"{rival.choice.topology}"
             )
             results.setdefault(result, []).append(f"{other} reached {format_score(rival.score)}")
-    comparisons = "".join(f". It reached {result}, while {' and '.join(others)}" for result, others in results.items())
-    return f"{name}: {_ALGORITHM_REASONS.get(name, 'you requested this algorithm')}{comparisons}"
+
+    text = f"{name}: {_ALGORITHM_REASONS.get(name, 'you requested this algorithm')}"
+    for result, others in results.items():
+        text += f". It reached {result}, while {' and '.join(others)}"
+    return text
+
+
+def _pair_with_counterparts(
+    rival_algorithm: str, algorithm: str, trials: Sequence[Trial], topologies: Sequence[str]
+) -> list[tuple[Trial, Trial]]:
+    """Pair each scored trial of `rival_algorithm` on one of the topologies with a comparable trial of `algorithm`."""
+    pairs: list[tuple[Trial, Trial]] = []
+    for rival in trials:
+        if rival.choice.algorithm == rival_algorithm and rival.scores and rival.choice.topology in topologies:
+            counterpart = _find_comparable_trial(rival, algorithm, trials)
+            if counterpart is not None:
+                pairs.append((rival, counterpart))
+    return pairs
 
 
 def _find_comparable_trial(trial: Trial, algorithm: str, trials: Sequence[Trial]) -> Trial | None:
@@ -141,10 +150,8 @@ def _find_comparable_trial(trial: Trial, algorithm: str, trials: Sequence[Trial]
 
     A comparable trial has the same topology and compressor, and a learning rate that was tried with both algorithms.
     """
-    choice, rates = (
-        trial.choice,
-        {candidate.choice.lr for candidate in trials if candidate.choice.algorithm == trial.choice.algorithm},
-    )
+    choice = trial.choice
+    rates = {candidate.choice.lr for candidate in trials if candidate.choice.algorithm == choice.algorithm}
     comparable = [candidate for candidate in trials if candidate.choice.lr in rates]
     return _best_trial(
         comparable, trial.rounds, algorithm=algorithm, topology=choice.topology, compressor=choice.compressor

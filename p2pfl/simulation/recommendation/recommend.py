@@ -188,13 +188,15 @@ class RoundCostModel:
         return self.predict(choice.topology, self._share_bytes(choice), self._uses_slices(choice)).is_upper_bound
 
     def round_s(self, choice: TrialConfig) -> float:
+        """Estimate the duration of a round in seconds, from the training time and the busiest peer's uploads."""
         if self.predict is not None:
             return self.predict(choice.topology, self._share_bytes(choice), self._uses_slices(choice)).seconds
         busiest = self._topology(choice).busiest
-        sending = busiest * self._link_bytes(choice) / 1e6 / self.bandwidth if self.bandwidth else 0.0
+        sending_s = busiest * self._link_bytes(choice) / 1e6 / self.bandwidth if self.bandwidth else 0.0
         phases = 2 if self._uses_slices(choice) else 1
-        training, exchange = self.steps * self.step_s, phases * _MESSAGES_PER_ROUND * self.latency + sending
-        return max(training, exchange) if self.overlap else training + exchange
+        training_s = self.steps * self.step_s
+        exchange_s = phases * _MESSAGES_PER_ROUND * self.latency + sending_s
+        return max(training_s, exchange_s) if self.overlap else training_s + exchange_s
 
     def bytes_per_round(self, choice: TrialConfig) -> float:
         """Return an upper bound on the number of bytes that all peers together send in a round."""
@@ -217,9 +219,8 @@ class RoundCostModel:
         codec = make_compressor(choice.compressor, self.layout)
         payload_bytes = self.layout.framed_bytes if codec is None else codec.most_bytes
         algorithm = ALGORITHMS.get(parse_name(choice.algorithm))
-        return payload_bytes * (
-            algorithm.relative_traffic if algorithm else 1
-        )  # a custom algorithm is assumed to send one model
+        relative_traffic = algorithm.relative_traffic if algorithm else 1  # assume one model for a custom algorithm
+        return payload_bytes * relative_traffic
 
 
 @limit_threads()
@@ -272,8 +273,10 @@ def recommend(
         RecipeError, DataError, ModelError, TopologyError, UsageError: An argument or setting is invalid.
     """
     deadline = time.monotonic() + limit_s
-    _check_positive(False, seconds=seconds, limit_s=limit_s)
-    _check_positive(True, bandwidth=bandwidth, latency=latency, sacrifice=sacrifice)
+    _check_positive(seconds=seconds, limit_s=limit_s, allow_zero=False)
+    _check_positive(bandwidth=bandwidth, latency=latency, sacrifice=sacrifice, allow_zero=True)
+
+    # Merge the arguments into one recipe. Afterward, `settings` has the settings that the search must not change.
     if isinstance(model, str):
         settings, model = {**settings, "model": model}, None
     if isinstance(recipe, Mapping):
@@ -290,8 +293,12 @@ def recommend(
         )
     if requested.peers < 2:
         raise RecipeError("a recommendation requires at least 2 peers")
+
+    # Load the data and the model once. Each trial replaces the placeholder topology, algorithm and compressor.
     base_recipe = msgspec.structs.replace(requested, topology="complete", algorithm="gossip", compressor="none")
     problem = resolve(base_recipe, model=model, train=samples, test=test, clients=clients, loss=loss)
+
+    # Choose the candidates to search.
     is_topology_fixed = "topology" in settings or requested.method.algorithm.topology  # some algorithms require one
     if is_topology_fixed and not topologies:
         topologies = (requested.topology,)
@@ -315,7 +322,7 @@ def recommend(
             TrialConfig(each.name, algorithms[0], compressors[-1], requested.lr) for each in candidate_topologies
         ]
         _check_time_budget(seconds, min(map(costs.round_s, cheapest)))
-    limits = SearchSpace(
+    space = SearchSpace(
         topologies=candidate_topologies,
         algorithms=algorithms,
         compressors=compressors,
@@ -327,11 +334,13 @@ def recommend(
         stopped=stopped or (lambda: False),
         log=say or (lambda text: None),
     )
+
     try:
         with explain_device_errors():
-            result = SettingsSearch(problem, limits).run()
+            result = SettingsSearch(problem, space).run()
     finally:
         stop_loader_workers(problem.data.train, problem.data.test)
+
     recommended = msgspec.structs.replace(apply_trial_config(problem, result.choice), rounds=rounds_for(result.choice))
     commands: tuple[str, ...] = ()
     if loss is None and OWN not in (recommended.data, recommended.model, recommended.clients):
@@ -340,7 +349,7 @@ def recommend(
     return _build_recommendation(recommended, skew, measure, result, candidate_topologies, costs, commands)
 
 
-def _check_positive(allow_zero: bool, **values: object) -> None:
+def _check_positive(*, allow_zero: bool, **values: object) -> None:
     """Raise `UsageError` unless every value is None or a finite positive number (or 0, if `allow_zero` is true)."""
     for name, value in values.items():
         if value is None:
@@ -393,6 +402,7 @@ def _candidate_learning_rates(optimizer: str) -> tuple[float, ...]:
 def _build_cost_model(
     problem: Problem, topologies: Sequence[TopologyCandidate], bandwidth: float, latency: float
 ) -> RoundCostModel:
+    """Return the model that estimates a round's traffic and duration, assuming the slowest step and the most steps."""
     recipe = problem.recipe
     step_times = parse_distribution(recipe.step_s, "step_s").sample(np.random.default_rng(recipe.seed), recipe.peers)
     steps = max(steps_per_round(recipe, len(part)) for part in problem.parts)
@@ -400,15 +410,15 @@ def _build_cost_model(
     if is_limited and bandwidth:
         raise UsageError("bandwidth cannot be combined with other limits. Use upload_limit, which means the same here.")
     return RoundCostModel(
-        recipe.model_layout(problem.build()),
-        topologies,
-        steps,
-        float(np.max(step_times)),
-        bandwidth,
-        latency,
-        recipe.overlap,
-        _make_round_predictor(problem, latency) if is_limited else None,
-        recipe.network,
+        layout=recipe.model_layout(problem.build()),
+        topologies=topologies,
+        steps=steps,
+        step_s=float(np.max(step_times)),
+        bandwidth=bandwidth,
+        latency=latency,
+        overlap=recipe.overlap,
+        predict=_make_round_predictor(problem, latency) if is_limited else None,
+        recipe=recipe.network,
     )
 
 
@@ -435,7 +445,10 @@ def _build_recommendation(
     costs: RoundCostModel,
     commands: tuple[str, ...],
 ) -> Recommendation:
-    best, scored_trials = result.best, [trial for trial in result.trials if trial.scores]
+    """Combine the result of a search with the estimated costs. If no trial was run, there is no score."""
+    best = result.best
+    scored_trials = [trial for trial in result.trials if trial.scores]
+    scored_trials.sort(key=lambda trial: (-trial.rounds, -trial.score))  # the longest first, then the best
     score = None if best is None else abs(best.score)
     return Recommendation(
         recipe=recipe,
@@ -447,10 +460,7 @@ def _build_recommendation(
         bytes_per_round=costs.bytes_per_round(result.choice) if best is None else best.bytes_per_round,
         round_s=costs.round_s(result.choice),
         reasons=explain_recommendation(result, topologies, recipe.peers),
-        trials=tuple(
-            _trial_row(trial, measure)
-            for trial in sorted(scored_trials, key=lambda trial: (-trial.rounds, -trial.score))
-        ),
+        trials=tuple(_trial_row(trial, measure) for trial in scored_trials),
         complete=result.complete,
         commands=commands,
         round_s_is_upper_bound=costs.is_upper_bound(result.choice),

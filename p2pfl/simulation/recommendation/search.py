@@ -26,6 +26,7 @@ _RANGE_EXTENSIONS = ((min, 1 / 3), (max, 3.0))  # factors that extend the range 
 _RUNGS = (0.2, 0.5, 1.0)  # fractions of the rounds after which the worst trials are dropped
 _REDUCTION_FACTOR = 3  # one in this many trials advances, but at least `_MIN_FINALISTS`
 _MIN_FINALISTS = 3
+_ALGORITHMS_IF_SHORT_OF_TIME = 2  # number of algorithms that are tried if a full search does not fit
 _TARGET_VALIDATION_SAMPLES = 1000  # validation samples to aim for, using several folds if one is too small
 _CHEAPER_TRAFFIC_RATIO = 0.75  # traffic ratio below which an algorithm counts as cheaper
 _MIN_ROUNDS = 10  # minimum number of rounds to aim for on slow links
@@ -124,11 +125,12 @@ class SettingsSearch:
         min_rounds = min(max(rounds), _MIN_ROUNDS)
         if not min_rounds:  # a round may still fit with stronger compression
             return self._space.topologies[0]
-        return [
+        affordable = [
             candidate
             for candidate, max_rounds in zip(self._space.topologies, rounds, strict=True)
             if max_rounds >= min_rounds
-        ][-1]
+        ]
+        return affordable[-1]  # the topologies are in order of increasing traffic
 
     def _valid_configs(self) -> list[TrialConfig]:
         """Return the valid combinations of algorithm and learning rate on the initial topology, best guess first."""
@@ -153,47 +155,55 @@ class SettingsSearch:
             apply_trial_config(self._problem, choice)
         except UsageError as error:
             return error
-        return (
-            None
-            if self._space.rounds(choice)
-            else RecipeError(
-                "the training time budget is too short for a single round. Increase the value of 'seconds'."
-            )
-        )
+        if self._space.rounds(choice):
+            return None
+        return RecipeError("the training time budget is too short for a single round. Increase the value of 'seconds'.")
 
     def _plan_budget(self) -> bool:
-        """Time a round to decide how many rounds and folds to use, and return whether any trial can be run."""
+        """Fit the search into the time limit, and return whether any trial can be run.
+
+        Times a trial, and then chooses the samples, the validation folds, the algorithms and the rounds of all trials.
+        """
         first_fold = hold_out_fold(self._problem, 0)
         if first_fold is None or first_fold.test is None:
             return False
-        self._folds, self.result.num_validation_samples = [first_fold], _count_units(first_fold.test)
-        choice, rounds = self._choices[0], self._space.rounds(self._choices[0])
+        self._folds = [first_fold]
+        self.result.num_validation_samples = _count_units(first_fold.test)
+
+        # Time the most promising configuration. If it is too slow, the trials train on a fraction of the samples.
+        choice = self._choices[0]
+        rounds = self._space.rounds(choice)
         self._space.log(f"measuring the speed of a trial: {choice}")
-        timing = measure_trial_timing(
-            first_fold, choice, self._space.deadline - time.monotonic(), self._space.should_stop
-        )
-        self.result.needed_s, self.result.sample_fraction = (
-            timing.estimate_search_s(min(MIN_TRIAL_ROUNDS, rounds)),
-            timing.sample_fraction,
-        )
+        remaining_s = self._space.deadline - time.monotonic()
+        timing = measure_trial_timing(first_fold, choice, remaining_s, self._space.should_stop)
+        self.result.needed_s = timing.estimate_search_s(min(MIN_TRIAL_ROUNDS, rounds))
+        self.result.sample_fraction = timing.sample_fraction
         if not timing.sample_fraction or self._space.should_stop():
             return False
         if timing.sample_fraction < 1:
             self._folds = [subsample_problem(first_fold, timing.sample_fraction)]
-        affordable = (self._space.deadline - time.monotonic()) / timing.estimate_search_s(rounds)
-        num_folds = min(
-            NUM_FOLDS, math.ceil(_TARGET_VALIDATION_SAMPLES / self.result.num_validation_samples), int(affordable)
-        )
+
+        # Each fold costs as much as one search with all rounds.
+        remaining_s = self._space.deadline - time.monotonic()
+        affordable_searches = remaining_s / timing.estimate_search_s(rounds)
+        wanted_folds = math.ceil(_TARGET_VALIDATION_SAMPLES / self.result.num_validation_samples)
+        self._add_folds(min(NUM_FOLDS, wanted_folds, int(affordable_searches)))
+
+        # If not even one such search fits, try only the most promising algorithms, and shorten the trials.
+        if affordable_searches < 1:
+            algorithms = self._space.algorithms[:_ALGORITHMS_IF_SHORT_OF_TIME]
+            self._choices = [config for config in self._choices if config.algorithm in algorithms]
+        affordable_fraction = affordable_searches / len(self._folds)
+        self._round_fraction = min(1.0, max(MIN_TRIAL_ROUNDS / rounds, affordable_fraction))
+        return True
+
+    def _add_folds(self, num_folds: int) -> None:
+        """Add validation folds after the first, up to `num_folds` in all. Folds without validation data are skipped."""
         for fold in range(1, num_folds):
             fold_problem = hold_out_fold(self._problem, fold)
             if fold_problem is not None and fold_problem.test is not None:
                 self._folds.append(fold_problem)
                 self.result.num_validation_samples += _count_units(fold_problem.test)
-        if affordable < 1:  # drop the algorithms with the most traffic, which are also the least likely to win
-            algorithms = self._space.algorithms[:2]
-            self._choices = [config for config in self._choices if config.algorithm in algorithms]
-        self._round_fraction = min(1.0, max(MIN_TRIAL_ROUNDS / rounds, affordable / len(self._folds)))
-        return True
 
     def _get_or_create_trial(self, choice: TrialConfig) -> Trial:
         """Return the existing trial for a configuration, or create a new one."""

@@ -74,12 +74,16 @@ def select_topologies(
     available.sort(key=lambda candidate: (candidate.shares, round(candidate.noise_floor, 9)))
     if names:
         return available
+
     selected: list[TopologyCandidate] = []
     for candidate in available:
-        if (
-            not selected
-            or candidate.noise_floor < _MAX_NOISE_FLOOR_RATIO * selected[-1].noise_floor - 1e-9
-            or (candidate.noise_floor == math.inf and candidate.shares > selected[-1].shares)
-        ):
+        if not selected or _is_worth_its_traffic(candidate, cheaper=selected[-1]):
             selected.append(candidate)
     return selected
+
+
+def _is_worth_its_traffic(candidate: TopologyCandidate, cheaper: TopologyCandidate) -> bool:
+    """Return whether a candidate clearly improves consensus, or is denser and has an unknown noise floor."""
+    if candidate.noise_floor == math.inf:
+        return candidate.shares > cheaper.shares
+    return candidate.noise_floor < _MAX_NOISE_FLOOR_RATIO * cheaper.noise_floor - 1e-9

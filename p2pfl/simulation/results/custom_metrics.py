@@ -175,6 +175,8 @@ class CustomMetricEvaluator:
                 per_peer.setdefault(name, np.full(self._problem.peers, np.nan))[peer] = value
 
         def measure(metric: CustomMetric, providers: ArgumentProviders, peer: int | None = None) -> dict[str, float]:
+            """Call one metric. `providers` compute its arguments by name, so that unused ones cost nothing."""
+
             def memory() -> dict[Any, Any]:
                 return memories.setdefault((f"metric {metric.name}", peer), {})
 
@@ -199,6 +201,7 @@ class CustomMetricEvaluator:
                     providers["targets"] = partial(map_tensors, torch.clone, targets)
                     for metric in self._output_metrics:
                         store(peer, measure(metric, providers, peer))
+
             if self._network_metrics:
                 providers = {
                     "models": lambda: [self._model_from_vector(vectors[peer]) for peer in present],
@@ -208,11 +211,13 @@ class CustomMetricEvaluator:
                 }
                 for metric in self._network_metrics:
                     network |= measure(metric, providers)
-        if validates:
+
+        if validates:  # the network's validation scores are the means over the peers that have one
             for name in VALIDATION_COLUMNS:
                 valid = per_peer[name][~np.isnan(per_peer[name])]
                 network[name] = float(valid.mean()) if len(valid) else np.nan
-        return CustomMetricValues(per_peer, {name: value for name, value in network.items() if not np.isnan(value)})
+        measured = {name: value for name, value in network.items() if not np.isnan(value)}
+        return CustomMetricValues(per_peer, measured)
 
     def _run_providers(self, round: int) -> ArgumentProviders:
         """Return the providers of the arguments that every kind of metric can ask for."""

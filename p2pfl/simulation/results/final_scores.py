@@ -93,11 +93,14 @@ def adapt_to_local_data(record: SimulationRecorder, ending: FinalState, layout: 
 
 
 def _fine_tune(record: SimulationRecorder, ending: FinalState, layout: ModelLayout) -> AdaptedModels:
+    """Fine-tune the final models on each peer's own data, and score those of the honest peers."""
     problem, last = record.problem, record.last
     tuned = fine_tune_models(problem, ending.vectors, layout, ending.round)
     honest = list(range(problem.peers)) if last is None else record.honest_peers(last)
     evaluations = [tuned.evaluations[peer] for peer in honest]
     scores = combine_scores(evaluation.scores for evaluation in evaluations)
+
+    # Measure the custom metrics and the training objective again, at the tuned models.
     if last is not None and problem.metrics and honest:
         present = np.flatnonzero(last.present).tolist()
         custom = record.own.evaluate(record.final_best_round or ending.round, present, tuned.trained, honest)
@@ -105,11 +108,12 @@ def _fine_tune(record: SimulationRecorder, ending: FinalState, layout: ModelLayo
     if last is not None and record.final_objective is not None:
         report = replace(last, memory=lambda: ending.memory)
         scores |= _objective_scores(record.objective.add_to(report, tuned.trained, honest))
+
     accuracies = np.array([evaluation.accuracy for evaluation in evaluations], dtype=np.float64)
     losses = np.array([evaluation.loss for evaluation in evaluations], dtype=np.float64)
     has_validation = last is not None and problem.validation is not None
     validation = record.own.validate(tuned.trained, honest) if has_validation else None
-    return AdaptedModels(tuned, scores | _test_scores(accuracies, losses), validation)
+    return AdaptedModels(tuned, tuned_scores=scores | _test_scores(accuracies, losses), tuned_validation=validation)
 
 
 def _with_own_scores(

@@ -134,6 +134,7 @@ class SimulationRecorder:
         self.has_replaced_models = False  # whether the run ends with other models than those of its last round
         self.models_saved = True  # False if saving the models failed
         self.unsaved_state = ""  # the name of a variable of the user's code that checkpoints lack
+
         self._stop_requested = False
         self._should_stop = stopped
         self._layout = layout
@@ -148,6 +149,7 @@ class SimulationRecorder:
         self._known_arcs: dict[bytes, npt.NDArray[np.int64]] = {}  # so that a recurring graph is stored once
         self._cached_edge_lines: dict[tuple[int, bytes], str] = {}  # by the ID of the known arcs, and the share sizes
         self._edge_rows = 0
+
         recipe = problem.recipe
         self.optimality = OptimalityMonitor(problem)
         self._header: Sequence[str] = ROUNDS_COLUMNS
@@ -200,6 +202,7 @@ class SimulationRecorder:
         self._start_time = self._last_save_time = time.monotonic()
         if self.folder is None or self._writer is None:
             return
+
         self.folder.mkdir(parents=True, exist_ok=True)
         truncate_simulation(self.folder, begin, events)
         self.extra = extra_columns(self.folder / METRICS_FILE)
@@ -207,6 +210,7 @@ class SimulationRecorder:
         if begin and problem.validation is not None:
             for row in checkpoints.read_rounds_before(self.folder, begin):
                 self._update_best_round(row)
+
         self._writer.open()
         self._writer.write_header(ROUNDS_FILE, self.round_columns)
         self._writer.write_header(EDGES_FILE, EDGES_COLUMNS)
@@ -217,11 +221,13 @@ class SimulationRecorder:
             atomic_files.write(self.folder / TOPOLOGY_FILE, topology_to_toml(problem.schedule.at(0)).encode())
         RunFolder(self.folder).write_partition(self._partition_rows())
         self._is_open = True
+
         peer_columns = self.own.peer_columns if self.extra is None else self.extra
-        missing = [*({*self.own.peer_columns} - {*peer_columns}), *({*self.own.network_columns} - {*self._header})]
+        missing = set(self.own.peer_columns).difference(peer_columns)
+        missing |= set(self.own.network_columns).difference(self._header)
         if missing:
             self.warn(
-                f"the CSV files in {self.folder} were created without columns for {', '.join(sorted({*missing}))}, so "
+                f"the CSV files in {self.folder} were created without columns for {', '.join(sorted(missing))}, so "
                 "these metrics appear only in the summary and in trackers. Start a new run to include them in the "
                 "CSV files."
             )
@@ -239,12 +245,16 @@ class SimulationRecorder:
             report = replace(report, metrics={**report.metrics, **own_scores})
         if self._byzantine_mask is not None:
             report = _mask_byzantine_peers(report, self._byzantine_mask)
+
+        # Add the diagnostics. The report is kept after this round, so its callbacks are then removed.
         start_time = time.monotonic()
         if models is not None and self.objective.is_due(report.round):
             report = self.objective.add_to(report, models(), self.honest_peers(report))
         report = self.optimality.add_metrics(report, is_stopping=self._stop_requested)
         report = replace(report, models=None, memory=dict, training_losses=no_training_losses)
         self._diagnostics_s += time.monotonic() - start_time
+
+        # Store the round in memory.
         self.steps += np.where(report.present, report.steps, 0)
         if self.extra is None:
             # Also derive the columns from the dataset, because the first round may not be evaluated.
@@ -261,6 +271,8 @@ class SimulationRecorder:
         self.rounds.append(row | objective_metrics(report) if self._records_objective else row)
         self.figures = figures or self.figures
         is_best = self._update_best_round(self.rounds[-1])
+
+        # Pass the round on to the files, the tracker and the progress display.
         if self._snapshots is not None:
             present = np.flatnonzero(report.present).tolist()
             if warning := self._snapshots.save_if_selected(report.round + 1, present, models, is_best):
@@ -296,6 +308,7 @@ class SimulationRecorder:
         return problem.test is None or problem.objective is not None or self.objective.is_due(round)
 
     def report_span(self, span: RoundSpan) -> None:
+        """Record several consecutive rounds at once, which is faster than calling `report` for each."""
         count = len(span.rounds)
         cells = span_peer_columns(span, self.steps)
         columns = span_round_columns(span)

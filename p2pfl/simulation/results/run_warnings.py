@@ -18,6 +18,7 @@ from p2pfl.vectors.layout import ModelLayout
 
 
 def warn_before_training(problem: Problem, record: SimulationRecorder) -> None:
+    """Warn about settings that are valid, but probably do not train as the user intends."""
     recipe = problem.recipe
     if recipe.attack:
         attackers = select_byzantine_peers(problem.peers, recipe.attackers, recipe.seed)

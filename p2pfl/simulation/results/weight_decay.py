@@ -24,6 +24,7 @@ def optimizer_decay(recipe: Recipe, build: Callable[[], torch.nn.Module]) -> flo
     configured = recipe.optimizer_config.optimizer
     if configured.own is None:
         return 0.0 if parse_name(recipe.optimizer) == "adamw" else configured.decay
+
     with preserve_rng_state(torch.device("cpu")):
         parameters = [parameter for parameter in build().parameters() if parameter.requires_grad]
         for parameter in parameters:
@@ -35,12 +36,16 @@ def optimizer_decay(recipe: Recipe, build: Callable[[], torch.nn.Module]) -> flo
             decay = float(optimizer.param_groups[0].get("weight_decay", 0))
             if any(group.get("weight_decay", 0) != decay for group in optimizer.param_groups):
                 return None
+
+            # With all parameters at 1, the gradient of the penalty is λ, which a gradient of -λ cancels.
             for parameter in parameters:
                 parameter.grad = torch.full_like(parameter, -decay)
-            if read_signature(optimizer.step).parameters:
+            takes_closure = bool(read_signature(optimizer.step).parameters)
+            if takes_closure:
                 optimizer.step(lambda: 0.0)
             else:
                 optimizer.step()
         except Exception:  # a custom optimizer may only work during training
             return None
-    return decay if all(bool((parameter == 1).all()) for parameter in parameters) else None
+    is_unchanged = all(bool((parameter == 1).all()) for parameter in parameters)
+    return decay if is_unchanged else None

@@ -189,6 +189,8 @@ def average(
     schedule = _weighted_schedule(source, peers, seed, mixing) if needs_topology(spec) else None
     averaging_scheme = build_scheme(spec, peers, schedule)
     initial_values = None if values is None else _validate_initial_values(values, restarts, peers)
+
+    # Run the restarts in batches of bounded memory. Each batch fills its rows of the result arrays.
     batch = max(1, _BATCH_VALUES // peers)
     variance = np.full((restarts, rounds + 1), np.nan)
     error = np.full((restarts, rounds + 1), np.nan)
@@ -196,14 +198,13 @@ def average(
     for first in range(0, restarts, batch):
         batch_restarts = range(first, min(first + batch, restarts))
         rows = slice(batch_restarts.start, batch_restarts.stop)
-        batch_values = (
-            _draw_initial_values(batch_restarts, peers, seed) if initial_values is None else initial_values[rows].copy()
-        )
-        on_round = (
-            None
-            if progress is None
-            else _batch_progress_callback(progress, first, len(batch_restarts), rounds, restarts)
-        )
+        if initial_values is None:
+            batch_values = _draw_initial_values(batch_restarts, peers, seed)
+        else:
+            batch_values = initial_values[rows].copy()
+        on_round = None
+        if progress is not None:
+            on_round = _batch_progress_callback(progress, first, len(batch_restarts), rounds, restarts)
         _run_batch(
             averaging_scheme,
             batch_values,

@@ -110,18 +110,23 @@ def groups(peers: int, size: int = 32) -> AveragingScheme:
         raise UsageError(f"groups:size={size} is too small for averaging. Use a size of at least 2.")
 
     def step(state: State, _: int, alive: Alive | None, generators: Generators) -> State:
-        values = _values(state)
-        keys = np.stack([rng.random(values.shape[1]) for rng in generators])
-        num_alive = np.full(len(values), values.shape[1]) if alive is None else alive.sum(axis=1)
+        """Shuffle the peers of each restart, cut them into groups, and give each peer the mean of its group."""
+        values = _values(state)  # [restarts, peers]
+        num_peers = values.shape[1]
+        keys = np.stack([rng.random(num_peers) for rng in generators])
+        num_alive = np.full(len(values), num_peers) if alive is None else alive.sum(axis=1)
         if alive is not None:
             keys[~alive] = np.inf  # sort failed peers last
         order = keys.argsort(axis=1)
-        count = np.maximum(1, num_alive // size)[:, None]
-        position = np.arange(values.shape[1])[None]
-        group_by_position = np.where(position < count * size, position // size, (position - count * size) % count)
+
+        # Consecutive positions form full groups. The leftover positions join these groups in turn.
+        num_groups = np.maximum(1, num_alive // size)[:, None]
+        position = np.arange(num_peers)[None]
+        num_grouped = num_groups * size
+        group_by_position = np.where(position < num_grouped, position // size, (position - num_grouped) % num_groups)
         group = np.empty_like(group_by_position)
         np.put_along_axis(group, order, group_by_position, axis=1)
-        return {"x": _group_means(values, group, alive, values.shape[1] // size + 1)}
+        return {"x": _group_means(values, group, alive, num_peers // size + 1)}
 
     return AveragingScheme(f"groups:size={size}", _initial_state, step, _values)
 

@@ -53,10 +53,17 @@ def parse_churn(text: str, names: Sequence[str], seed: int) -> tuple[ChurnEvent,
     events: list[ChurnEvent] = []
     sampled: list[ChurnEvent] = []  # crashes and leaves sampled from rates, even for peers that have not joined yet
     for item in filter(None, (part.strip() for part in text.split(";"))):
-        parsed = _parse_timed_events(item, names) if "@" in item else _sample_events(item, names, seed)
-        is_sampled_departure = "@" not in item and any(event.kind != "join" for event in parsed)
-        (sampled if is_sampled_departure else events).extend(parsed)
+        if "@" in item:
+            events += _parse_timed_events(item, names)
+            continue
+        drawn = _sample_events(item, names, seed)
+        if all(event.kind == "join" for event in drawn):
+            events += drawn
+        else:
+            sampled += drawn
     events.sort()
+
+    # Keep only the sampled departures that follow the peer's first join. In reverse order, the earliest time wins.
     late_joiners = initially_absent_peers(events)
     first_join_s = {event.peer: event.time_s for event in reversed(events) if event.peer in late_joiners}
     events += [event for event in sampled if event.time_s > first_join_s.get(event.peer, -math.inf)]
@@ -98,6 +105,7 @@ def late_churn_warning(events: Sequence[ChurnEvent], end_s: float) -> str:
 
 
 def _parse_timed_events(item: str, names: Sequence[str]) -> list[ChurnEvent]:
+    """Parse an item such as `leave@7=2+3`, and return one event for each peer that it names."""
     timed_kind, _, peer_list = item.partition("=")
     kind, _, time_text = (part.strip() for part in timed_kind.partition("@"))
     try:
@@ -119,6 +127,7 @@ def _parse_timed_events(item: str, names: Sequence[str]) -> list[ChurnEvent]:
 
 
 def _sample_events(item: str, names: Sequence[str], seed: int) -> list[ChurnEvent]:
+    """Draw the events of an item that gives a rate, such as `crash:rate=.01` or `join:rate=2,peers=8`."""
     try:
         spec = parse(item)
     except UsageError as error:
@@ -128,12 +137,13 @@ def _sample_events(item: str, names: Sequence[str], seed: int) -> list[ChurnEven
     kind = _as_kind(spec.name)
     required = ("rate", "peers") if kind == "join" else ("rate",)
     if set(spec.options) != set(required):
-        example = f"{kind}:" + ",".join({"rate": "rate=.01", "peers": "peers=8"}[key] for key in required)
+        example = "join:rate=.01,peers=8" if kind == "join" else f"{kind}:rate=.01"
         raise RecipeError(
             f"churn: {item!r} has missing or unknown options. {kind} takes {' and '.join(required)}, as in {example}."
         )
     mean_s = 1 / _parse_positive_option(spec, "rate", item)
-    if kind == "join":
+
+    if kind == "join":  # the last `count` peers join one after another
         count = int(_parse_positive_option(spec, "peers", item))
         if count >= len(names):
             raise RecipeError(
@@ -141,9 +151,14 @@ def _sample_events(item: str, names: Sequence[str], seed: int) -> list[ChurnEven
                 "present at the start. Lower the peers option."
             )
         times = np.random.default_rng(derive_seed(seed, "churn", kind)).exponential(mean_s, count).cumsum()
-        return [ChurnEvent(float(time), len(names) - count + order, kind) for order, time in enumerate(times)]
-    draws = (np.random.default_rng(derive_seed(seed, "churn", kind, i)).exponential(mean_s) for i in range(len(names)))
-    return [ChurnEvent(float(time), peer, kind, is_optional=True) for peer, time in enumerate(draws)]
+        return [ChurnEvent(float(time), peer, kind) for peer, time in enumerate(times, start=len(names) - count)]
+
+    # Each peer crashes or leaves once, independently of the others.
+    departures: list[ChurnEvent] = []
+    for peer in range(len(names)):
+        rng = np.random.default_rng(derive_seed(seed, "churn", kind, peer))
+        departures.append(ChurnEvent(float(rng.exponential(mean_s)), peer, kind, is_optional=True))
+    return departures
 
 
 def _parse_positive_option(spec: ParsedSpec, key: str, item: str) -> float:

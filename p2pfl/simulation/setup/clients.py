@@ -65,13 +65,18 @@ def resolve_clients(
             raise RecipeError(f"clients and {name} both define each peer's data. Remove one of them.")
     if given is None and recipe.clients == OWN:
         raise RecipeError("the clients were Python objects, which a recipe cannot store. Pass them again as clients=.")
-    source = _Source(
-        recipe if given is None else msgspec.structs.replace(recipe, clients=OWN), train, test, reading_version
-    )
-    clients = _divide_by_setting(source) if given is None else _divide(source, given)
+
+    if given is None:
+        source = _Source(recipe, train, test, reading_version)
+        clients = _divide_by_setting(source)
+    else:
+        source = _Source(msgspec.structs.replace(recipe, clients=OWN), train, test, reading_version)
+        clients = _divide(source, given)
+
     if empty := [name for name, part in zip(clients.names, clients.parts, strict=True) if not len(part)]:
         raise DataError(f"client {empty[0]} has no training samples. Remove the client, or give it samples.")
-    if recipe.peers not in (SETTINGS["peers"].default, count := len(clients.names)):
+    count = len(clients.names)
+    if recipe.peers not in (SETTINGS["peers"].default, count):
         raise RecipeError(
             f"there are {count} clients, but the peers setting or the topology has {recipe.peers} peers. Each client "
             "is one peer, so remove the setting, or use a topology of that size."
@@ -124,11 +129,14 @@ class _Source:
 
 
 def _divide_by_setting(source: _Source) -> ClientData:
+    """Return the clients that the `clients` setting names: a partitioning function, files, or a key of the data."""
     recipe = source.recipe
     if plugins.split_function_spec(recipe.clients):
         return _divide_by_function(source)
     if not (key := client_key(recipe)):
         return _divide(source, find_clients(split_names(recipe.clients)))
+
+    # The key, such as "writer_id", gives the client of every sample.
     if source.train is None or isinstance(source.train, Data):
         is_writer = source.data.preparation.get("kind") == "text" and "text=" in recipe.data
         return group_by_client(source.data, read_client_ids(source.data, recipe.data, OWNER if is_writer else key))
@@ -177,15 +185,20 @@ def _divide_by_function(source: _Source) -> ClientData:
     arguments = partition_arguments(recipe, spec, providers)
     seeding = seeded("clients", seed=recipe.seed_for("data"))
     given: Any = create_from_spec("clients", spec, {}, seeding=seeding, **arguments)
-    if not arguments.keys() & {"labels", "train"}:
+    has_seen_data = "labels" in arguments or "train" in arguments
+    if not has_seen_data:
         return _divide(source, given)
+
+    # The function has returned the client of every sample, or each client's indices, or each client's own data.
     if _are_client_ids(given):
         return group_by_client(source.data, ClientIds(given))
-    clients, train = to_clients(given), arguments.get("train", source.train)
+    clients = to_clients(given)
+    train = arguments.get("train", source.train)
     if all(is_selection(client.train, [train]) for client in clients):
         return divide_by_indices(source.data, clients, train, source.test, in_test_set="test_labels" in arguments)
-    has_test_set = source.test is None and len(source.data.test) > 0
-    return _pool(replace(source, test=source.data.test) if has_test_set else source, clients)
+    if source.test is None and len(source.data.test) > 0:
+        source = replace(source, test=source.data.test)
+    return _pool(source, clients)
 
 
 def partition_arguments(recipe: Recipe, spec: str, data_providers: Mapping[str, Callable[[], Any]]) -> dict[str, Any]:
@@ -207,22 +220,11 @@ def _are_client_ids(given: Any) -> bool:
 
 def _pool(source: _Source, clients: Sequence[Client]) -> ClientData:
     """Join the clients' own files or datasets."""
-    from p2pfl.data.clients.pooling import pool_datasets, pool_files
+    from p2pfl.data.clients.pooling import pool_datasets
 
     recipe = source.recipe
     if all(is_path(client.train) or isinstance(client.train, Data) for client in clients):
-        if source.test is not None:
-            raise DataError(
-                "the clients' files provide the test samples. Remove test, or give each client a test file."
-            )
-        is_auto = (
-            recipe.auto_encoding or recipe.encoding_version > 0 or implies_encoding(msgspec.structs.asdict(recipe))
-        )
-        files = [_load_file(recipe, client, source.reading_version) for client in clients]
-        pooled = pool_files([client.name for client in clients], files, _POOLED_NAME, is_auto=is_auto)
-        if note := describe_trained_test_data(pooled.names):
-            pooled = replace(pooled, data=replace(pooled.data, notes=(note, *pooled.data.notes)))
-        return pooled
+        return _pool_client_files(source, clients)
     if any(is_path(client.train) or is_path(client.test) for client in clients):
         raise DataError("some of the clients' data are files, and some are Python objects. Use one form for all.")
     if recipe.fold:
@@ -231,6 +233,21 @@ def _pool(source: _Source, clients: Sequence[Client]) -> ClientData:
     selected = [Client(client.name, select(client.train), select(client.test)) for client in clients]
     pooled = pool_datasets(selected, select(source.test), _POOLED_NAME)
     return replace(pooled, source_paths=loaded_paths(*(client.train for client in clients)))
+
+
+def _pool_client_files(source: _Source, clients: Sequence[Client]) -> ClientData:
+    """Load each client's file, unless it is already loaded, and join the files into one dataset."""
+    from p2pfl.data.clients.pooling import pool_files
+
+    recipe = source.recipe
+    if source.test is not None:
+        raise DataError("the clients' files provide the test samples. Remove test, or give each client a test file.")
+    is_auto = recipe.auto_encoding or recipe.encoding_version > 0 or implies_encoding(msgspec.structs.asdict(recipe))
+    files = [_load_file(recipe, client, source.reading_version) for client in clients]
+    pooled = pool_files([client.name for client in clients], files, _POOLED_NAME, is_auto=is_auto)
+    if note := describe_trained_test_data(pooled.names):
+        pooled = replace(pooled, data=replace(pooled.data, notes=(note, *pooled.data.notes)))
+    return pooled
 
 
 def _load_file(recipe: Recipe, client: Client, reading_version: ReadingVersion) -> Data:

@@ -49,35 +49,9 @@ def split_among_peers(recipe: Recipe, data: Data, notes: list[str]) -> tuple[Ind
         RecipeError: The split or one of its options is unknown.
         DataError: The dataset does not support this split, or has too few samples.
     """
-    spec = parse(recipe.split)
-    if spec.name not in SPLITS:
-        suggestion = did_you_mean_suffix(spec.name, SPLITS)
-        raise RecipeError(
-            f"unknown split {spec.name!r}{suggestion or '.'} The available splits are: {', '.join(SPLITS)}."
-        )
-    allowed_option = SPLITS[spec.name]
-    for option in spec.options:
-        if option != allowed_option:
-            raise RecipeError(
-                f"split {spec.name} has no option {option!r}. It accepts "
-                f"{f'only {allowed_option}' if allowed_option else 'no options'}."
-            )
-    name = spec.name
-    alpha = recipe.alpha
-    if name == "auto":
-        name = "dirichlet" if alpha > 0 else "group" if data.groups or data.holders else "iid"
-    elif name == "dirichlet":
-        alpha = _numeric_option(spec, "alpha", recipe.alpha or None)
-        if recipe.alpha not in (0, alpha):
-            raise RecipeError(
-                f"alpha = {recipe.alpha:g} conflicts with split = {recipe.split}. Specify alpha in only one of these "
-                "settings."
-            )
-    elif alpha > 0:
-        raise RecipeError(
-            f"the alpha setting applies only to a Dirichlet split, but the split is {name}. Remove either alpha or "
-            "split."
-        )
+    spec = _parse_split(recipe.split)
+    name, alpha = _choose_split(recipe, data, spec)
+
     key = derive_seed(recipe.seed_for("data"), "partition")
     labels = labels_of(data)
     peers = recipe.peers
@@ -108,6 +82,48 @@ def split_among_peers(recipe: Recipe, data: Data, notes: list[str]) -> tuple[Ind
             return partition.split_by_group(_read_split_column(recipe, data, spec), peers, key, samples)
 
 
+def _parse_split(text: str) -> ParsedSpec:
+    """Parse the `split` setting, or raise `RecipeError` if the split or one of its options is unknown."""
+    spec = parse(text)
+    if spec.name not in SPLITS:
+        suggestion = did_you_mean_suffix(spec.name, SPLITS)
+        raise RecipeError(
+            f"unknown split {spec.name!r}{suggestion or '.'} The available splits are: {', '.join(SPLITS)}."
+        )
+    allowed_option = SPLITS[spec.name]
+    for option in spec.options:
+        if option != allowed_option:
+            accepted = f"only {allowed_option}" if allowed_option else "no options"
+            raise RecipeError(f"split {spec.name} has no option {option!r}. It accepts {accepted}.")
+    return spec
+
+
+def _choose_split(recipe: Recipe, data: Data, spec: ParsedSpec) -> tuple[str, float]:
+    """Return the name of the split, with "auto" resolved, and the concentration alpha of a Dirichlet split."""
+    name = spec.name
+    alpha = recipe.alpha
+    if name == "auto":
+        if alpha > 0:
+            name = "dirichlet"
+        elif data.groups or data.holders:
+            name = "group"
+        else:
+            name = "iid"
+    elif name == "dirichlet":
+        alpha = _numeric_option(spec, "alpha", recipe.alpha or None)
+        if recipe.alpha not in (0, alpha):
+            raise RecipeError(
+                f"alpha = {recipe.alpha:g} conflicts with split = {recipe.split}. Specify alpha in only one of these "
+                "settings."
+            )
+    elif alpha > 0:
+        raise RecipeError(
+            f"the alpha setting applies only to a Dirichlet split, but the split is {name}. Remove either alpha or "
+            "split."
+        )
+    return name, alpha
+
+
 def without_validation(recipe: Recipe, clients: ClientData) -> tuple[tuple[Indices, ...], Indices | None]:
     """Remove the validation samples from every peer's partition.
 
@@ -117,22 +133,24 @@ def without_validation(recipe: Recipe, clients: ClientData) -> tuple[tuple[Indic
     Raises:
         DataError: A peer would have no training samples left.
     """
-    parts, files = clients.parts, clients.files or (clients.data,)
+    parts = clients.parts
+    files = clients.files or (clients.data,)
     if not recipe.validation:
         return parts, None
     if is_quadratic(recipe):
         raise RecipeError(
             "quadratic data has a known optimum and does not support a validation set. Remove the validation setting."
         )
-    is_validation = np.concatenate(
-        [validation_mask(d.train, recipe.validation, recipe.seed_for("data")) for d in files]
-    )
+
+    masks = [validation_mask(file.train, recipe.validation, recipe.seed_for("data")) for file in files]
+    is_validation = np.concatenate(masks)
     if recipe.clients:  # indices may leave out samples, such as the clients' test samples
         is_validation &= np.isin(np.arange(len(is_validation)), np.concatenate(parts))
     if clients.is_filled:  # small peers keep the samples that they need to train
         for part in parts:
             if np.count_nonzero(~is_validation[part]) < partition.FILLED_SIZE:
                 is_validation[part] = False
+
     remaining = tuple(part[~is_validation[part]] for part in parts)
     if recipe.stops_early:  # as on a live peer, a peer with too few samples trains on all of them
         remaining = tuple(after if len(after) else before for before, after in zip(parts, remaining, strict=True))
@@ -142,7 +160,8 @@ def without_validation(recipe: Recipe, clients: ClientData) -> tuple[tuple[Indic
                 f"validation = {recipe.validation:g} holds out all training samples of peer {peer}. Use a smaller "
                 "validation fraction, or give each peer more samples."
             )
-    return remaining, np.flatnonzero(is_validation) if is_validation.any() else None
+    validation_indices = np.flatnonzero(is_validation) if is_validation.any() else None
+    return remaining, validation_indices
 
 
 def partition_class_counts(problem: Problem) -> tuple[Sequence[str], npt.NDArray[np.int64]]:

@@ -99,13 +99,13 @@ def data_in(
         if recipe.clients:
             recipe = msgspec.structs.replace(recipe, data=f"{recipe.data},writer={key}")
     elif key and find_name(key, [recipe.target, *ignored]) is None and is_table(recipe.data, recipe.target):
+        without_client_column = msgspec.structs.replace(recipe, ignore=join_names([*ignored, key]))
         try:
-            return data_in(
-                msgspec.structs.replace(recipe, ignore=join_names([*ignored, key])), reading_version=reading_version
-            )
+            return data_in(without_client_column, reading_version=reading_version)
         except DataError as error:
             if error.absent_ignored_column != key:  # the split has its own message for a missing column
                 raise
+
     settings = msgspec.structs.asdict(recipe)
     options = AUTO_OPTIONS | read_options(settings) if implies_encoding(settings) else read_options(settings)
     data = load_data(
@@ -122,8 +122,9 @@ def data_in(
         from p2pfl.data.tables.encoding.samples import with_task
 
         data = with_task(data, "classification")
-    groups = () if data.train.rows is None or recipe.group else data.train.rows.schema.names("group")
-    if find_name(client_key(recipe), groups) and ":" not in recipe.fold:
+
+    detected_groups = () if data.train.rows is None or recipe.group else data.train.rows.schema.names("group")
+    if find_name(client_key(recipe), detected_groups) and ":" not in recipe.fold:
         # Each peer gets the rows of one ID, so no ID can be held out entirely.
         return data_in(msgspec.structs.replace(recipe, group=NO_GROUP), reading_version=reading_version)
     return data

@@ -149,6 +149,11 @@ def _make_edge_lookup(path: Path, setting: str, column: str, names: Sequence[str
 def _read_edge_table(
     path: Path, setting: str, column: str, names: Sequence[str]
 ) -> Mapping[tuple[int | None, int | None], float]:
+    """Read a CSV file with the columns from, to and `column`, or raise `RecipeError` that names `setting`.
+
+    Returns:
+        The values by the indices of the sender and the receiver. None stands for any peer.
+    """
     index: dict[str, int | None] = {name: position for position, name in enumerate(names)}
     index[_WILDCARD] = None
     table: dict[tuple[int | None, int | None], float] = {}
@@ -157,14 +162,16 @@ def _read_edge_table(
     except (OSError, TextDecodeError) as error:
         reason = error.strerror if isinstance(error, OSError) else error
         raise RecipeError(f"{setting}: cannot read {path}: {reason}") from error
+
     # In locales with a decimal comma, spreadsheets separate cells with semicolons.
     separator, decimal = (";", ",") if lines and ";" in lines[0] else (",", ".")
     rows = csv.DictReader(lines, delimiter=separator, skipinitialspace=True)
     if set(rows.fieldnames or ()) != {"from", "to", column}:
         raise RecipeError(f"{setting}: {path} must start with the header line from,to,{column}")
+
     for row in rows:
         location = f"{setting}: {path}, line {rows.line_num}"
-        if None in row:
+        if None in row:  # DictReader stores surplus cells under the key None
             raise RecipeError(f"{location}: the row has more than the three expected columns")
         for endpoint in (row["from"], row["to"]):
             if endpoint not in index:

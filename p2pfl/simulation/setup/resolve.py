@@ -119,6 +119,8 @@ def resolve(
     _check_arguments(recipe, model, train, test, has_clients=has_clients)
     loss = _resolve_loss(recipe, loss)
     custom_schedule = None if topology is None else load_schedule(topology)
+
+    # Load the data, and divide it among the peers.
     if has_clients:
         recipe, divided = resolve_clients(recipe, clients, train, test, reading_version=reading_version)
         recipe, data = _complete_from_data(recipe, divided.data, divided.parts, has_model=model is not None)
@@ -133,30 +135,35 @@ def resolve(
     names = divided.names
     parts, validation_indices = without_validation(recipe, replace(divided, data=data))
     validation_parts = tuple(map(np.setdiff1d, divided.parts, parts, strict=False)) if recipe.validation else ()
+
+    # Build the topology and its mixing weights.
     graph = unweighted_schedule(recipe, data, parts, names, custom_schedule)
     schedule = apply_mixing_method(graph, recipe.mixing)
     recipe = msgspec.structs.replace(recipe, topology=topology_spec(recipe, graph, is_given=topology is not None))
     check_baseline(recipe)
     check_rounds_can_differ(recipe)
     _check_topology(recipe, schedule)
+
+    # Build the model, and check it on the samples that each peer trains on.
     is_pooled = recipe.algorithm == "pooled"
     trained_parts = (partition.union_of_partitions(parts),) if is_pooled else parts
     recipe, data, fitted = _fit_model_to_data(recipe, data, model, loss, dict(zip(names, trained_parts, strict=False)))
     loss = fitted.loss
     data, own_tests = _separate_own_tests(replace(divided, data=data))
     objective = _exact_objective(recipe, data, trained_parts) if loss is None else None
+
     problem = Problem(
-        recipe,
-        data,
-        parts,
-        _select_test_set(recipe, data),
-        schedule,
-        fitted.build,
-        loss or quadratic.loss_for_dataset(recipe.data) or loss_for_model(recipe.model),
-        names,
-        None if objective is None else objective.lowest,
-        fitted.of_object,
-        objective if model is None else None,
+        recipe=recipe,
+        data=data,
+        parts=parts,
+        test=_select_test_set(recipe, data),
+        schedule=schedule,
+        build=fitted.build,
+        loss=loss or quadratic.loss_for_dataset(recipe.data) or loss_for_model(recipe.model),
+        names=names,
+        optimum=None if objective is None else objective.lowest,
+        of_object=fitted.of_object,
+        objective=objective if model is None else None,
         validation=None if validation_indices is None else data.train.subset(torch.from_numpy(validation_indices)),
         validation_parts=validation_parts,
         reading_version=reading_version,
@@ -196,14 +203,16 @@ def _fit_model_to_data(
     device = choose_device_for_dtype(recipe.device, recipe.dtype) if is_gpu(model_device) else model_device
     loss = _loss_for_any_device(loss, build, data.train, model_device)
     data = _select_data(data, build().to(device) if is_custom else None, loss, recipe.batch_size)
+
     module = build()
-    if lazy_tensor_names(module):
+    if lazy_tensor_names(module):  # lazy layers get their shapes from a first batch
         build = partial(_build_initialized, build, data.train, recipe.seed)
         module = build()
     recipe, layout = _with_layout(recipe, module)  # fail early if the model cannot be built or averaged
     check_mixed_precision(recipe.mixed_precision, layout.torch_dtype)
     of_object = isinstance(data.train, LazyExamples) or is_sequences(data.train.targets)
-    if is_custom:
+
+    if is_custom:  # only a dry run shows what the user's model and loss need
         for note in own_training_notes(module):
             warnings.warn(note, UnusedInput, stacklevel=6)
         step = BatchLoss(module.to(device), loss, recipe.mixed_precision)
@@ -214,8 +223,10 @@ def _fit_model_to_data(
             build = partial(_build_with_conversion, build, step.conversion)
         of_object = of_object or not dry_run.maps_tensor_to_tensor
         if layout.frozen and dry_run.modifies_frozen:
-            recipe, layout = msgspec.structs.replace(recipe, share="*"), layout.whole or layout
-    select_shared_tensors(layout, recipe.share, recipe.buffers)
+            recipe = msgspec.structs.replace(recipe, share="*")
+            layout = layout.whole or layout
+
+    select_shared_tensors(layout, recipe.share, recipe.buffers)  # fail early if these settings do not fit the model
     return recipe, data, _FittedModel(build, loss, of_object, str(model_device))
 
 

@@ -139,7 +139,16 @@ def _create_adapt(problem: Problem, chosen: dict[int, Topology], warn: Callable[
 
 
 def _choose_graph(problem: Problem, round: int, trained: torch.Tensor, losses: PeerFloats) -> Topology:
-    recipe, spec = problem.recipe, problem.recipe.topology
+    """Call the user's topology function for a round, and return the weighted graph.
+
+    Args:
+        trained: The models [peers, size] after the round's local steps.
+
+    Raises:
+        RecipeError: The algorithm does not support the graph.
+    """
+    recipe = problem.recipe
+    spec = recipe.topology
     layout = recipe.model_layout(problem.build())
 
     def to_module(vector: torch.Tensor) -> nn.Module:
@@ -147,6 +156,7 @@ def _choose_graph(problem: Problem, round: int, trained: torch.Tensor, losses: P
         load_vector_into_module(module, layout, vector.cpu())
         return module.eval()
 
+    # Compute only the arguments that the function asks for by name.
     providers: dict[str, Callable[[], Any]] = {
         "round": lambda: round,
         "memory": lambda: problem.memories.setdefault(("topology", None), {}),
@@ -158,6 +168,7 @@ def _choose_graph(problem: Problem, round: int, trained: torch.Tensor, losses: P
     inputs |= client_inputs(spec, problem.data, problem.parts, problem.names)
     if plugins.function_parameters(spec).get("rounds"):
         inputs["rounds"] = recipe.rounds
+
     schedule = named.schedule_for_clients(spec, problem.peers, recipe.seed_for("topology"), inputs, round)
     schedule = with_nodes_named(schedule, problem.names, named.requested_inputs(spec))
     graph = apply_mixing_method(schedule, recipe.mixing).at(round)

@@ -95,11 +95,14 @@ def with_nodes_named(schedule: Schedule, names: Sequence[str], inputs: Sequence[
     has_rows = any(name not in ("round", "memory") for name in inputs)
 
     def reorder(topology: Topology) -> Topology:
+        """Return one round's graph with its nodes in the order of the clients."""
         labels = respell(topology.labels, names)
-        unknown, absent = [label for label in labels if label not in position], sorted(position.keys() - {*labels})
+        unknown = [label for label in labels if label not in position]
+        absent = sorted(position.keys() - set(labels))
         if not unknown and not absent:
             by_name = relabel_nodes(topology, tuple(position[label] for label in labels))
-            if not (has_rows and topology.has_index_labels) or by_name == topology:
+            may_be_rows = has_rows and topology.has_index_labels
+            if not may_be_rows or by_name == topology:
                 return by_name
             if "names" in inputs:
                 raise TopologyError(
@@ -115,7 +118,7 @@ def with_nodes_named(schedule: Schedule, names: Sequence[str], inputs: Sequence[
             )
         return topology
 
-    reorder(schedule.at(0))
+    reorder(schedule.at(0))  # fail early if the names do not match
     return replace(schedule, draw=lambda round: reorder(schedule.at(round)), origin=None)
 
 

@@ -130,6 +130,8 @@ def read(
     if not path.exists():
         return InitialState(0)
     checkpoint = read_checkpoint_metadata(path)
+
+    # Only some settings may change on resume. The rounds may too, unless another setting depends on their number.
     saved_recipe = build_recorded_recipe(checkpoint.settings)
     fixing_setting = _setting_that_fixes_rounds(saved_recipe)
     total_rounds = saved_recipe.rounds if fixing_setting else recipe.rounds
@@ -149,21 +151,26 @@ def read(
                 f"the run in {folder} was started with {name} = {value!r}, but the current value is {current!r}. "
                 "Resume with the original value, or start a new run."
             )
+
     if is_finished:
-        hint = (
-            (f"A run that uses {fixing_setting} cannot be extended, so start a new run to train longer.")
-            if fixing_setting
-            else ("Increase the number of rounds to continue training.")
-        )
+        hint = "Increase the number of rounds to continue training."
+        if fixing_setting:
+            hint = f"A run that uses {fixing_setting} cannot be extended, so start a new run to train longer."
         raise UsageError(
             f"the run in {folder} has already completed its {pluralize(checkpoint.round, 'round')}. {hint}"
         )
+    return _read_state(path, checkpoint.round, saved_layout, layout, peers)
+
+
+def _read_state(path: Path, round: int, saved_layout: ModelLayout, layout: ModelLayout, peers: int) -> InitialState:
+    """Read the models and the algorithm's state from a checkpoint, and restore the frozen tensors of `layout`."""
     memory = read_extra_tensors(path)
     if layout.whole is not None and saved_layout == _stacked_layout(layout.whole, peers):  # as a custom engine saves it
         vectors = read_vector(path, saved_layout).view(peers, layout.whole.size)
         replace_frozen(layout, layout.whole.views(vectors[0]))
         memory = without_frozen(layout, {"vectors": vectors, **memory})
-        return InitialState(checkpoint.round, memory.pop("vectors"), memory)
+        return InitialState(round, memory.pop("vectors"), memory)
+
     vectors = read_vector(path, _stacked_layout(layout, peers)).view(peers, layout.size)
     if (frozen := memory.pop(_FROZEN_PARAMETERS_KEY, None)) is not None:
         parts = torch.split(frozen, [tensor.numel() for tensor in layout.frozen.values()])
@@ -171,7 +178,7 @@ def read(
             tensor.copy_(values.view_as(tensor))
     for key, buffer in _frozen_buffers(layout).items():
         buffer.copy_(memory.pop(key, buffer))
-    return InitialState(checkpoint.round, vectors, memory)
+    return InitialState(round, vectors, memory)
 
 
 def _setting_that_fixes_rounds(recipe: Recipe) -> str:

@@ -87,7 +87,8 @@ def _encode(value: Any) -> Any:
         return value
     if (kind is np.ndarray or isinstance(value, np.generic)) and value.dtype.kind in "biufcU":
         content = torch.from_numpy(np.frombuffer(value.tobytes(), np.uint8).copy())
-        return "array" if kind is np.ndarray else "scalar", value.dtype.str, list(value.shape), content
+        tag = "array" if kind is np.ndarray else "scalar"
+        return tag, value.dtype.str, list(value.shape), content
     if kind in _COLLECTIONS.values():
         return kind.__name__, list(map(_encode, value))
     if kind is deque:
@@ -105,6 +106,7 @@ def _encode(value: Any) -> Any:
 
 
 def _decode(value: Any) -> Any:
+    """Rebuild a value from the result of `_encode`, in which a tuple is (type name, content, *details)."""
     if not isinstance(value, tuple):
         return value
     kind, content, *details = value

@@ -152,6 +152,7 @@ class _CurrentInputs:
         return False
 
     def _find_changed_file(self, earlier: ObservedInputs) -> str:
+        """Return the path of a file that an earlier run read and that has changed since, or ""."""
         has_same_samples = bool(earlier.data) and all(self._has_digest(*item) for item in earlier.data.items())
         for name, state in earlier.files.items():
             if self._matches(state, path := earlier.locate(name)):
@@ -228,18 +229,26 @@ def mark_outdated_runs(cells: Sequence[Cell], out: Path, note: Callable[[str], N
         for key, digest in cell.job.identity.items()
         if key != WEIGHTS  # a module is usually created anew for each call
     }
-    changed: list[list[str]] = []
+
+    changed_inputs: set[str] = set()
+    num_outdated = 0
     for folder in set(recorded_folders(out)) - current:
-        if (record := read_record(folder)) and record.settings and not record.is_outdated:
-            identity = by_settings.get(_settings_key(record.settings))
-            now = {key: digests.get((key, record.settings.get(key)), old) for key, old in record.identity.items()}
-            if identity is not None or now != record.identity:
-                changed.append([key for key, new in (identity or now).items() if new != record.identity.get(key)])
-                mark_outdated(folder, record)
-    if changed:
-        inputs = format_names(sorted({key for keys in changed for key in keys}), conjunction="and") or "an input"
+        record = read_record(folder)
+        if not record or not record.settings or record.is_outdated:
+            continue
+        # A run is outdated if a cell in another folder has the same settings, or if one of its inputs has a new digest.
+        cell_identity = by_settings.get(_settings_key(record.settings))
+        now = {key: digests.get((key, record.settings.get(key)), old) for key, old in record.identity.items()}
+        if cell_identity is not None or now != record.identity:
+            new_identity = cell_identity or now
+            changed_inputs.update(key for key, new in new_identity.items() if new != record.identity.get(key))
+            num_outdated += 1
+            mark_outdated(folder, record)
+
+    if num_outdated:
+        inputs = format_names(sorted(changed_inputs), conjunction="and") or "an input"
         note(
-            f"{inputs} changed since {pluralize(len(changed), 'earlier run')}, which the results and the "
+            f"{inputs} changed since {pluralize(num_outdated, 'earlier run')}, which the results and the "
             "analysis now leave out. The folders are kept."
         )
 

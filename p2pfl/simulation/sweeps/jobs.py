@@ -119,20 +119,38 @@ def create_job(
         known: The cache of `identify`.
     """
     recipe = msgspec.structs.replace(recipe, workers=1)  # runs execute in parallel, on one core each
+
+    # The folder's name starts with a readable summary of the settings.
     topology = Path(recipe.topology[:_MAX_PATH_CHARS])
     topology_name = topology.stem if topology.parent == out / TOPOLOGIES_DIR else recipe.topology
-    label = (
-        f"{topology_name[:_MAX_NAME_CHARS]} {recipe.averaging_summary}" if recipe.averages_models else recipe.algorithm
-    )
+    label = recipe.algorithm
+    if recipe.averages_models:
+        label = f"{topology_name[:_MAX_NAME_CHARS]} {recipe.averaging_summary}"
     slug = re.sub(r"[^\w=.]+", "-", label)[: 2 * _MAX_NAME_CHARS].strip("-.")
-    identity = identify(recipe, {name: value for name, value in objects.items() if name != "track"}, known, hasher)
+
+    # It ends with a hash of the settings and the inputs. An input whose digest is unknown is told apart by its label.
+    without_tracker = {name: value for name, value in objects.items() if name != "track"}
+    identity = identify(recipe, without_tracker, known, hasher)
     inputs = [(name, digest, digest.startswith(UNKNOWN) and labels.get(name)) for name, digest in identity.items()]
     key = hash_parts([recipe.fingerprint, *inputs]) if inputs else recipe.fingerprint
-    folder = (out if recipe.averages_models else out / BASELINES_DIR) / f"{slug}-{key[:HASH_CHARS]}"
+    parent = out if recipe.averages_models else out / BASELINES_DIR
+    folder = parent / f"{slug}-{key[:HASH_CHARS]}"
+
     settings = recipe_to_settings(recipe) if is_auto(recipe.model) else msgspec.structs.asdict(recipe)
-    labels = {**labels, **({GRAPH_FILE: topology.stem} if identity.get("topology", "").startswith(GRAPH) else {})}
+    job_labels = dict(labels)
+    if identity.get("topology", "").startswith(GRAPH):
+        job_labels[GRAPH_FILE] = topology.stem
     frames = export_contents([recipe.data])
-    return SweepJob(settings, str(folder), None, key, identity, labels, dict(objects), has_seed=has_seed, frames=frames)
+    return SweepJob(
+        settings=settings,
+        folder=str(folder),
+        key=key,
+        identity=identity,
+        labels=job_labels,
+        objects=dict(objects),
+        has_seed=has_seed,
+        frames=frames,
+    )
 
 
 def baseline_recipe(recipe: Recipe, algorithm: str) -> Recipe:

@@ -90,16 +90,20 @@ def _describe_origin(out: Path, sends_files: bool, needed: NeededInputs) -> Swee
 
 
 def _list_inputs(jobs: Sequence[SweepJob]) -> NeededInputs:
-    """Return the inputs that are known before the jobs run."""
+    """Return the files and the source code that the jobs need, as far as they are known before the jobs run."""
     needed = NeededInputs()
     functions = {job.track for job in jobs if job.track and is_function_reference(job.track)}
     for job in jobs:
         needed.add_run(convert_types(job.settings, Recipe), job.objects)
         functions.update(job.functions)
+
+    # A function is named as FILE.py:NAME or MODULE:NAME.
     locations = [function.rpartition(":")[0] for function in functions]
     needed.sources.update(Path(name).expanduser().absolute() for name in locations if name.endswith(".py"))
     if functions or any(job.objects for job in jobs):
         needed.add_imported_modules()
+
+    # Of the files that were seen to be read, add those below the working directory or the folder of a source file.
     # The code probably opens a file elsewhere by its absolute path, and so would not read a copy.
     folders = {Path.cwd(), *(source.parent for source in needed.sources)}
     observed = {Path(name) for job in jobs if job.observed for name in job.observed.files}
@@ -208,6 +212,7 @@ class _Scheduler:
             self._stop_flag = flag_class.options(name=self._origin.name).remote()
 
     def _submit(self, job: SweepJob, workers: int) -> None:
+        """Start a job as a Ray task. Its objects are sent separately, so that jobs can share one copy of the data."""
         earlier_files = read_folder(Path(job.folder)) if self._origin.sends_files else {}
         deliveries = list(self.files.deliveries)
         task = NodeTask(self._origin, msgspec.structs.replace(job, objects={}), deliveries, earlier_files)

@@ -80,6 +80,7 @@ class Plan:
             objects = {key: value for key, value in values.items() if is_object(key, value)}
             names = {key: label for key, label in chosen.items() if key in objects or label != values[key]}
             settings = with_peer_count({key: value for key, value in values.items() if key not in objects})
+
             ignores_topology = "algorithm" in chosen and settings["algorithm"] in EXACT_BASELINES
             if ignores_topology:  # the topologies are meant for the other algorithms
                 settings.pop("topology", None)
@@ -90,18 +91,22 @@ class Plan:
                 recipe, references = convert_types(settings, Recipe), ()
             check_references(recipe, references)
             rewind()  # checking the settings has called the user's code, whose state is part of a run's identity
+
             inputs = {key: value for key, value in objects.items() if key != "engine"}
             has_seed = states_seed(settings)
             baselines = {
                 name: create_job(baseline_recipe(recipe, name), out, inputs, names, known, hasher, has_seed=has_seed)
                 for name in references
             }
+
+            # A cell's settings show an object by its label, or as `OWN` if it has none.
             shown = {**msgspec.structs.asdict(recipe), **dict.fromkeys(objects.keys() - {"track"}, OWN), **names}
-            shown |= {} if "workers" in chosen else {"workers": 0}  # every run has one core
+            if "workers" not in chosen:
+                shown["workers"] = 0  # every run has one core
             job = create_job(recipe, out, objects, names, known, hasher, has_seed=has_seed)
             if job.folder not in baseline_folders:
                 yield Cell(shown, job, baselines)
-            if ignores_topology:
+            if ignores_topology:  # the other topologies would repeat this run
                 baseline_folders.add(job.folder)
 
 
@@ -239,15 +244,22 @@ def _labeled_axis(key: str, values: Any, save_topology: Callable[[Any], Any]) ->
     """
     if key not in (*OBJECT_ARGUMENTS, *PLUGIN_SETTINGS):
         return {}
-    is_list = isinstance(values, list) or (isinstance(values, tuple) and key not in ("train", "test"))
-    items = list(values.values()) if isinstance(values, Mapping) else values if is_list else [values]
-    if key in ("train", "test") and any(isinstance(item, str | Path) for item in items):
+    is_data = key in ("train", "test")
+    items: Sequence[Any]
+    if isinstance(values, Mapping):
+        items = list(values.values())
+    elif isinstance(values, list) or (isinstance(values, tuple) and not is_data):
+        items = values
+    else:
+        items = [values]  # a single value, such as an (inputs, targets) pair
+    if is_data and any(isinstance(item, str | Path) for item in items):
         raise UsageError(
             f"the grid's {key} contains a name or a file. List those under data, as in {{'data': ['a.csv', 'b.csv']}}. "
             "Each provides its own test split."
         )
     if not isinstance(values, Mapping) and not any(is_object(key, item) or _is_anonymous(item) for item in items):
         return {}
+
     labeled: dict[str, Any] = {}
     for index, item in enumerate(items):
         value = item
@@ -255,8 +267,10 @@ def _labeled_axis(key: str, values: Any, save_topology: Callable[[Any], Any]) ->
             [value] = normalize_axis(key, [save_topology(item) if key == "topology" else item])
         if isinstance(values, Mapping):
             label = str(list(values)[index])
+        elif is_object(key, item) or _is_anonymous(item):
+            label = _object_label(key, item)
         else:
-            label = _object_label(key, item) if is_object(key, item) or _is_anonymous(item) else value
+            label = value
         labeled[unused_name(label, labeled)] = value
     return labeled
 

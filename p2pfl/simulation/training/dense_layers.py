@@ -42,11 +42,14 @@ class DenseLayer:
 def extract_dense_layers(module: nn.Module, problem: Problem) -> tuple[DenseLayer, ...] | str:
     """Return the module's layers if it is a plain dense network, or else a string that explains why it is not."""
     loss = problem.loss
-    loss = loss.plain or loss if isinstance(loss, NamedLoss) else loss
+    if isinstance(loss, NamedLoss):
+        loss = loss.plain or loss
     if loss is not None and loss not in (default_loss, nn.functional.cross_entropy, nn.functional.mse_loss):
         return "the model is trained with a custom loss function"
     if not all(parameter.requires_grad for parameter in module.parameters()):
         return "the model has frozen parameters"
+
+    # Collect the Linear layers, each with the activation that follows it.
     inputs = problem.data.train.inputs
     is_flat = inputs.ndim == 2
     layers: list[DenseLayer] = []
@@ -62,7 +65,8 @@ def extract_dense_layers(module: nn.Module, problem: Problem) -> tuple[DenseLaye
             if id(layer.weight) in seen_ids or (layer.bias is not None and id(layer.bias) in seen_ids):
                 return "the model has tied weights"
             seen_ids |= {id(layer.weight), id(layer.bias)}
-            layers.append(DenseLayer(layer.in_features, layer.out_features, layer.bias is not None, "none"))
+            has_bias = layer.bias is not None
+            layers.append(DenseLayer(layer.in_features, layer.out_features, has_bias, activation="none"))
         elif not layers or layers[-1].activation != "none":
             return "the model has an activation that does not directly follow a Linear layer"
         else:
@@ -70,6 +74,8 @@ def extract_dense_layers(module: nn.Module, problem: Problem) -> tuple[DenseLaye
             layers[-1] = DenseLayer(last.inputs, last.outputs, last.bias, _ACTIVATION_NAMES[type(layer)])
     if not layers or layers[-1].activation != "none":
         return "the model does not end with a Linear layer"
+
+    # Only two losses are supported: the squared error for real targets, and the cross-entropy for class labels.
     targets = problem.data.train.targets
     if targets.is_floating_point() and (loss is nn.functional.cross_entropy or targets.shape[1] != layers[-1].outputs):
         return "the model is trained with a custom loss function"

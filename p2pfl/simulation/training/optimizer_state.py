@@ -52,7 +52,7 @@ class BlockOptimizerState:
         """Apply one optimizer step to the selected peers of the block.
 
         Args:
-            parameters: The parameters of the selected peers, each with shape [len(chosen), …].
+            parameters: The parameters of the selected peers, each with shape [len(selected), …].
             gradients: The gradients, with the same shapes as `parameters`.
             selected: The indices of the selected peers within the block, in ascending order.
             tensor_indices: The indices of `parameters` among the model's tensors.
@@ -60,12 +60,16 @@ class BlockOptimizerState:
         for peer in selected:
             self._block_steps[peer] += 1
         steps = [self._block_steps[peer] for peer in selected]
+
+        # For each kind of state, such as momentum, one tensor [peers, …] per parameter.
         tensors = [[stack.tensors[tensor_index] for tensor_index in tensor_indices] for stack in self._stacks]
         first, last = selected[0], selected[-1] + 1
         if last - first == len(selected):  # consecutive peers can be sliced without copying
             state = [[values[first:last] for values in state_tensors] for state_tensors in tensors]
             self._optimizer.step(parameters, gradients, state, lr, steps)
             return
+
+        # Indexing copies the rows, so the updated state must be written back.
         index = torch.tensor(selected, device=parameters[0].device)
         state = [[values[index] for values in state_tensors] for state_tensors in tensors]
         self._optimizer.step(parameters, gradients, state, lr, steps)

@@ -47,6 +47,7 @@ def find_hidden_state(problem: Problem) -> HiddenState:
 
 
 def _run_trial(problem: Problem) -> HiddenState:
+    """Compare snapshots of a model around two runs of the training code, and return the variables that change."""
     train = problem.data.train
     if isinstance(train, LazyExamples) and train.is_stream and watched_iterators():
         return HiddenState()  # the run would lose the samples that are read here
@@ -54,14 +55,18 @@ def _run_trial(problem: Problem) -> HiddenState:
     start = _snapshot(module.train())
     _run_training_code(problem, module)
     after_first = _snapshot(module)
+
+    # Caches are filled by now, so what the second run changes is state.
     mark = StateMark()
     _run_training_code(problem, module)
     shared = mark.first_change()
     after_second = _snapshot(module)
+
     if counters := after_second.changed_numbers(after_first):
-        return HiddenState(counters[0], shared)
+        return HiddenState(in_model=counters[0], shared=shared)
     changed = [*after_second.changes(after_first), *after_first.changes(start)]
-    return HiddenState(_find_missing_state(problem, module, changed) if changed else "", shared)
+    in_model = _find_missing_state(problem, module, changed) if changed else ""
+    return HiddenState(in_model, shared)
 
 
 def _run_training_code(problem: Problem, module: nn.Module) -> None:

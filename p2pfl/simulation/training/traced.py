@@ -66,10 +66,14 @@ class TracedStep:
     ) -> tuple[list[torch.Tensor], torch.Tensor]:
         """Return the materialized gradients [k, …] and the losses [k], for optimizers other than plain SGD."""
         gradient_terms, losses = self._gradient_terms(parameters, other_inputs)
-        pairs = zip(gradient_terms, self._factors_swapped, strict=True)
-        return [
-            terms[0] if swapped is None else torch.bmm(*_orient_factors(terms, swapped)) for terms, swapped in pairs
-        ], losses
+        gradients: list[torch.Tensor] = []
+        for terms, swapped in zip(gradient_terms, self._factors_swapped, strict=True):
+            if swapped is None:  # not factored, so the only term is the gradient itself
+                gradients.append(terms[0])
+            else:
+                left, right = _orient_factors(terms, swapped)
+                gradients.append(torch.bmm(left, right))
+        return gradients, losses
 
     def _gradient_terms(
         self, parameters: Sequence[torch.Tensor], other_inputs: Sequence[torch.Tensor]
@@ -97,16 +101,22 @@ def trace_step(
     remove_redundant_nodes(module)
     output = next(node for node in module.graph.nodes if node.op == "output")
     output_nodes: list[Node] = list(output.args[0])
-    factors = [_bmm_operands(node) for node in output_nodes[: len(parameters)]]
+    gradient_nodes = output_nodes[: len(parameters)]
+    loss_node = output_nodes[-1]
+    factors = [_bmm_operands(node) for node in gradient_nodes]
+
     # Run the graph once with the factors as extra outputs, to check which products really equal their gradients.
-    output.args = (tuple(node for pair in factors if pair is not None for node in pair) + tuple(output_nodes),)
+    factor_nodes = [node for pair in factors if pair is not None for node in pair]
+    output.args = ((*factor_nodes, *output_nodes),)
     module.recompile()
     outputs = list(module(*example_inputs))
+    values = iter(outputs[: len(factor_nodes)])
+    gradient_values = outputs[len(factor_nodes) :]  # followed by the losses
+
+    # Output the two factors in place of each gradient that passes the check.
     parameter_storages = {tensor.untyped_storage().data_ptr() for tensor in parameters}
     results: list[Node] = []
     factors_swapped: list[bool | None] = []
-    values = iter(outputs[: 2 * sum(pair is not None for pair in factors)])
-    gradient_values = outputs[2 * sum(pair is not None for pair in factors) :]
     for node, pair, gradient in zip(output_nodes, factors, gradient_values, strict=False):
         swapped = None
         if pair is not None:
@@ -116,14 +126,15 @@ def trace_step(
                 swapped = _are_factors_swapped(factor_values, gradient)
         factors_swapped.append(swapped)
         results += [node] if swapped is None or pair is None else pair
-    output.args = ((*results, output_nodes[-1]),)
+    output.args = ((*results, loss_node),)
+
     fold_constants(module)
     module.graph.eliminate_dead_code()
     convert_to_methods(module)
     step = TracedStep(module.forward, tuple(factors_swapped))
-    step.gradients(
-        parameters, other_inputs
-    )  # run twice to detect whether a step modifies data that the next step reads
+
+    # Run twice to detect whether a step modifies data that the next step reads.
+    step.gradients(parameters, other_inputs)
     second_gradients, losses = step.gradients(parameters, other_inputs)
     if not all(map(_is_close, (*second_gradients, losses), gradient_values, strict=False)):
         raise ValueError("the traced training step gives different results than the original function")
@@ -158,5 +169,6 @@ def _is_close(actual: torch.Tensor, expected: torch.Tensor) -> bool:
 
 
 def _orient_factors(factors: tuple[torch.Tensor, ...], swapped: bool) -> tuple[torch.Tensor, torch.Tensor]:
+    """Return the batched factors (A, B) as they are, or as (Bᵀ, Aᵀ) if they are swapped."""
     left, right = factors
     return (right.transpose(1, 2), left.transpose(1, 2)) if swapped else (left, right)
