@@ -28,7 +28,9 @@ def fit_options(schema: Schema) -> dict[str, Any]:
     binary = [name for name in target_first if len(columns[name]) == 2 or name in boolean_columns]
     number = numeric[0] if numeric else "NUMBER"
     outcome = binary[0] if binary else "OUTCOME"
-    curve_groups = binary[1] if len(binary) > 1 else "1"  # "~ 1" draws one curve for all rows
+    curve_groups = "1"  # "~ 1" draws one curve for all rows
+    if len(binary) > 1:
+        curve_groups = binary[1]  # the first binary column is the outcome
 
     def terms(response: str = "") -> str:
         """Return the right side of an example formula: the first two columns other than the response."""

@@ -379,7 +379,9 @@ def make_recurrent_rule(gates: int) -> ShapeRule:
         # Each layer and direction has an input weight, a hidden weight and optionally two biases, in this order.
         for index, weight in enumerate(weights):
             is_first_layer = index // weights_per_layer < directions
-            input_width = tensor.shape[2] if is_first_layer else directions * hidden
+            input_width = directions * hidden  # the output of the previous layer
+            if is_first_layer:
+                input_width = tensor.shape[2]
             rows = gates * hidden
             layer_shapes = ((rows, input_width), (rows, hidden), (rows,), (rows,))
             expected_shape = layer_shapes[index % weights_per_layer]
