@@ -45,7 +45,8 @@ def members(run: Measured) -> tuple[str, ...]:
     recorded_lists = member_lists(run)
     if recorded_lists:
         # The longest list sets the order. Peers that appear only in other lists follow it.
-        names = list(max(recorded_lists, key=len))
+        longest = max(recorded_lists, key=len)
+        names = list(longest)
         for member_list in recorded_lists:
             names.extend(member_list)
         return tuple(dict.fromkeys(names))  # keeps the first occurrence of each name

@@ -49,7 +49,7 @@ def find_leads(study: Study, family: Sequence[Comparison]) -> list[Lead]:
             continue
         leader, *ties = leaders
         others = [group for group in measured if group is not leader]
-        others.sort(key=lambda group: -study.score(group))  # best first
+        others.sort(key=study.score, reverse=True)  # best first
 
         p_values: dict[str, float | None] = {}
         unbeaten: list[RunGroup] = []  # the groups that are not significantly behind the leader

@@ -128,7 +128,7 @@ def command(
     if out is not None:
         if not answers:
             for prediction in predictions:
-                identifiers = {key: prediction[key] for key in ("input", "row") if key in prediction}
+                identifiers: dict[str, Any] = {key: prediction[key] for key in ("input", "row") if key in prediction}
                 answers.append((identifiers, prediction))
         write_output(out, _format_answers(answers, labels).encode(errors="surrogateescape"), mode=0o600)
         skipped = len(answers) - len(predictions)

@@ -250,7 +250,7 @@ def _match_split(
         columns.append(RowKeys(_words(split.groups), groups))
     recorded = np.array([column.recorded for column in columns])
     new = np.array([column.new for column in columns])
-    exact = RowKeys(recorded.sum(axis=0), new.sum(axis=0))
+    exact = RowKeys(recorded.sum(axis=0, dtype=np.uint64), new.sum(axis=0, dtype=np.uint64))
     may_change = range(1 if len(inputs) == 1 else 0, len(columns))  # a single input is the sample itself
     corrected = [*keys_without_a_column(recorded, new, may_change)]
     n = split.trained  # the first n recorded rows were trained on, and the others were held out

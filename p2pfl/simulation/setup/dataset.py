@@ -1,6 +1,7 @@
 """Loads the dataset of a simulation from its recipe or from Python objects."""
 
 from collections.abc import Mapping
+from functools import partial
 
 import msgspec
 
@@ -93,6 +94,7 @@ def data_in(
     The column that assigns the rows of a table to peers is not an input, because it often gives the target away.
     See `load_data` for the other arguments.
     """
+    reload = partial(data_in, reading_version=reading_version, one_class=one_class, whole=whole, encoding=encoding)
     key = client_key(recipe) if reading_version.excludes_client_column else ""
     ignored = option_entries(recipe.ignore)
     if key and _is_text_column_without_writer(recipe):
@@ -101,7 +103,7 @@ def data_in(
     elif key and find_name(key, [recipe.target, *ignored]) is None and is_table(recipe.data, recipe.target):
         without_client_column = msgspec.structs.replace(recipe, ignore=join_names([*ignored, key]))
         try:
-            return data_in(without_client_column, reading_version=reading_version)
+            return reload(without_client_column)
         except DataError as error:
             if error.absent_ignored_column != key:  # the split has its own message for a missing column
                 raise
@@ -126,7 +128,7 @@ def data_in(
     detected_groups = () if data.train.rows is None or recipe.group else data.train.rows.schema.names("group")
     if find_name(client_key(recipe), detected_groups) and ":" not in recipe.fold:
         # Each peer gets the rows of one ID, so no ID can be held out entirely.
-        return data_in(msgspec.structs.replace(recipe, group=NO_GROUP), reading_version=reading_version)
+        return reload(msgspec.structs.replace(recipe, group=NO_GROUP))
     return data
 
 
