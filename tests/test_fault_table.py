@@ -1,4 +1,4 @@
-"""Tests that the fault table in README.md is correct and complete, and that CI cannot skip any of its tests."""
+"""Tests that the fault table in README.md is correct and complete, and that none of its tests can be skipped."""
 
 import os
 

@@ -111,6 +111,7 @@ def test_packet_loss_is_counted_and_transfers_stay_complete(hosts: list[Host]) -
     assert can_fetch(a, b.address) == [True]
 
 
+@pytest.mark.exhaustive
 def test_partition_separates_groups_until_healed(hosts: list[Host]) -> None:
     a, b, c, d = hosts
     for _ in range(2):

@@ -96,6 +96,7 @@ def simulate_visits(method, seed):
     return run_study(options.pop("parts"), (method, formula), **options)["0"].table.set_index("term")
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.slow
 @repeated(8)
 @pytest.mark.parametrize("method", ["linear", "logistic", "poisson", "cox"])

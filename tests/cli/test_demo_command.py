@@ -530,6 +530,7 @@ def test_peer_killed_before_first_round_aborts_demo(tmp_path: Path) -> None:
 # Without multicast
 
 
+@pytest.mark.exhaustive
 @pytest.mark.namespaces
 @pytest.mark.skipif(namespace_blocker() is not None, reason=namespace_blocker() or "")
 def test_demo_falls_back_to_addresses_without_multicast(tmp_path: Path) -> None:

@@ -23,7 +23,7 @@ def test_describe_shared_machines():
     assert describe_shared_machines([apart, shared]).startswith("In some runs, 3 peers shared 2 machines")
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_measure_uses_only_the_complete_graph(lab, monkeypatch, capsys):
     lab.add("a", max_peers=2)
     lab.add("b")

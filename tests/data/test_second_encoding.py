@@ -187,7 +187,7 @@ def test_prices_are_never_negative_and_keep_their_total(tmp_path):
     assert 0 <= np.min(extremes) < np.max(extremes) < 10 * PRICES.max()
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_recipe_repeats_its_version(tmp_path):
     table = pd.DataFrame({"x": X, "review": REVIEWS, "y": PRICES})
     expected = train(tmp_path, table, rounds=1).predict(table)
@@ -197,7 +197,7 @@ def test_recipe_repeats_its_version(tmp_path):
     assert ([*columns_of(earlier)], "is_skewed" in earlier.preparation) == (["x"], False)
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_empty_cells_at_one_site_are_no_other_reading_options(tmp_path):
     table = pd.DataFrame({"x": X, "z": np.r_[np.nan, X[1:] ** 2], "y": PRICES})
     p2pfl.simulate(

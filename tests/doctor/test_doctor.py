@@ -440,6 +440,7 @@ class TestHosts:
             assert (answer["tcp"], answer["member"]) == ("open", True)
             assert report["reachability"]["is_dialable"]
 
+    @pytest.mark.exhaustive
     @pytest.mark.fault(6)
     def test_blocked_multicast_is_detected_when_peer_is_reachable(self) -> None:
         with lan_with_member() as (local, remote, _):
@@ -483,6 +484,7 @@ class TestHosts:
                 ("nobody listens", "7999")
             ]
 
+    @pytest.mark.exhaustive
     def test_same_network_name_with_different_key_is_detected(self) -> None:
         create_network("home")
         with lan(2) as (local, remote):
@@ -491,6 +493,7 @@ class TestHosts:
             assert problems(report) == [("other key", f"tag {OTHER_KEY.tag}")]
             assert status == 1
 
+    @pytest.mark.exhaustive
     @pytest.mark.fault(7)
     def test_disabled_interface_is_detected(self) -> None:
         with lan(1) as (local,):

@@ -83,6 +83,7 @@ async def guess(invitation: Invitation, code: str, last: str = "welcome") -> lis
     return replies
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("last", ["opening", "answer", "proof", "welcome"])
 def test_fake_newcomer_gets_one_guess_wherever_it_disconnects(invitation: Invitation, last: str) -> None:
     async def scenario() -> list[list[str]]:

@@ -127,6 +127,7 @@ def test_joining_by_peer_address_works_without_multicast(first: Live, second: Li
         assert (alice.wait_for_exit(2 * TIMEOUT_S), bob.wait_for_exit(2 * TIMEOUT_S)) == (0, 0), bob.output_tail()
 
 
+@pytest.mark.exhaustive
 def test_joining_works_with_only_link_local_ipv6(first: Live, second: Live) -> None:
     with lan(2) as (inviting_host, joining_host):
         for host in (inviting_host, joining_host):

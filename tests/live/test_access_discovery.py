@@ -16,6 +16,7 @@ from tests.support.slack import SLACK
 LOOPBACK = "127.0.0.1"
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.waits(5)
 @pytest.mark.parametrize("met", [False, True])
 def test_lone_peer_gets_hint_to_join_other_visible_network(monkeypatch, met):

@@ -97,8 +97,9 @@ def reader(net: Internet, tmp_path: Path) -> Iterator[Reader]:
         yield Reader(tmp_path, stack)
 
 
+@pytest.mark.exhaustive
 @pytest.mark.waits(20)
-@pytest.mark.parametrize("in_container", [False, pytest.param(True, marks=pytest.mark.exhaustive)])
+@pytest.mark.parametrize("in_container", [False, True])
 def test_three_hospitals_train_as_in_guide(net: Internet, reader: Reader, in_container: bool) -> None:
     if in_container:
         docker_host = net.public_host(None)

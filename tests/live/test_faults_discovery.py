@@ -74,7 +74,7 @@ def unique_name(name: str) -> str:
     return f"{name}-{uuid.uuid4().hex[:12]}"
 
 
-@pytest.mark.system
+@pytest.mark.exhaustive
 @pytest.mark.alone
 @pytest.mark.fault(14)
 def test_service_flood_caps_table_and_keeps_real_peers() -> None:
@@ -126,6 +126,7 @@ def silent_ports(count: int) -> Iterator[tuple[list[socket.socket], list[int]]]:
         yield listeners, [int(listener.getsockname()[1]) for listener in listeners]
 
 
+@pytest.mark.exhaustive
 @pytest.mark.alone
 @pytest.mark.fault(13)
 def test_unresponsive_services_are_dialed_rarely_and_never_join(live: Live) -> None:

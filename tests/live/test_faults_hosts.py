@@ -131,6 +131,7 @@ def test_unplugged_host_is_dropped_in_six_seconds_and_rejoins(live: Live) -> Non
         stop_peers(processes)
 
 
+@pytest.mark.exhaustive
 @pytest.mark.fault(4)
 def test_mutually_unreachable_hosts_exchange_models_through_third(live: Live) -> None:
     with lan(3) as hosts:
@@ -156,6 +157,7 @@ def last_round_counts(peer: LiveProcess, since: float) -> tuple[int, int]:
     return (last["neighbors"], last["missing"]) if last["at"] > since else (0, 0)
 
 
+@pytest.mark.exhaustive
 @pytest.mark.fault(5)
 def test_partitioned_halves_continue_and_merge_after_healing(live: Live) -> None:
     with lan(6) as hosts:
@@ -189,6 +191,7 @@ def test_partitioned_halves_continue_and_merge_after_healing(live: Live) -> None
         stop_peers(processes)
 
 
+@pytest.mark.exhaustive
 @pytest.mark.fault(29)
 def test_heartbeats_arrive_during_large_transfer_on_slow_link(live: Live) -> None:
     """Transferring 50 MB takes 40 s at 10 Mbit/s in each direction."""
@@ -212,6 +215,7 @@ def test_heartbeats_arrive_during_large_transfer_on_slow_link(live: Live) -> Non
             assert peer.wait_for_exit() == 0, peer.output_tail()
 
 
+@pytest.mark.exhaustive
 @pytest.mark.fault(30)
 def test_training_continues_with_20_percent_packet_loss(live: Live) -> None:
     with lan(4) as hosts:

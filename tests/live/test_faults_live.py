@@ -67,6 +67,7 @@ def process_state(peer: LiveProcess) -> str:
     return Path(f"/proc/{peer.pid}/stat").read_text().rpartition(")")[2].split()[0]
 
 
+@pytest.mark.exhaustive
 @pytest.mark.fault(16)
 def test_suspended_peer_is_dropped_rejoins_and_declares_no_peer_dead(live: Live) -> None:
     *others, suspended = processes = start_peers(live, 4)
@@ -97,6 +98,7 @@ def test_suspended_peer_is_dropped_rejoins_and_declares_no_peer_dead(live: Live)
     stop_peers(processes)
 
 
+@pytest.mark.exhaustive
 @pytest.mark.alone
 @pytest.mark.fault(17)
 def test_no_peer_is_declared_dead_under_cpu_saturation(live: Live) -> None:
@@ -128,6 +130,7 @@ def idle_s() -> float:
     return int(Path("/proc/stat").read_text().split()[4]) / os.sysconf("SC_CLK_TCK")
 
 
+@pytest.mark.exhaustive
 @pytest.mark.fault(20)
 @pytest.mark.waits(60)
 def test_churn_leaks_no_memory_descriptors_or_tasks(live: Live) -> None:
@@ -222,6 +225,7 @@ def run_checked_soak(soak: SoakConfig, folder: Path) -> dict[str, Any]:
     return report
 
 
+@pytest.mark.exhaustive
 @pytest.mark.fault(48)
 @pytest.mark.waits(80)
 def test_soak_on_loopback_meets_all_guarantees(tmp_path: Path) -> None:
@@ -231,6 +235,7 @@ def test_soak_on_loopback_meets_all_guarantees(tmp_path: Path) -> None:
     assert abs(report["accuracy"] - report["reference_accuracy"]) < 0.02
 
 
+@pytest.mark.exhaustive
 @pytest.mark.fault(48)
 @pytest.mark.waits(85)
 @pytest.mark.namespaces

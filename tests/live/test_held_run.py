@@ -2,10 +2,13 @@
 
 import json
 
+import pytest
+
 from p2pfl.storage.models.model_files import read_checkpoint_metadata
 from tests.support.live import Live
 
 
+@pytest.mark.exhaustive
 def test_opener_starts_and_ends_a_named_run_with_files(live: Live) -> None:
     flags = "--run", "monday", "--no-page", "--alone", "no"
     teacher = live.start("teacher", *flags, "--hold", "--part", "auto/30", "--rounds", "0")

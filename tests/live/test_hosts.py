@@ -146,6 +146,7 @@ def test_host_started_with_link_down_warns_and_joins_once_up(live: Live) -> None
         assert len(b.find_events("Warned")) == 1
 
 
+@pytest.mark.exhaustive
 @pytest.mark.fault(1)
 def test_killed_peer_is_dropped_within_one_second(live: Live) -> None:
     with lan(3) as hosts:

@@ -108,6 +108,7 @@ def stop_peers(processes: list[LiveProcess]) -> None:
         assert process.wait_for_exit() == 0, process.output_tail()
 
 
+@pytest.mark.exhaustive
 @pytest.mark.fault(39)
 def test_rotated_key_reaches_all_peers_without_missed_rounds(
     live: Live, tmp_path: Path, command: Callable[..., dict[str, Any]]

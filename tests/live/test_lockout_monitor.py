@@ -125,6 +125,7 @@ def test_authenticated_banned_peer_learns_only_of_its_ban() -> None:
     run(scenario())
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.system
 @pytest.mark.fault(39)
 @pytest.mark.parametrize("one_end_only", [True, False], ids=["retired at one end", "retired at both"])

@@ -108,6 +108,7 @@ def test_late_joiner_finishes_with_others_at_similar_accuracy(live: Live) -> Non
     assert accuracy["d"] > 0.8
 
 
+@pytest.mark.exhaustive
 @pytest.mark.alone  # compares round durations
 @pytest.mark.fault(45)
 def test_ten_times_slower_peer_contributes_without_slowing_others(live: Live) -> None:
@@ -134,6 +135,7 @@ def test_ten_times_slower_peer_contributes_without_slowing_others(live: Live) ->
         assert len(counted) >= 6
 
 
+@pytest.mark.exhaustive
 @pytest.mark.fault(46)
 def test_peer_fifty_rounds_behind_catches_up_without_resetting_others(live: Live) -> None:
     settings: dict[str, Any] = {"rounds": 150, "steps": 1, "step_s": 0.03, "out": str(live.folder)}

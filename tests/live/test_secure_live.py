@@ -51,6 +51,7 @@ def test_masked_shares_look_uniform_and_average_matches_unmasked_run(live: Live,
     assert np.abs(np.subtract(losses[True], losses[False])).max() < 1e-5
 
 
+@pytest.mark.exhaustive
 @pytest.mark.fault(1)
 def test_killed_peer_causes_skipped_sums_but_no_corrupt_average(live: Live) -> None:
     settings = {"min_peers": 6, "rounds": 16, "steps": 3, "topology": "complete", "secure": True, "goal": 3.5}
@@ -87,6 +88,7 @@ def test_killed_peer_causes_skipped_sums_but_no_corrupt_average(live: Live) -> N
     assert spread[-1] < 0.2 * max(spread[4:9])
 
 
+@pytest.mark.exhaustive
 @pytest.mark.fault(1)
 def test_recovery_drops_only_killed_peer_from_secure_sums(live: Live) -> None:
     settings = {"min_peers": 6, "rounds": 12, "steps": 3, "topology": "complete", "goal": 3.5}

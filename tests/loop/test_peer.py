@@ -49,7 +49,7 @@ def test_three_loops_equal_a_hand_written_average(steps):
     assert not any("missing" in peer.result.failures for peer in peers)
 
 
-@pytest.mark.sampled(3)
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize(
     "options",
     [

@@ -122,6 +122,7 @@ def test_accumulation_and_skipped_steps_keep_the_sites_together(accumulation, sk
     assert_balanced(sites, tolerance)
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize(
     "batches",
     [

@@ -176,6 +176,7 @@ def test_five_sites_end_every_epoch_with_the_same_bits_weighted_by_rows(caplog, 
     assert mixing_schedule(run) is None  # the matrix of equal weights would be wrong
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize(
     ("options", "is_identical", "is_equal"),
     [({"weighting": "peers"}, True, True), ({"topology": "ring"}, False, False), ({"overlap": True}, True, False)],

@@ -97,6 +97,7 @@ def test_discovery_works_with_default_route() -> None:
             assert a.events("warning") == []
 
 
+@pytest.mark.exhaustive
 def test_host_is_discovered_once_its_cable_is_plugged_in() -> None:
     with lan(2) as (here, there):
         there.set_cable("down")
@@ -123,6 +124,7 @@ def test_renumbered_host_is_reported_with_new_address() -> None:
             b.wait("found", RECOVERED_WITHIN_S, peer="c")
 
 
+@pytest.mark.exhaustive
 @pytest.mark.fault(6)
 def test_discovery_recovers_after_multicast_is_unblocked() -> None:
     with lan(2) as (here, there):
@@ -209,6 +211,7 @@ def dial(host: Host, addresses: list[str]) -> dict[str, Any]:
     return answer
 
 
+@pytest.mark.exhaustive
 @pytest.mark.fault(8)
 def test_changed_address_is_announced_and_dialed_within_fifteen_seconds() -> None:
     with (
@@ -227,6 +230,7 @@ def test_changed_address_is_announced_and_dialed_within_fifteen_seconds() -> Non
         assert dial(here, ["10.77.9.9:7700"])["remote"] == "10.77.9.9"
 
 
+@pytest.mark.exhaustive
 @pytest.mark.fault(9)
 @pytest.mark.parametrize("broken", [0, 1])
 def test_working_interface_is_reached_within_two_seconds_if_other_is_down(broken: int) -> None:
@@ -248,6 +252,7 @@ def test_working_interface_is_reached_within_two_seconds_if_other_is_down(broken
         assert answer["took_s"] < SECOND_TRIED_WITHIN_S
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.fault(10)
 @pytest.mark.parametrize("unique_local", [True, False])
 def test_ipv6_only_hosts_discover_and_reach_each_other(unique_local: bool) -> None:
@@ -267,6 +272,7 @@ def test_ipv6_only_hosts_discover_and_reach_each_other(unique_local: bool) -> No
             assert a.events("warning") == b.events("warning") == []
 
 
+@pytest.mark.exhaustive
 @pytest.mark.fault(10)
 @pytest.mark.parametrize("other", ["dual", "ipv4"])
 def test_ipv4_only_host_discovers_and_reaches_others(other: str) -> None:
@@ -299,6 +305,7 @@ def test_both_families_are_discovered_without_dual_stack_sockets(other: str) -> 
             assert a.events("warning") == b.events("warning") == []
 
 
+@pytest.mark.exhaustive
 @pytest.mark.fault(10)
 def test_ipv6_only_and_dual_stack_hosts_discover_each_other() -> None:
     with lan(2) as (here, there):

@@ -129,6 +129,7 @@ def test_peer_behind_a_proxy_connects_and_calls_back_through_it(monkeypatch):
     run(scenario())
 
 
+@pytest.mark.exhaustive
 @pytest.mark.waits(20)
 def test_peer_behind_a_slow_proxy_is_called_back_and_forwarded(monkeypatch):
     async def scenario():

@@ -22,6 +22,7 @@ from tests.support.transports import MIB, close_reason, hosts, run
 # Stalling clients
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.system
 @pytest.mark.fault(21)
 def test_silent_client_is_disconnected_within_five_seconds(wire: ConnectionFactory) -> None:

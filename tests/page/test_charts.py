@@ -78,6 +78,7 @@ def test_chart_label_has_last_values_and_exports_match_chart(page: "Page", view:
     assert download_export(page, subject, "PNG").startswith(b"\x89PNG")
 
 
+@pytest.mark.exhaustive
 def test_chart_of_many_peers_shows_mean_and_worst(page: "Page", view: RunView) -> None:
     add_training_rows(view, [f"peer-{index}" for index in range(101)], rounds=2)
     chart = page.get_by_role("img", name="Accuracy of the peers' models")
@@ -139,6 +140,7 @@ def test_loss_is_main_metric_only_without_accuracy(page: "Page") -> None:
     ]
 
 
+@pytest.mark.exhaustive
 def test_time_breakdown_names_slow_peer_and_waiting_peers(page: "Page", view: RunView) -> None:
     for index, (name, train_s) in enumerate({"alice": 1.0, "bob": 4.0, "carol": 1.0, "dave": 1.0}.items()):
         view.update_peer(index, name=name, state="finished")
@@ -153,6 +155,7 @@ def test_time_breakdown_names_slow_peer_and_waiting_peers(page: "Page", view: Ru
     assert "waits for carol" in rows[3]
 
 
+@pytest.mark.exhaustive
 def test_time_breakdown_attributes_waiting_to_uneven_training_times(page: "Page", view: RunView) -> None:
     for index, name in enumerate(("alice", "bob", "carol")):
         view.update_peer(index, name=name, state="finished")

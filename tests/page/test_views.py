@@ -160,6 +160,7 @@ def test_arrow_keys_select_and_describe_peers(browser: "Browser") -> None:
         expect(graph).to_be_focused()
 
 
+@pytest.mark.exhaustive
 def test_playback_shows_selected_round_and_returns_to_latest(browser: "Browser") -> None:
     view = make_view(3)
     with open_run_page(browser, view) as page:
@@ -183,6 +184,7 @@ def test_playback_shows_final_result_at_last_round(browser: "Browser") -> None:
         ).wait_for()  # not round 3's 65 %
 
 
+@pytest.mark.exhaustive
 def test_playback_advances_while_new_rounds_arrive_faster(browser: "Browser") -> None:
     view = RunView("demo", state="running")
     view.update_peer(0, name="alice")
@@ -201,6 +203,7 @@ def test_playback_advances_while_new_rounds_arrive_faster(browser: "Browser") ->
         raise AssertionError("the playback did not advance past the first round")
 
 
+@pytest.mark.exhaustive
 def test_stalled_connection_is_reopened(browser: "Browser") -> None:
     stalled: list[Route] = []
 

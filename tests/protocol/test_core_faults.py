@@ -33,6 +33,7 @@ def backward_steps(node: VirtualPeer) -> list[tuple[int, int]]:
     return [(a, b) for a, b in pairwise(rounds) if b <= a]
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.system
 @pytest.mark.fault(2)
 @pytest.mark.parametrize("peers", [2, 3, 4, 8, 16])
@@ -80,6 +81,7 @@ def test_peer_rejoins_after_30_s_outage() -> None:
     assert not backward_steps(net[4])
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.system
 @pytest.mark.fault(4)
 @pytest.mark.parametrize("peers", [3, 6])
@@ -118,6 +120,7 @@ def test_one_way_connection_is_dropped_and_peers_stay_members() -> None:
     assert net[0].core._components.links.is_connected(net[1].peer)
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.system
 @pytest.mark.fault(5)
 @pytest.mark.parametrize("healing", ["catch-up", "average"])
@@ -156,6 +159,7 @@ def test_healed_partition_converges_without_repeating_rounds(
     assert spread < 4.0
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.system
 @pytest.mark.fault(15)
 @pytest.mark.parametrize("jump_s", [DAY_S, -DAY_S])
@@ -172,6 +176,7 @@ def test_clock_jump_of_one_day_marks_no_peer_dead(jump_s: float) -> None:
     assert len(table_digests(net)) == 1
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.system
 @pytest.mark.fault(16)
 @pytest.mark.parametrize("peers", [2, 4, 8])
@@ -194,6 +199,7 @@ def test_suspended_peer_rejoins_and_marks_no_peer_dead(peers: int) -> None:
     assert start_time < net.now
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.system
 @pytest.mark.fault(16, 49)
 @pytest.mark.parametrize(
@@ -296,6 +302,7 @@ def test_only_returning_peer_starts_round_as_joiner(healing: str, monkeypatch: p
     assert joins[0][1] > min(net[1].trains)
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.system
 @pytest.mark.fault(16)
 @pytest.mark.parametrize("restart_after_s", [1.9, 6.3])

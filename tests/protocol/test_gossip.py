@@ -18,7 +18,7 @@ def test_start_costs_each_peer_little_per_member_and_hellos_carry_no_table():
     assert max(len(encode(message)) for message in messages if isinstance(message, Hello)) < 1300
 
 
-@pytest.mark.system
+@pytest.mark.exhaustive
 def test_member_whose_address_everyone_has_does_not_send_the_table_to_everyone():
     net = large_network(64)
     net.run_to_round(0)
@@ -49,7 +49,7 @@ def test_forged_replayed_and_oversized_notices_are_ignored():
     assert net[0].core.notices("topic") == {net[1].peer: b"newer"}
 
 
-@pytest.mark.system
+@pytest.mark.exhaustive
 def test_item_arrives_although_announcer_never_delivers():
     net = running_network(20)
     author = stranger_to(net, net[3])
@@ -65,7 +65,7 @@ def test_item_arrives_although_announcer_never_delivers():
     assert net[3].core.notices("topic") == {author.peer: bytes(3000)}
 
 
-@pytest.mark.system
+@pytest.mark.exhaustive
 def test_messages_per_peer_do_not_grow_with_network():
     def messages_per_peer(peers):
         net = running_network(peers, train_s=1.0)

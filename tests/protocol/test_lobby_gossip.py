@@ -31,7 +31,7 @@ def test_settings_and_classes_of_unlinked_member_reach_everyone():
     assert {agreed_schema(node).labels for node in net.nodes} == {("a", "b", "rare")}
 
 
-@pytest.mark.system
+@pytest.mark.exhaustive
 def test_peers_with_incomplete_tables_pass_on_the_complete_start():
     net = large_network(40, rounds=0)
     advance(net, 3)

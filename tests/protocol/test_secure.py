@@ -56,6 +56,7 @@ def drop_offers(dropped_peer: VirtualPeer, round: int) -> Callable[[VirtualPeer,
     return alter
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.system
 @pytest.mark.parametrize("topology", ["complete", "random-regular:k=4,seed=1"])
 def test_secure_averaging_matches_plain_averaging_up_to_rounding(topology: str) -> None:
@@ -80,6 +81,7 @@ def test_reported_distance_is_to_mean_of_neighbors() -> None:
     )
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.slow
 @pytest.mark.parametrize(("settings", "min_size"), [({}, 6), ({"recover": True}, 5), ({"secure": False}, 0)])
 def test_training_effect_carries_minimum_sum_size(settings: dict[str, bool], min_size: int) -> None:
@@ -300,6 +302,7 @@ class TestRecovery:
             exact = sum(model.double() / 6 for model in models)
             assert float((mix.total[1] - exact).abs().max()) < 1e-6
 
+    @pytest.mark.exhaustive
     def test_second_dropout_within_few_rounds_loses_sum(self) -> None:
         net = secure_network(6, recover=True)
         net.links.alter += [drop_offers(net[2], 3), drop_offers(net[4], 5)]
@@ -308,6 +311,7 @@ class TestRecovery:
         assert missing_counts(net[0])[5] == 5
         assert "incomplete sum" in rejection_reasons(net[0])
 
+    @pytest.mark.exhaustive
     def test_killed_peer_causes_no_pause(self) -> None:
         net = secure_network(6, rounds=20, recover=True)
         net.run_to_round(5)
@@ -435,6 +439,7 @@ def test_totals_are_not_sent_if_run_starts_below_min_peers(min_peers: int) -> No
     assert sorted(shared) == (["n0", "n0", "n1", "n1", "n2", "n2"] if min_peers == 3 else [])
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.system
 @pytest.mark.parametrize("restarted", [False, True])
 def test_late_joiner_with_unreachable_member_does_not_block_sums(restarted: bool) -> None:

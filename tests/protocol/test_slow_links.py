@@ -21,7 +21,7 @@ def test_simulated_slow_link_costs_only_its_own_models(tmp_path, topology):
     assert [{*map(tuple, report.arcs.tolist())} for report in recorder.reports] == [arcs] * 12
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_download_that_never_ends_costs_only_its_own_models():
     net = network(8, topology="ring", rounds=12, latency=lambda rng: rng.uniform(0.001, 0.02))
     fetch = net._fetch

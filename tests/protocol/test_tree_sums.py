@@ -138,6 +138,7 @@ NETWORK_MODELS: dict[str, dict[str, Any]] = {
 }
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.system
 @pytest.mark.parametrize("network_model", NETWORK_MODELS)
 def test_no_model_is_counted_twice_under_faults(network_model: str) -> None:

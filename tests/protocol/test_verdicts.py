@@ -41,6 +41,7 @@ def test_death_is_known_to_all_with_one_end_round(silent):
     assert len({record_of(node, net[4]).until for node in net.living}) == 1
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("claim", ["signed", "forged witness", "unsigned", "record"])
 @pytest.mark.system
 def test_one_member_cannot_have_another_declared_dead_even_without_refutation(claim):
@@ -64,7 +65,7 @@ def test_one_member_cannot_have_another_declared_dead_even_without_refutation(cl
     assert not reported_dead(*net.nodes)
 
 
-@pytest.mark.system
+@pytest.mark.exhaustive
 def test_member_refutes_two_witnesses_that_keep_lying():
     net = running_network(20)
     victim = stranger_to(net, net[1], net[2])
@@ -77,7 +78,7 @@ def test_member_refutes_two_witnesses_that_keep_lying():
     assert not lost_shares(net)
 
 
-@pytest.mark.system
+@pytest.mark.exhaustive
 def test_death_is_noticed_if_all_but_one_linked_peer_die_too():
     net = running_network(20)
     victims = [net[4], *linked(net[4])[1:]]
@@ -96,8 +97,8 @@ def test_peer_that_joins_during_a_suspicion_learns_of_the_death_at_once():
     assert [node.member_state(net[4]) for node in newcomers] == ["dead"] * 3
 
 
-@pytest.mark.parametrize(("minority", "seconds"), [(1, 60), (3, 12), pytest.param(9, 60, marks=pytest.mark.exhaustive)])
-@pytest.mark.system
+@pytest.mark.exhaustive
+@pytest.mark.parametrize(("minority", "seconds"), [(1, 60), (3, 12), (9, 60)])
 def test_partition_heals_and_larger_side_keeps_training(minority, seconds):
     net = running_network(20, train_s=2.0)
     cut_off, majority = net.nodes[:minority], net.nodes[minority:]
@@ -118,7 +119,7 @@ def test_partition_heals_and_larger_side_keeps_training(minority, seconds):
     assert link_counts(net)[-1] <= 10
 
 
-@pytest.mark.system
+@pytest.mark.exhaustive
 def test_suspended_peer_returns_and_has_nobody_declared_dead():
     net = running_network(train_s=1.0)
     net.suspend(net[5], 20)

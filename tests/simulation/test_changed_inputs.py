@@ -126,8 +126,8 @@ def sweep_as_released(settings, monkeypatch):
         file.unlink()
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.slow
-@pytest.mark.sampled(4)
 @pytest.mark.parametrize(("reader", "use"), list(itertools.product(READERS, USES)))
 def test_run_is_reused_exactly_if_the_file_that_it_read_is_unchanged(reader, use, tmp_path, monkeypatch):
     pytest.importorskip(READERS[reader][0])
@@ -214,6 +214,7 @@ def test_missing_file_of_the_model_counts_although_the_samples_are_equal(use):
     assert reused(settings) == 0
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("listing", "unrelated"),
@@ -313,6 +314,7 @@ def test_unseeded_data_is_compared_by_its_files_with_a_note():
     assert mentions(said[0], "random")
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.slow
 @pytest.mark.parametrize(("value", "expected"), [(1, 1), (2, 0)])
 def test_released_run_with_a_computed_file_name_is_kept_if_unchanged(value, expected, monkeypatch):

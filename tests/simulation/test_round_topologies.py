@@ -154,6 +154,7 @@ HALVES = p2pfl.Topology("halves", 6, [(0, 1), (2, 3), (3, 4), (4, 5)])
 BRIDGE = p2pfl.Topology("bridge", 6, [(1, 2)])
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("topology", "count"),

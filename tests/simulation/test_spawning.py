@@ -59,6 +59,7 @@ def test_spawned_workers_give_the_bits_of_one_process(path, settings, monkeypatc
     assert torch.equal(one.vectors, two.vectors)
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.system
 @pytest.mark.parametrize(
     ("loss", "cause"),

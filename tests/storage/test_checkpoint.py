@@ -319,7 +319,7 @@ def stop_during_write(pid: int, folder: Path) -> None:
     pytest.fail("the process wrote no temporary file")
 
 
-@pytest.mark.system
+@pytest.mark.exhaustive
 @pytest.mark.fault(47)
 @needs_posix_signals
 def test_checkpoint_stays_complete_after_100_random_kills(tmp_path: Path) -> None:

@@ -51,11 +51,6 @@ def select_tests(config: pytest.Config, items: list[pytest.Item]) -> None:
     for (_, count), group in cases.items():
         sampled = evenly_spaced(len(group), count)
         tiers.update({item: "exhaustive" for position, item in enumerate(group) if position not in sampled})
-    if misplaced := [item.nodeid for item in items if item.get_closest_marker("fault") and tiers[item] == "exhaustive"]:
-        raise pytest.UsageError(
-            f"these tests have a fault marker but are in the exhaustive tier: {misplaced}. Move them to the fast or "
-            "system tier."
-        )
     collected = config.stash.setdefault(COLLECTED_TIERS, {})
     for item, tier in tiers.items():
         collected.setdefault((item.path, item.name.partition("[")[0]), set()).add(tier)

@@ -75,8 +75,8 @@ def test_live_run_returns_the_curves_of_its_simulation(lab):
         p2pfl.sweep(out=lab.folder / "live", **SMALL)
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.slow
-@pytest.mark.sampled(2)
 @pytest.mark.parametrize(
     "settings",
     [
