@@ -24,7 +24,11 @@ min_samples = 30
 rounds = 5000
 releases = 5000
 """
-pytestmark = [pytest.mark.exhaustive, pytest.mark.computes]
+pytestmark = [
+    pytest.mark.exhaustive,
+    pytest.mark.computes,
+    pytest.mark.filterwarnings("ignore::p2pfl.errors.ProposalWarning"),  # about the clipping norm of these proposals
+]
 
 
 class Grid:
