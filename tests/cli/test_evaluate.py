@@ -560,11 +560,9 @@ def test_file_with_invalid_preprocessing_is_rejected(
 @pytest.mark.exhaustive
 def test_piped_output_is_plain_text_or_pure_json(digits: TrainedModel, digit: tuple[Path, Path, str]) -> None:
     environment = {**os.environ, "COLUMNS": "60", "NO_COLOR": "1", "PYTHONPATH": os.pathsep.join(sys.path)}
-    command = [forked.python(), "-W", WARNING_ACTION, "-m", "p2pfl.cli.app", "predict", digits.file, str(digit[1])]
-    plain, as_json = (
-        subprocess.run([*command, *flags], capture_output=True, text=True, timeout=60, env=environment)
-        for flags in ([], ["--json"])
-    )
+    command = [forked.python(), "-W", WARNING_ACTION, "-m", "p2pfl.cli.app", "predict", digits.file, digit[1].name]
+    options = {"capture_output": True, "text": True, "timeout": 60, "env": environment, "cwd": digit[1].parent}
+    plain, as_json = (subprocess.run([*command, *flags], **options) for flags in ([], ["--json"]))
     assert (plain.returncode, as_json.returncode) == (0, 0)
     assert "\x1b" not in plain.stdout + plain.stderr
     assert max(map(len, plain.stdout.splitlines())) <= 60

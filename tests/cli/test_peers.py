@@ -190,7 +190,7 @@ def test_piped_output_is_plain_and_fits_width(network: str) -> None:
     assert result.stderr == ""
     assert "\x1b" not in result.stdout
     assert max(map(len, result.stdout.splitlines())) <= 60
-    assert result.stdout.split()[:2] == ["alice", "id"]  # too narrow for a table, so each peer gets a block
+    assert result.stdout.count("alice") > 1  # too narrow for one table, so each part repeats the name
     assert peer_id[:8] in result.stdout
     assert peer_id not in result.stdout
 

@@ -135,3 +135,7 @@ def test_peer_list_fits_80_columns() -> None:
     peers._print_peers([peer], console, {})
     assert "0.1.0" in out.getvalue()
     assert max(map(len, out.getvalue().splitlines())) <= 80
+
+
+def test_table_stays_whole_if_no_part_would_fit() -> None:
+    assert len(render_table(20, COLUMNS, ROWS[2:])) == 3  # a header of two lines, and the row

@@ -50,6 +50,7 @@ Bins = Annotated[
 Recipe = Annotated[
     Path | None,
     typer.Argument(
+        metavar="RECIPE",
         help="Settings file, or project folder created by p2pfl recipe new. Flags override its settings.",
         show_default=False,
     ),

@@ -135,6 +135,8 @@ def _min_width(columns: Sequence[_FilledColumn]) -> int:
 def _split_to_fit(columns: list[_FilledColumn], keys: int, width: int) -> list[list[_FilledColumn]]:
     """Return groups of columns that fit `width` if possible. Each has the key columns and at least one more."""
     parts = [columns[: keys + 1]]
+    if _min_width(parts[0]) > width:  # the keys are too long, so every part would be too wide
+        return [columns]
     for column in columns[keys + 1 :]:
         if _min_width([*parts[-1], column]) <= width:
             parts[-1].append(column)
