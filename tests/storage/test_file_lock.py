@@ -1,6 +1,8 @@
 """Tests for acquiring a lock file, and that inspecting it does not disturb other processes."""
 
 import os
+import sys
+from pathlib import Path
 from threading import Timer
 
 import pytest
@@ -80,3 +82,10 @@ def test_wait_is_reported_and_ends_after_a_minute(tmp_path, monkeypatch, caplog,
     assert sum(delays_s) == pytest.approx(60, abs=1)
     [warning] = caplog.messages
     assert mentions(warning, *facts)
+
+
+@pytest.mark.slow
+@pytest.mark.skipif(sys.platform != "linux", reason="needs /proc, in which creating a file reports a missing path")
+def test_lock_that_cannot_be_created_is_not_reported_as_busy() -> None:
+    with pytest.raises(FileNotFoundError):
+        FileLock(Path("/proc/self/run.lock")).acquire()

@@ -66,7 +66,9 @@ class FileLock:
             try:
                 self._lock.acquire(timeout_s)
             except filelock.Timeout:
-                return False
+                if self.path.exists():
+                    return False
+                continue  # the holder has just left, or the file cannot be created, which `filelock` also waits for
             except OSError as error:
                 if is_deleted(error):
                     continue
@@ -74,6 +76,7 @@ class FileLock:
                     raise
             self._holder_pid = os.getpid()
             return True
+        self.path.stat()  # raises an error if nobody can have locked the file
         return False
 
     def wait_and_acquire(self) -> None:
