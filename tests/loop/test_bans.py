@@ -1,6 +1,7 @@
 """Tests that a ban ends the exchange of models between users' own loops, each on a machine of its own."""
 
 import json
+import logging
 import time
 from pathlib import Path
 
@@ -18,6 +19,7 @@ pytestmark = pytest.mark.waits(15)
 def train(arguments: tuple[str, str, bool]) -> None:
     """Run an endless loop, and print the number of models that arrived in each round."""
     name, network, uses_prepare = arguments
+    logging.root.handlers.clear()  # a fork of a pytest worker inherits handlers that would swallow the warnings
     model = torch.nn.Linear(1, 1)
     optimizer = torch.optim.SGD(model.parameters(), lr=0.01)
     loader = torch.utils.data.DataLoader(torch.ones(8, 1), batch_size=2)
@@ -69,4 +71,4 @@ def test_loops_continue_without_a_banned_loop(tmp_path: Path, uses_prepare: bool
         assert [rounds_since(cutoff, eve, neighbors) for neighbors in (1, 2)] == [0, 0]
         assert [rounds_since(cutoff, each, 2) for each in (ann, ben)] == [0, 0]
         if checks_message:
-            lan.wait_until("eve reports its ban", lambda: eve.logged("continues alone", "banned"))
+            third.wait_until("eve reports its ban", lambda: eve.logged("continues alone", "banned"))
