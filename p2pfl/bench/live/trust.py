@@ -4,6 +4,7 @@ import asyncio
 import os
 import statistics
 import time
+from contextlib import suppress
 from multiprocessing.connection import Connection
 from multiprocessing.synchronize import Barrier
 from typing import Any
@@ -19,6 +20,7 @@ from p2pfl.bench.harness.peers import (
     run_timed_peer,
 )
 from p2pfl.bench.harness.repetitions import alternating_order, medians_by_repetition
+from p2pfl.errors import LinkClosed
 
 MODEL = "mlp"  # the default model, a 784-100-10 MLP for MNIST
 _PORT = 17970  # port of the TLS peer; the unencrypted peer uses the next port
@@ -164,5 +166,8 @@ async def _time_handshake(transport: Any, address: str, identity: Any, incarnati
     seconds = time.perf_counter() - start_time
     departure_record = MemberRecord(identity.peer, "1", "caller", transport.addresses, incarnation, "left", until=0)
     await link.send(encode(Goodbye(sign_record(departure_record, "bench", identity))))
+    with suppress(LinkClosed):  # until the peer has closed this link, it would take the next one for a duplicate
+        while True:
+            await link.receive()
     await link.close("measured")
     return seconds
