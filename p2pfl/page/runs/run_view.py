@@ -303,7 +303,7 @@ class RunView:
         return update, new_cursor
 
     def _run_deferred(self) -> None:
-        """Run the deferred computations outside the lock, including any that are added meanwhile."""
+        """Run the deferred computations outside the lock, including any that are added during this call."""
         while self._deferred:
             with self._lock:
                 deferred, self._deferred = self._deferred, {}

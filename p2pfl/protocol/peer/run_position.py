@@ -1,4 +1,4 @@
-"""Reports where a peer stands in a run: its state, round and model, and its distance from the other members."""
+"""Reports the position of a peer in a run: its state, round and model, and its distance from the other members."""
 
 from collections.abc import Sequence
 

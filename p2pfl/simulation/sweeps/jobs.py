@@ -128,7 +128,7 @@ def create_job(
         label = f"{topology_name[:_MAX_NAME_CHARS]} {recipe.averaging_summary}"
     slug = re.sub(r"[^\w=.]+", "-", label)[: 2 * _MAX_NAME_CHARS].strip("-.")
 
-    # It ends with a hash of the settings and the inputs. An input whose digest is unknown is told apart by its label.
+    # It ends with a hash of the settings and the inputs. An input without a digest is identified by its label.
     without_tracker = {name: value for name, value in objects.items() if name != "track"}
     identity = identify(recipe, without_tracker, known, hasher)
     inputs = [(name, digest, digest.startswith(UNKNOWN) and labels.get(name)) for name, digest in identity.items()]
