@@ -282,7 +282,7 @@ def test_prediction_ranks_twelve_topologies(data: str) -> None:
 def test_clinics_train_model_proposed_by_scientist() -> None:
     output = run(STARTING, forked.python(), "grid/clinics.py", "2")
     assert len(re.findall(r"^(?:north|south|west) +scans .* research$", output, re.MULTILINE)) == 3
-    assert "done (trained by 3 of 3 owners)" in output  # an owner may still be closing its peer
+    assert output.count("scans: done") == 3
     assert float(re.search(r"accuracy (0\.\d+)", output)[1]) > 0.6
 
 

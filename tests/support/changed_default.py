@@ -55,13 +55,11 @@ def describe_proposal(settings: dict[str, object]) -> dict[str, object]:
     """Return the ID that an approval is bound to, and the recipe that an owner would train."""
     from p2pfl.grid.policy.proposal import Proposal
     from p2pfl.recipe.from_settings import RequestedSettings, build_network_recipe
-    from p2pfl.recipe.settings import SETTINGS
 
     fields = {"name": "", "data": "", "graph": b"", "weights": "0" * 64, "weights_bytes": 0, "nonce": bytes(16)}
     proposal = Proposal(**fields, owners=("a", "b", "c"), settings=settings)
     requested = {name: value for name, value in proposal.recipe.items() if value or name not in ("epsilon", "noise")}
-    if not SETTINGS["noise"].default:  # a peer cannot request 0, so default noise would rule out every epsilon
-        RequestedSettings.from_arguments(**requested)  # as the owner's peer does
+    RequestedSettings.from_arguments(**requested)  # as the owner's peer does
     recipe = msgspec.structs.asdict(build_network_recipe(proposal.recipe))
     if "steps" in settings:
         del recipe["epochs"]
