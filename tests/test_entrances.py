@@ -294,3 +294,22 @@ def test_default_seed_of_a_stored_recipe_does_not_determine_added_noise(tmp_path
     p2pfl.sweep(recipe, {"noise": [1]}, out=tmp_path / "sweep", workers=1)
     [swept] = (tmp_path / "sweep").rglob("recipe.toml")
     assert "\nseed =" not in swept.read_text(encoding="utf-8")
+    recipe.write_text(recipe.read_text(encoding="utf-8").replace("\nnoise = 0.0", "\nnoise = 1.0"), encoding="utf-8")
+    edited = p2pfl.simulate(recipe)
+    assert edited.recipe.noise == 1
+    assert not torch.equal(edited.vectors, seeded)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("is_edited", [False, True])
+def test_seed_of_a_run_on_built_in_data_does_not_determine_the_noise_for_own_data(tmp_path, is_edited):
+    table = tmp_path / "rows.csv"
+    table.write_text("x,label\n" + "".join(f"{row / 7},{'ab'[row % 2]}\n" for row in range(200)), encoding="utf-8")
+    p2pfl.simulate(data="digits", model="logistic", peers=2, rounds=1, steps=1, noise=1, out=tmp_path / "digits")
+    recipe = tmp_path / "digits" / "recipe.toml"
+    overrides = {"target": "label"}
+    if is_edited:
+        recipe.write_text(recipe.read_text(encoding="utf-8").replace('"digits"', f"'{table}'"), encoding="utf-8")
+    else:
+        overrides["data"] = str(table)
+    assert not torch.equal(p2pfl.simulate(recipe, **overrides).vectors, p2pfl.simulate(recipe, **overrides).vectors)

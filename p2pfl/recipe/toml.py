@@ -152,16 +152,14 @@ def states_seed(settings: Mapping[str, Any], recipe: Recipe | Mapping[str, Any] 
 def without_default_seed(recipe: Recipe | Mapping[str, Any]) -> dict[str, Any]:
     """Return the settings of a recipe without a seed of 0 that the user may never have chosen.
 
-    A `Recipe` always has a seed, and so has a stored recipe. Only a simulation with noise stores just a seed that has
-    determined the noise.
+    A `Recipe` and a stored recipe list all settings, including the default seed.
     """
     if isinstance(recipe, Recipe):
         settings = recipe_to_settings(recipe)
         lists_defaults = True
     else:
         settings = dict(recipe)
-        is_simulation_with_noise = "peers" in settings and (settings.get("epsilon") or settings.get("noise"))
-        lists_defaults = is_stored_recipe(settings) and not is_simulation_with_noise
+        lists_defaults = is_stored_recipe(settings)
     if lists_defaults and settings.get("seed") == 0:
         del settings["seed"]
     return settings

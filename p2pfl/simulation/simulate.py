@@ -41,7 +41,6 @@ from p2pfl.recipe.toml import (
     read_explicit_settings,
     read_recipe,
     read_sweep,
-    states_seed,
     without_default_seed,
 )
 from p2pfl.recipe.topology_files import TopologyLike, as_topology, with_peer_count
@@ -63,6 +62,7 @@ from p2pfl.simulation.results.warning_output import WarningOutput
 from p2pfl.simulation.setup.arguments import split_arguments, warn_unused, with_named_data
 from p2pfl.simulation.setup.baseline_checks import check_references
 from p2pfl.simulation.setup.engine_interface import Engine
+from p2pfl.simulation.setup.noise_seed import may_seed_noise
 from p2pfl.simulation.setup.problem import OWN, Problem
 from p2pfl.simulation.setup.resolve import resolve
 from p2pfl.simulation.setup.unused_settings import simulation_facts
@@ -197,9 +197,9 @@ def simulate(
             problem = resolve_with_objects(full_recipe, objects, folder if resume else None)
         problem = _complete_problem(problem, full_recipe, settings, objects)
         if resume and folder is not None and (folder / RECIPE_FILE).exists():
-            has_seed = states_seed({}, folder / RECIPE_FILE)  # the noise stays as secret as it was at the start
+            has_seed = may_seed_noise({}, folder)  # the noise stays as secret as it was at the start
         else:
-            has_seed = states_seed(settings, recipe)
+            has_seed = may_seed_noise({**settings, **objects}, recipe)
         problem = replace(problem, has_secret_noise=_uses_private_noise(problem) and not has_seed)
 
         options = SimulationOptions(

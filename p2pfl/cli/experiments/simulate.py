@@ -129,9 +129,9 @@ def command(
     checks.check_size_limits(source, settings, preset)
     with console.status("loading PyTorch …"):
         from p2pfl.data.sources.load import check_default_model
-        from p2pfl.recipe.toml import states_seed
         from p2pfl.recipe.unused import given_settings
         from p2pfl.simulation.results.progress import DisplayCallback
+        from p2pfl.simulation.setup.noise_seed import may_seed_noise
         from p2pfl.simulation.simulate import merge_recipe, simulate
 
     if recipe is not None:
@@ -153,7 +153,7 @@ def command(
     typed_defaults: dict[str, Any] = {name: settings[name] for name in given_settings({}, settings)}
     if "buffers" in settings:
         typed_defaults["buffers"] = settings["buffers"]
-    if states_seed(settings, source):
+    if may_seed_noise(settings, source):
         typed_defaults["seed"] = full_recipe.seed
 
     topology = "auto" if is_auto(full_recipe.model) else safe_file_name(full_recipe.topology.partition(":")[0])
