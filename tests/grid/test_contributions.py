@@ -333,6 +333,25 @@ def test_wait_raises_for_incomplete_run_and_reports_partners(incomplete_run: pro
     assert incomplete_run.metric_owners == {"accuracy": 2}
 
 
+def test_wait_includes_owner_who_finishes_after_the_others(monkeypatch):
+    first, last = owner_reply("a", "bc"), owner_reply("c", "ab")
+    early = make_run(first, owner_reply("b", "ac", "running", round=9), last)
+    assert early.state == "done"
+    records = iter([early, early, make_run(first, owner_reply("b", "ac"), last)])
+    monkeypatch.setattr(proposing, "_POLL_INTERVAL_S", 0)
+    monkeypatch.setattr(proposing, "refresh_run", lambda node, record: next(records))
+    run = proposing.ProposedRun(OfflineSession(), early).wait()
+    assert repr(run).count("scans: done") == 3
+
+
+def test_wait_ends_although_one_owner_never_finishes(monkeypatch):
+    record = make_run(owner_reply("a", "bc"), owner_reply("b", "ac", "running", round=9), owner_reply("c", "ab"))
+    monkeypatch.setattr(proposing, "_POLL_INTERVAL_S", 0)
+    monkeypatch.setattr(proposing, "_LAST_REPORTS_TIMEOUT_S", 0.01)
+    monkeypatch.setattr(proposing, "refresh_run", lambda node, _: record)
+    assert proposing.ProposedRun(OfflineSession(), record).wait().state == "done"
+
+
 @pytest.mark.parametrize("flags", [(), ("--wait",)])
 def test_runs_show_exits_with_status_3_for_incomplete_run(
     incomplete_run: proposing.ProposedRun, flags: tuple[str, ...]

@@ -229,6 +229,7 @@ def _poll_until_finished(console: Console, run: "ProposedRun", poll_interval_s: 
                 questions = record.questions
                 _print_questions(console, record, "press Ctrl-C and ")
             time.sleep(poll_interval_s)
+        record = run.wait_for_last_reports()
         if record.state in TRAINED_STATES and any(answer.standing.model_bytes for answer in record.answers):
             run.fetch()
     return record

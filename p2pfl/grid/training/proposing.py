@@ -48,6 +48,7 @@ from p2pfl.types import AUTO, PeerId, Setting
 Loss: TypeAlias = str | Callable[[torch.Tensor, torch.Tensor], torch.Tensor]
 
 _POLL_INTERVAL_S = 1.0
+_LAST_REPORTS_TIMEOUT_S = 30.0  # an owner who resumed the run alone may never finish
 
 
 class ProposedRun:
@@ -155,6 +156,7 @@ class ProposedRun:
                     f"timed out waiting for run {self.id[:8]} (state: {run.state}){_participation_suffix(run)}"
                 )
             time.sleep(_POLL_INTERVAL_S)
+        run = self.wait_for_last_reports(deadline)
         if run.state == "incomplete":
             raise UsageError(incomplete_report(run))
         if run.state != "done":
@@ -167,6 +169,16 @@ class ProposedRun:
                 f"{_participation_suffix(run)}\n{reasons}"
             )
         return self
+
+    def wait_for_last_reports(self, deadline: float | None = None) -> RunRecord:
+        """Wait for the owners who finish a little after the first, so that the scores include theirs."""
+        last_poll = time.monotonic() + _LAST_REPORTS_TIMEOUT_S
+        if deadline is not None:
+            last_poll = min(last_poll, deadline)
+        while any(answer.is_training for answer in self._record.answers) and time.monotonic() < last_poll:
+            time.sleep(_POLL_INTERVAL_S)
+            self.refresh()
+        return self._record
 
     def fetch(self) -> Path:
         """Download the trained model file and return its path, or raise `UsageError` if no owner sends it."""
