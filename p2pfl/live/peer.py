@@ -447,6 +447,10 @@ class Peer:
         """Request additional recipe settings, such as `rounds=10`, before running the peer."""
         self._requested_settings = RequestedSettings(self._requested_settings).with_overrides(**settings).settings
 
+    def replace_requests(self, requested: RequestedSettings) -> None:
+        """Request exactly these settings, before running the peer."""
+        self._requested_settings = requested.settings
+
     def add_peer(self, address: str, *, is_from_user: bool = True) -> None:
         """Try to connect to another peer at `address` (host:port). Has no effect unless this peer is running.
 

@@ -70,9 +70,23 @@ class RequestedSettings:
         """
         return cls({}).with_overrides(**settings)
 
+    @classmethod
+    def from_recipe(cls, settings: Mapping[str, Setting]) -> "RequestedSettings":
+        """Validate the complete settings of a run, in which an `epsilon` or `noise` of 0 means none."""
+        return cls({})._extended(settings)
+
     def with_overrides(self, **settings: Setting | CustomComponent | None) -> "RequestedSettings":
         """Return a validated copy with additional settings, which override existing settings of the same name."""
         requested = _convert_numpy_scalars({key: value for key, value in settings.items() if value is not None})
+        for key in ("epsilon", "noise"):
+            if isinstance(value := requested.get(key), int | float) and value <= 0:
+                raise RecipeError(
+                    f"{key} must be greater than 0, got {value}. To train without differential privacy, remove the "
+                    "setting."
+                )
+        return self._extended(requested)
+
+    def _extended(self, requested: Mapping[str, Any]) -> "RequestedSettings":
         requested = register_custom_functions(requested)
         if any(plugins.split_function_spec(str(requested.get(key))) for key in PLUGIN_SETTINGS):
             plugins.forget_components()
@@ -81,12 +95,6 @@ class RequestedSettings:
         for key in ("model", *PLUGIN_SETTINGS):  # the folder of custom code differs between machines
             if key in requested:
                 requested[key] = plugins.strip_directory(str(requested[key]))
-        for key in ("epsilon", "noise"):
-            if isinstance(value := requested.get(key), int | float) and value <= 0:
-                raise RecipeError(
-                    f"{key} must be greater than 0, got {value}. To train without differential privacy, remove the "
-                    "setting."
-                )
         requested = {**self.settings, **requested}
         if requested.get("steps") and "epochs" in requested:
             raise RecipeError("--epochs and --steps cannot be used together")
@@ -279,6 +287,8 @@ def convert_types[R: NetworkRecipe](settings: Mapping[str, Any], recipe_type: ty
     """
     settings = _convert_numpy_scalars(settings)
     settings = as_recipe_fields(settings)
+    if "epsilon" in settings or "noise" in settings:  # they exclude each other, so stating one decides both
+        settings = {"epsilon": 0.0, "noise": 0.0, **settings}
     if not is_auto(settings.get("model")):
         settings = {**dependent_defaults(settings), **settings}
     settings = {name: _to_setting(name, value) for name, value in settings.items()}

@@ -20,9 +20,9 @@ def test_approved_settings_are_complete() -> None:
     settings = run_settings(proposal(steps=7, lr=0.5), "ab" * 32)
     assert (settings["steps"], settings["lr"], settings["model"]) == (7, 0.5, f"graph-{'ab' * 16}")
     unspecified = set(NetworkRecipe.__struct_fields__) - set(settings)
-    # Steps override epochs, noise can only be added, and the classes come from the proposal.
-    assert unspecified == {"epochs", "min_peers", "epsilon", "noise", "classes"}
-    assert dict(RequestedSettings.from_arguments(**settings).settings) == settings  # a peer can request all of them
+    # Steps override epochs, and the classes come from the proposal.
+    assert unspecified == {"epochs", "min_peers", "classes"}
+    assert dict(RequestedSettings.from_recipe(settings).settings) == settings  # a peer can request all of them
 
 
 def test_secure_proposal_waits_for_the_four_owners_that_it_needs() -> None:
@@ -45,7 +45,7 @@ def test_approved_secure_run_builds_its_learner() -> None:
 
 @pytest.mark.parametrize(
     ("name", "value"),
-    [("class_weight", "yes=5"), ("stop_after", 3), ("max_grad_norm", 0.5), ("reset_optimizer", True)]
+    [("class_weight", "yes=5"), ("stop_after", 3), ("max_grad_norm", 0.5), ("reset_optimizer", True), ("noise", 1.0)]
     + [(name, True) for name in ("overlap", "personalize", "rollback", "common_model", "wait_for_all")],
 )
 def test_unapproved_setting_is_rejected(name: str, value: object) -> None:

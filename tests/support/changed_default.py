@@ -54,13 +54,15 @@ def change_default(name: str, value: object) -> dict[str, object]:
 def describe_proposal(settings: dict[str, object]) -> dict[str, object]:
     """Return the ID that an approval is bound to, and the recipe that an owner would train."""
     from p2pfl.grid.policy.proposal import Proposal
+    from p2pfl.grid.training.owner_loop import run_settings
+    from p2pfl.protocol.recipe_agreement import merge_settings
     from p2pfl.recipe.from_settings import RequestedSettings, build_network_recipe
 
     fields = {"name": "", "data": "", "graph": b"", "weights": "0" * 64, "weights_bytes": 0, "nonce": bytes(16)}
     proposal = Proposal(**fields, owners=("a", "b", "c"), settings=settings)
-    requested = {name: value for name, value in proposal.recipe.items() if value or name not in ("epsilon", "noise")}
-    RequestedSettings.from_arguments(**requested)  # as the owner's peer does
-    recipe = msgspec.structs.asdict(build_network_recipe(proposal.recipe))
+    requested = RequestedSettings.from_recipe(run_settings(proposal, "0" * 32))  # as the owner's peer does
+    agreed = merge_settings([("a", requested.settings), ("b", requested.settings)])
+    recipe = msgspec.structs.asdict(build_network_recipe(agreed))
     if "steps" in settings:
         del recipe["epochs"]
     return {"id": proposal.request_id("scientist"), **recipe}

@@ -83,8 +83,7 @@ def run_settings(proposal: Proposal, graph_digest: str) -> dict[str, Setting]:
     Settings that the proposal omits are included with their defaults. Otherwise, the peer with the lowest seat could
     choose them after the owner's approval.
     """
-    settings = effective_settings({**proposal.recipe, "model": f"graph-{graph_digest[:32]}"})
-    return {key: value for key, value in settings.items() if key not in ("epsilon", "noise") or value}
+    return effective_settings({**proposal.recipe, "model": f"graph-{graph_digest[:32]}"})
 
 
 def proposal_loss(proposal: Proposal) -> Loss:

@@ -27,7 +27,7 @@ from p2pfl.learning.learner import Evaluation
 from p2pfl.learning.training.converged import train_alone
 from p2pfl.learning.training.torch_learner import TorchLearner
 from p2pfl.live.peer import Peer
-from p2pfl.recipe.from_settings import build_network_recipe
+from p2pfl.recipe.from_settings import RequestedSettings, build_network_recipe
 from p2pfl.recipe.recipe import NetworkRecipe
 from p2pfl.runtime.processes import nice
 from p2pfl.storage.run_layout import CHECKPOINTS_DIR
@@ -84,7 +84,7 @@ async def run_approved_training(job: TrainJob, emit: Callable[[RunEvent], None],
         gate=approved,
         only=frozenset(request.proposal.owners),
     )
-    peer.request_settings(**run_settings(request.proposal, request.asked.graph))
+    peer.replace_requests(RequestedSettings.from_recipe(run_settings(request.proposal, request.asked.graph)))
 
     try:
         result = await peer.run()
