@@ -14,6 +14,7 @@ from p2pfl.errors import NetworkError
 from p2pfl.grid.client import Network
 from p2pfl.grid.messages.training import ProposalStatus
 from p2pfl.grid.node.node import GridNode
+from p2pfl.grid.training.proposing import ProposedRun
 from p2pfl.grid.training.run_records import OwnerReply, RunRecord, refresh_run
 from p2pfl.grid.training.training_records import OWNERS_BANNED
 from p2pfl.storage.keys.network_keys import create_network
@@ -24,7 +25,7 @@ from tests.support.proposals import SCIENTIST, proposal
 Run = Callable[..., tuple[int, str, str]]
 
 
-class ScriptedRun:
+class ScriptedRun(ProposedRun):
     """A run whose only owner reports the given statuses in order."""
 
     id = proposal().request_id(SCIENTIST)
@@ -34,7 +35,8 @@ class ScriptedRun:
 
     def refresh(self) -> RunRecord:
         reply = OwnerReply(owner="o" * 52, name="ann", dataset="scans", standing=next(self._statuses))
-        return RunRecord(id=self.id, network="home", scientist="sue", proposal=proposal(), answers=(reply,))
+        self._record = RunRecord(id=self.id, network="home", scientist="sue", proposal=proposal(), answers=(reply,))
+        return self._record
 
 
 def test_follow_run_prints_each_new_state_and_tenth_of_rounds() -> None:
@@ -44,7 +46,7 @@ def test_follow_run_prints_each_new_state_and_tenth_of_rounds() -> None:
     )
     run = ScriptedRun(waiting, waiting, ProposalStatus(state="approved"), *training, ProposalStatus(state="denied"))
     output = io.StringIO()
-    assert follow_run(Console(file=output), cast(Any, run), poll_interval_s=0.0).state == "denied"
+    assert follow_run(Console(file=output), run, poll_interval_s=0.0).state == "denied"
     lines = ["waiting", "approved", *(f"{done} of 20 rounds done" for done in (0, 2, 4))]
     assert output.getvalue().splitlines() == [f"run {run.id[:8]}: {line}" for line in lines]
 
