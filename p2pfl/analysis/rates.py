@@ -171,7 +171,7 @@ def _has_stochastic_gradients(run: Measured) -> bool:
 def _curvature_range(run: Measured) -> Sequence[float] | None:
     """Return the smallest and largest curvature at the optimum, or None if it is unknown or the smallest is 0.
 
-    Runs from earlier releases do not record the curvature, but it can be recomputed for quadratic objectives.
+    A killed or unfinished run has no summary that records the curvature. It is then computed for quadratic objectives.
     """
     if "curvature" in run.summary:
         recorded: Sequence[float] | None = run.summary["curvature"]

@@ -3,27 +3,58 @@
 They listed statistics queries only in the release log, and stored no data version with the subsets of a fit.
 """
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping
+from typing import Protocol, Self
 
 from p2pfl.budget.log import open_release_log
 from p2pfl.budget.queried_groups import group_version, load_groups_by_column
 from p2pfl.specs.matching import match_key
+from p2pfl.storage.files.json_file import JsonFile
 
 
-def imported_subsets_key(dataset: str) -> str:
-    """Return the key under which a history lists the subsets that a dataset had when its queries were imported.
+class _Subset(Protocol):
+    def is_covered_by(self, others: Iterable[Self]) -> bool: ...
+
+
+def import_logged_queries[S: _Subset](
+    file: JsonFile[dict[str, list[S]]], network: str, dataset: str, version: str, make_subset: Callable[[str, str], S]
+) -> None:
+    """Add the queries that only the release log lists to a history. Only the first call for a dataset has an effect.
+
+    Args:
+        file: The history, which has the subsets of each dataset.
+        version: The identifier of the current rows. Only the grid has one.
+        make_subset: Returns the subset that a query describes, given its column and its data version.
+    """
+    with file.locked() as stored:
+        datasets = stored or {}
+        if _imported_key(dataset) in datasets:
+            return
+        recorded = datasets.get(dataset, [])
+        missing = []
+        for column, queried_version in _logged_queries(network, dataset, version).items():
+            query = make_subset(column, queried_version)
+            if not query.is_covered_by(recorded):
+                missing.append(query)
+        subsets = [*missing, *recorded]
+        file.write({**datasets, dataset: subsets, _imported_key(dataset): subsets})
+
+
+def imported_subsets[S](file: JsonFile[dict[str, list[S]]], dataset: str) -> list[S]:
+    """Return the subsets that a dataset had when its queries were imported.
 
     Those answers counted only the categories that this owner has declared.
     """
+    datasets = file.read() or {}
+    return datasets.get(_imported_key(dataset), [])
+
+
+def _imported_key(dataset: str) -> str:
     return f"{dataset}\0migrated"
 
 
-def logged_queries(network: str, dataset: str, version: str) -> dict[str, str]:
-    """Return the data version of each column whose totals the release log lists for a dataset.
-
-    Args:
-        version: The identifier of the current rows. Only the grid has one.
-    """
+def _logged_queries(network: str, dataset: str, version: str) -> dict[str, str]:
+    """Return the data version of each column whose totals the release log lists for a dataset."""
     groups_by_column = load_groups_by_column(network)
     if not groups_by_column:
         return {}

@@ -1,7 +1,7 @@
 """Reads the checkpoints and summaries of simulations that earlier releases have started."""
 
 from collections.abc import Mapping, Sequence
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 from p2pfl.errors import UsageError
 
@@ -10,6 +10,16 @@ if TYPE_CHECKING:
 
 _REPLAY_POSITION_LENGTH = 5
 _ROUNDING_ERROR = 1e-6  # by which the matrix engine's copies of a global model may differ
+
+
+class PacingFeatures(NamedTuple):
+    """The ways of waiting that a simulation's release has. A new run has all of them.
+
+    A checkpoint stores them, because resuming replays the run from its start, and must give the same events.
+    """
+
+    announces_delays: bool = True
+    waits_for_progress: bool = True
 
 
 def complete_replay_position(stored: Sequence[float]) -> list[float]:

@@ -99,7 +99,7 @@ def read_table(path: Path) -> Topology:
     if lines and re.fullmatch(r"sep=.", lines[0].text.strip()):  # Excel's delimiter declaration
         del lines[0]
 
-    # For compatibility with release 0.1.0, `a,b c` means the nodes `a,b` and `c`, unless the file is clearly delimited.
+    # Names may contain commas: `0,0 0,1` is an edge between two nodes of a grid, unless the file is clearly delimited.
     words = [line.text.partition("#")[0].split() for line in lines]
     delimited = [sum("," in word or ";" in word for word in line) for line in words]
     is_delimited = all(delimited) and (

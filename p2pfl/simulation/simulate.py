@@ -419,7 +419,7 @@ def merge_recipe(
 
 
 def _with_saved_choices(recipe: Recipe, saved: Recipe) -> Recipe:
-    """Resolve `auto` as the saved run did, because its choices differ between releases."""
+    """Resolve `auto` as the saved run did, so that a resumed run keeps its choices."""
     explicit = explicit_settings(msgspec.structs.asdict(recipe)).keys() - {"model", *AUTO_OPTIONS}
     names = {"model", *AUTO_OPTIONS, *AUTOMATIC_SETTINGS} - explicit
     return msgspec.structs.replace(recipe, **{name: getattr(saved, name) for name in names})

@@ -7,7 +7,7 @@ import pytest
 import torch
 
 import p2pfl
-from p2pfl.simulation.event.round_rules import PacingFeatures
+from p2pfl.migrations.simulations import PacingFeatures
 from tests.support.messages import mentions
 
 TINY = {"data": "quadratic:dim=2", "peers": 4, "rounds": 1, "steps": 1}

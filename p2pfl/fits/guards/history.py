@@ -8,7 +8,7 @@ networks/NAME.statistics/contents.json   this machine's part of each column that
 import hashlib
 import math
 import secrets
-from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import cached_property
 from itertools import chain
@@ -23,7 +23,7 @@ from p2pfl.fits.pooling.sums import Floats, Program, share_list
 from p2pfl.fits.requests.formula import Term, Variable, nonempty_test
 from p2pfl.fits.requests.plan import DerivedColumn, source_columns
 from p2pfl.fits.requests.request import FitError
-from p2pfl.migrations.answers import imported_subsets_key, logged_queries, missing_subset_fields
+from p2pfl.migrations.answers import import_logged_queries, imported_subsets, missing_subset_fields
 from p2pfl.printable import format_names
 from p2pfl.specs.matching import match_key
 from p2pfl.storage.files.home import network_folder
@@ -32,6 +32,7 @@ from p2pfl.storage.files.json_file import JsonFile
 LOG_RANK_PREFIX = "log-rank test of "  # with a time column, the name under which such a test is recorded
 TRAINED_ROWS = (Variable(TRAINED, "==", "1"),)
 _UNKNOWN_HASH = ""
+_LOCK = ".questions.lock"
 _DELETION_WARNING = "If you delete it, a later answer could be compared with an earlier one to reveal a row."
 
 
@@ -167,13 +168,10 @@ class SubsetHistory:
 
     def __init__(self, network: str, dataset: str) -> None:
         folder = network_folder(network)
-        lock = ".questions.lock"
-        self._file = JsonFile(
-            folder / "fits.json", dict[str, list[Subset]], lock=lock, deletion_warning=_DELETION_WARNING
-        )
-        self._key_file = JsonFile(folder / "fits.key.json", bytes, lock=lock, deletion_warning=_DELETION_WARNING)
+        self._file = _subsets_file(network)
+        self._key_file = JsonFile(folder / "fits.key.json", bytes, lock=_LOCK, deletion_warning=_DELETION_WARNING)
         self._contents_file = JsonFile(
-            folder / "contents.json", dict[str, list[ColumnContent]], lock=lock, deletion_warning=_DELETION_WARNING
+            folder / "contents.json", dict[str, list[ColumnContent]], lock=_LOCK, deletion_warning=_DELETION_WARNING
         )
         self._dataset = dataset
         self.subsets = (self._file.read() or {}).get(dataset, [])
@@ -189,27 +187,14 @@ class SubsetHistory:
             self.subsets = list(dict.fromkeys((*self.subsets, *new)))
             self._file.write({**(stored or {}), self._dataset: list(dict.fromkeys((*on_disk, *new)))})
 
-    def import_once(self, find_queries: Callable[[], Iterable[Subset]]) -> None:
-        """Add statistics queries that are not stored here yet. Only the first call for a dataset has an effect."""
-        with self._file.locked() as stored:
-            datasets = stored or {}
-            self.subsets = datasets.get(self._dataset, [])
-            import_key = imported_subsets_key(self._dataset)
-            if import_key not in datasets:
-                queries = [each for each in find_queries() if not each.is_covered_by(self.subsets)]
-                self.subsets = [*queries, *self.subsets]
-                self._file.write({**datasets, self._dataset: self.subsets, import_key: self.subsets})
-
     def columns_with_own_categories(self) -> set[str]:
         """Return the `match_key` of each column by which an imported answer has counted or selected rows.
 
         That answer counted only the categories that this owner has declared. Later answers must do the same, or their
         difference would be this owner's count of another category.
         """
-        stored = self._file.read() or {}
-        imported_subsets = stored.get(imported_subsets_key(self._dataset), [])
         columns: list[str] = []
-        for subset in imported_subsets:
+        for subset in imported_subsets(self._file, self._dataset):
             variables = (*subset.conditions, *subset.criteria, *subset.factors)
             columns += source_columns([subset.column, *(each.column for each in variables)], subset.derived)
         return set(map(match_key, columns))
@@ -277,13 +262,16 @@ def open_history(network: str, dataset: str, version: str = "", criteria: Term =
         criteria: The comparisons that select the rows of a statistics query.
     """
 
-    def find_queries() -> list[Subset]:
-        versions = logged_queries(network, dataset, version)
-        return [query_subset(column, criteria, queried) for column, queried in versions.items()]
+    def make_subset(column: str, queried_version: str) -> Subset:
+        return query_subset(column, criteria, queried_version)
 
-    history = SubsetHistory(network, dataset)
-    history.import_once(find_queries)
-    return history
+    import_logged_queries(_subsets_file(network), network, dataset, version, make_subset)
+    return SubsetHistory(network, dataset)
+
+
+def _subsets_file(network: str) -> JsonFile[dict[str, list[Subset]]]:
+    path = network_folder(network) / "fits.json"
+    return JsonFile(path, dict[str, list[Subset]], lock=_LOCK, deletion_warning=_DELETION_WARNING)
 
 
 @dataclass(frozen=True)

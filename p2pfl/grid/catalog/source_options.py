@@ -30,7 +30,7 @@ def with_options(
 ) -> DatasetSource:
     """Return the record with the arguments that are not None. See `make_dataset_source` for their meaning.
 
-    A dataset of an earlier release keeps that release's reading until it gets an option that the release lacks.
+    A dataset keeps its `ReadingVersion` until it gets an option that this version lacks.
     """
     if unknown := sorted(options.keys() - set(READ_SETTINGS)):
         raise TypeError(f"unexpected keyword argument {unknown[0]!r}")

@@ -23,8 +23,8 @@ from p2pfl.types import PeerId
 
 State: TypeAlias = Literal["running", "done", "failed"]
 
-# Reasons why a run ended before this owner could take part. They are sent to the proposer and stored in records, and
-# all releases compare against their exact text, so `display_reason` rewords them for users.
+# Reasons why a run ended before this owner could take part. They are sent to the proposer and stored in records, where
+# their exact text identifies them, so `display_reason` rewords them for users.
 FINISHED_ELSEWHERE = "the other owners finished it while this one was away"
 ENDED_BEFORE_JOINING = "it was over before this owner could take part"
 ENDED_BEFORE_DECISION = "it was over before the owner decided"

@@ -277,7 +277,7 @@ class ControlLinks:
                 await link.close(reason)
             finally:
                 self._unregister(link_id)
-                # Peers of all releases send this code only in the text of the WebSocket close frame.
+                # The other peer sends this code only in the text of the WebSocket close frame.
                 if reason.endswith(LINK_UNNEEDED) and (paths := paths_of(self._transport)) is not None:
                     paths.forget_entry(connection.peer)
                 remaining = [other.address for other in self._connections.values() if other.peer == connection.peer]

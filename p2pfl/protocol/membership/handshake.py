@@ -41,9 +41,7 @@ _REJECTION_WARNINGS = {  # warnings by rejection reason; this peer cannot verify
     "no common version": "another peer uses an incompatible protocol version; update p2pfl on the machine with the "
     "older release",
     "impossible settings": (
-        "another peer does not support all the settings that this peer requested; update p2pfl on that machine, or "
-        "omit newer "
-        "settings such as --overlap"
+        "another peer does not support all the settings that this peer requested; update p2pfl on that machine"
     ),
 }
 _DUPLICATE_IDENTITY_WARNING = (

@@ -12,6 +12,7 @@ import msgspec
 import torch
 
 from p2pfl.learning.learner import Evaluation
+from p2pfl.migrations.simulations import PacingFeatures
 from p2pfl.recipe.checks import setting_error
 from p2pfl.recipe.protocol_rules import build_protocol_rules
 from p2pfl.recipe.recipe import Recipe
@@ -19,7 +20,6 @@ from p2pfl.simulation.event.assembly import make_averagers, make_work
 from p2pfl.simulation.event.churn_driver import ChurnDriver
 from p2pfl.simulation.event.exact_average import make_round_timer
 from p2pfl.simulation.event.peers import SimulatedPeerGroup
-from p2pfl.simulation.event.round_rules import PacingFeatures
 from p2pfl.simulation.event.tasks import TrainingTask
 from p2pfl.simulation.network.virtual_time import VirtualClock
 from p2pfl.simulation.setup.churn import present_at

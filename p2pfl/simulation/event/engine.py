@@ -33,6 +33,7 @@ import torch
 from p2pfl.errors import ModelError, RecipeError
 from p2pfl.events import Sink
 from p2pfl.learning.learner import Evaluation
+from p2pfl.migrations.simulations import PacingFeatures
 from p2pfl.protocol.rounds.neighborhood import why_sums_are_unsafe
 from p2pfl.protocol.rounds.synchronous.round import SynchronousRound
 from p2pfl.recipe.protocol_rules import build_protocol_rules
@@ -44,7 +45,6 @@ from p2pfl.simulation.event.duration import end_time_s, stops_mid_round, with_un
 from p2pfl.simulation.event.exact_average import ExactAverageRun
 from p2pfl.simulation.event.peers import SimulatedPeerGroup
 from p2pfl.simulation.event.round_reports import RoundReporter
-from p2pfl.simulation.event.round_rules import PacingFeatures
 from p2pfl.simulation.event.sequential import SequentialTrainer
 from p2pfl.simulation.mixing.attackers import with_poisoned_labels
 from p2pfl.simulation.mixing.divergence_counts import DivergenceTracker

@@ -21,6 +21,7 @@ from p2pfl.events import (
 )
 from p2pfl.graphs.schedule import Schedule
 from p2pfl.graphs.topology import Topology
+from p2pfl.migrations.simulations import PacingFeatures
 from p2pfl.protocol.messages import (
     ExchangeAck,
     MemberRecord,
@@ -70,7 +71,7 @@ from p2pfl.protocol.starting.joining import is_snapshot_recent
 from p2pfl.simulation.event.deferred import DeferredWork
 from p2pfl.simulation.event.immediate import ImmediateWork
 from p2pfl.simulation.event.membership_oracle import MembershipOracle
-from p2pfl.simulation.event.round_rules import PacingFeatures, make_prepared
+from p2pfl.simulation.event.round_rules import make_prepared
 from p2pfl.simulation.event.simulated_peer import SimulatedPeer
 from p2pfl.simulation.network.fair_sharing import FairSharing
 from p2pfl.simulation.network.limits import LOWER_BOUND_WARNING

@@ -2,10 +2,10 @@
 
 from collections.abc import Callable
 from dataclasses import replace
-from typing import NamedTuple
 
 from p2pfl.graphs.schedule import Schedule
 from p2pfl.graphs.topology import Topology
+from p2pfl.migrations.simulations import PacingFeatures
 from p2pfl.protocol.prepared import Prepared, ProtocolRules
 from p2pfl.recipe.protocol_rules import build_protocol_rules, build_slice_sizes
 from p2pfl.simulation.event.deferred import DeferredWork
@@ -17,13 +17,6 @@ def waits_for_slow_peers(rules: ProtocolRules, peers: int) -> bool:
     """Return whether a simulation waits for all peers because it has a common model."""
     # Simulated peers never hang, so only an explicit limit could end the wait for them.
     return rules.common_model and rules.may_wait_for_progress(peers) and rules.max_wait_s >= ProtocolRules.max_wait_s
-
-
-class PacingFeatures(NamedTuple):
-    """The ways in which peers wait. A checkpoint stores them, because resuming replays the run from its start."""
-
-    announces_delays: bool = True
-    waits_for_progress: bool = True
 
 
 def make_prepared(

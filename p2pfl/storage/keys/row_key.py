@@ -18,7 +18,6 @@ from p2pfl.storage.files.home import (
 from p2pfl.storage.files.json_file import JsonFile
 from p2pfl.storage.files.permissions import PRIVATE_FILE_MODE
 
-# Format version of the stored hashes. Version 0 had no row counts, and version 1 had no row samples or texts.
 _KEY_BYTES = 32
 _NONCE_BYTES = 12
 

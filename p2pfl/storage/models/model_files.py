@@ -76,13 +76,13 @@ class CheckpointMetadata(msgspec.Struct, frozen=True, kw_only=True):
     given: tuple[str, ...] = ()  # user-provided addresses, which may also work from other locations
     seats: tuple[str, ...] = ()  # seats of all participants in the previous round, in order
     meaning: str = ""  # the data schema that the members agreed on, or empty if each scales its own data
-    tally: RunTotals | None = None  # totals of the earlier rounds, or None in checkpoints of older versions
+    tally: RunTotals | None = None  # totals of the earlier rounds, if they are known
     pretrained: bool = False  # whether the run started from a model file
     run_name: str = ""  # the name that the user gave the run
     part: tuple[int, int] | None = None  # the partition that was dealt to the peer, and the number of partitions
     voters: int = 0  # the number of members that vote on the run's common model; used only without `run_id`
     agreement: str = ""  # the run's ID in the stored votes on that model; likewise
-    run_id: str = ""  # the ID that the members share, or empty if an earlier release has started or stored the run
+    run_id: str = ""  # the ID that the members share; see `migrations.model_files` for a run without one
     run_state: dict[str, Any] = {}  # the run's predecessor, voters and members; see `CheckpointedRun`
     participation: dict[str, Any] = {}  # the members' steps and averages so far; see `ParticipationLog`
 

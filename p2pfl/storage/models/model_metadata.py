@@ -82,18 +82,18 @@ class ModelMetadata(msgspec.Struct, frozen=True, kw_only=True):
         data: The name of the training dataset.
         network: The name of the network in which the model was trained.
         peer: The name of the peer that trained the model, if any.
-        round: The round that the weights are from. In the files of earlier releases, it is `rounds_done`.
+        round: The round that the weights are from.
         fold: The cross-validation fold of `data` that was held out. Unset for the default test split.
         split: The stored form of `reading_version`. If it is unset, the run has no training record.
         decision_weights: A factor for each class's probability, applied to choose the predicted class (see
             `learning.decision`). Unset if the most likely class is predicted.
-        privacy: The protection by privacy noise. Unset without noise, and in the files of earlier releases.
+        privacy: The protection by privacy noise. Unset without noise. Read it with `migrations.model_privacy`.
         revision: The hub's `repository@commit` from which the pretrained weights were loaded, if it is known.
         saved_after: The rounds that the run had completed when the model was saved. Unset if that is `round`.
         common_model: A sentence with the hash and the number of members that agreed on this model, if they did.
         result_of: For an agreed model, the ID of its run, and those of the runs that it continues or has merged with.
         run_end: For an agreed model, the agreed record and the members. See `RunEnd`.
-        provenance: The runs that the weights come from. Unset without a ledger, and in the files of earlier releases.
+        provenance: The runs that the weights come from. Unset if no ledger has recorded them.
         encoding_version: The version of the encoding of `auto` that the run read its table with. Unset below 2.
     """
 

@@ -37,7 +37,7 @@ class HashedSplit(msgspec.Struct, frozen=True):
         group_column: The column ID of the groups.
         ids: The hash of each row's value in an ID column with unique values, by column ID, if there is such a column.
         reading: The `ReadingRules` of a table.
-        excludes_chance: False in the records of releases before 0.3.0, whose models keep their scores.
+        excludes_chance: True in every new record. If false, `migrations.seen_rows` matches the rows.
     """
 
     stages: tuple[str, ...]

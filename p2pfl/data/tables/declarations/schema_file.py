@@ -127,7 +127,7 @@ def decode_table_schema(settings: Mapping[str, Any]) -> TableSchema:
     for entry, kind in ((settings, TableSchema), *((column, Column) for column in settings.get("columns", ()))):
         for key in entry.keys() - {"kind", *kind.__struct_fields__}:
             suggestion = did_you_mean_suffix(key, kind.__struct_fields__)
-            if not is_declared:  # earlier releases allow other keys in a complete declaration
+            if not is_declared:  # the preprocessing of a saved model has further keys, such as `is_date`
                 raise DataError(
                     f"the preprocessing settings have the unknown key {key!r}{suggestion or '. Remove it.'}"
                 )
