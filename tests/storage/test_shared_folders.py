@@ -11,9 +11,11 @@ from p2pfl.recipe.topology_files import load_topology
 from p2pfl.recipe.topology_writing import save_topology, topology_to_toml
 from p2pfl.storage.files import atomic_files
 from p2pfl.storage.files.file_lock import FileLock, read_lock_note
+from p2pfl.storage.keys.identities import local_peer_ids, lock_identity
 from p2pfl.storage.keys.network_keys import create_network, load_key_ring
 from p2pfl.storage.keys.row_key import load_or_create_key
 from p2pfl.storage.open_pages import OpenPage, list_open_pages, register_page
+from p2pfl.storage.run_lock import lock_run_folder
 from tests.support.platforms import needs_flock
 from tests.support.shares import failing, remove_locks, use_bare_share
 
@@ -52,6 +54,27 @@ def test_graphs_of_the_same_name_get_their_own_files(race, tmp_path):
     files = race(lambda graph: save_topology(tmp_path, graph), graphs)
     assert {file.name for file in files} == {"mine.toml", "mine-2.toml"}
     assert [file.read_text(encoding="utf-8") for file in files] == [topology_to_toml(graph) for graph in graphs]
+
+
+# NFS without a lock service, Lustre without `flock`, Cray's DVS (the kernel's internal ENOTSUPP), and FUSE drivers.
+@pytest.mark.parametrize("code", [errno.ENOLCK, errno.ENOSYS, 524, errno.EIO])
+def test_peer_starts_on_a_file_system_without_locks(home, tmp_path, monkeypatch, code):
+    remove_locks(monkeypatch, code)
+    token = create_network("lab").token
+    page = OpenPage(address="http://127.0.0.1:1/", kind="peer")
+    with lock_identity("lab", "ann"), lock_run_folder(tmp_path / "runs" / "ann"), register_page(page):
+        assert load_key_ring("lab").token == token
+        assert list(local_peer_ids("lab")) == ["ann"]
+        assert (tmp_path / "runs" / "ann").is_dir()
+
+
+@needs_flock
+def test_lock_holds_on_a_share_that_cannot_change_permissions(tmp_path, monkeypatch):
+    monkeypatch.setattr(os, "fchmod", failing(errno.EOPNOTSUPP))
+    holder = FileLock(tmp_path / "lock")
+    assert holder.acquire()
+    assert not FileLock(tmp_path / "lock").acquire(0.0)
+    holder.release()
 
 
 @needs_flock

@@ -24,9 +24,9 @@ def fail_syncs(monkeypatch: pytest.MonkeyPatch, code: int) -> None:
         monkeypatch.setattr("fcntl.fcntl", failing(code))
 
 
-def remove_locks(monkeypatch: pytest.MonkeyPatch) -> None:
+def remove_locks(monkeypatch: pytest.MonkeyPatch, code: int = errno.ENOLCK) -> None:
     function = "filelock.BaseFileLock.acquire" if sys.platform == "win32" else "fcntl.flock"
-    monkeypatch.setattr(function, failing(errno.ENOLCK))
+    monkeypatch.setattr(function, failing(code))
 
 
 def use_bare_share(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -28,7 +28,6 @@ _MAX_WAIT_S = 60.0  # a larger value tolerates slower disks, but lets a suspende
 _POLL_INTERVAL_S = 0.005
 _MAX_ATTEMPTS = 5  # on NFS, an attempt fails if the previous holder deletes the lock file at that moment
 _ADVICE = "If that process is suspended, resume or end it. Do not delete the lock file."
-_UNSUPPORTED_ERRORS = frozenset({errno.ENOLCK, errno.ENOSYS, errno.ENOTSUP, errno.EOPNOTSUPP, errno.EINVAL})
 
 _timed_out_at: dict[Path, float] = {}  # when this process last gave up waiting for each lock
 
@@ -61,6 +60,7 @@ class FileLock:
         """
         import filelock
 
+        has_failed = False
         for _ in range(_MAX_ATTEMPTS):
             self.path.parent.stat()  # `filelock` would create a missing folder, and let everyone read it
             try:
@@ -72,8 +72,13 @@ class FileLock:
             except OSError as error:
                 if is_deleted(error):
                     continue
-                if error.errno not in _UNSUPPORTED_ERRORS:
+                if error.filename is not None:  # the file cannot be opened, or is not a lock file
                     raise
+                # File systems without locks report many different errors. One that only cannot change the permissions
+                # of a new file fails just once.
+                if not has_failed:
+                    has_failed = True
+                    continue
             self._holder_pid = os.getpid()
             return True
         self.path.stat()  # raises an error if nobody can have locked the file
