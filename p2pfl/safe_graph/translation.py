@@ -146,10 +146,10 @@ class GraphTranslator:
             name = operation_name(node)
             if node.target is operator.getitem:
                 reference = self._references[node.args[0]]  # type: ignore[index]  # always a node
-                is_dropout = operation_name(node.args[0]) == "dropout"  # type: ignore[arg-type]
+                is_dropout = operation_name(node.args[0]) == "dropout"  # type: ignore[arg-type]  # always a node
                 self._references[node] = reference if is_dropout else f"{reference}.{node.args[1]}"
             elif name in _IDENTITY_OPS:
-                self._references[node] = self._references[node.args[0]]  # type: ignore[index]
+                self._references[node] = self._references[node.args[0]]  # type: ignore[index]  # always a node
             else:
                 calls.append(GraphCall(name, self._convert_arguments(node, name)))
                 self._references[node] = f"%{len(calls) - 1}"

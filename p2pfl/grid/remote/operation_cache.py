@@ -71,7 +71,8 @@ def _to_template_argument(value: Any) -> Argument:
     if isinstance(value, torch.dtype | torch.memory_format):
         return TorchConstant(str(value).removeprefix("torch."))
     if isinstance(value, list | tuple):
-        return tuple(item if isinstance(item, float) else _to_template_argument(item) for item in value)  # type: ignore[misc]
+        items = [item if isinstance(item, float) else _to_template_argument(item) for item in value]
+        return tuple(items)  # type: ignore[arg-type]  # PyTorch's operations take no nested lists
     if value is None or isinstance(value, bool | int | str):
         return value
     raise UsageError(

@@ -277,7 +277,7 @@ class _GhostClipping:
 
     def gradient_norms(self, inputs: torch.Tensor, targets: torch.Tensor) -> torch.Tensor:
         """Return the per-sample gradient norms, of shape [samples], and clear all gradients."""
-        self._per_sample_loss(self._module(inputs), targets).mean().backward()  # type: ignore[no-untyped-call]
+        self._per_sample_loss(self._module(inputs), targets).mean().backward()  # type: ignore[no-untyped-call]  # untyped in torch
         sample_norms: torch.Tensor = self._module.get_norm_sample()
         self._optimizer.zero_grad(set_to_none=True)
         return sample_norms

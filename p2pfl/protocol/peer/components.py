@@ -87,7 +87,7 @@ class PeerComponents(MembershipLayer):
 
     def member_record(self, peer: PeerId) -> MemberRecord:
         """Return the member record of a connected peer, from the member table or else from its hello message."""
-        return self.table.get(peer) or self.links.latest_hello(peer).me  # type: ignore[union-attr]
+        return self.table.get(peer) or self.links.latest_hello(peer).me  # type: ignore[union-attr]  # it is connected
 
     def is_timely(self, round: int) -> bool:
         """Return whether a membership change that is announced now can plausibly take effect in a round."""

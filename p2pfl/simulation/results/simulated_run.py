@@ -95,7 +95,8 @@ class SimulatedRun:
     @property
     def trained(self) -> tuple[torch.Tensor, ModelLayout]:
         """The peers' parameter vectors without frozen parameters, and the layout of these vectors."""
-        return self.__dict__["_trained"]  # type: ignore[no-any-return]
+        trained: tuple[torch.Tensor, ModelLayout] = self.__dict__["_trained"]
+        return trained
 
     @property
     def recipe(self) -> Recipe:

@@ -135,8 +135,8 @@ class _UnsupportedCalls(TorchFunctionMode):
     def __torch_function__(
         self, func: Callable[..., Any], types: Any, args: tuple[Any, ...] = (), kwargs: dict[str, Any] | None = None
     ) -> Any:
-        # Reading a property arrives as its `__get__`, which the type hints of PyTorch lack.
-        if func in (torch.Tensor.register_hook, torch.Tensor.requires_grad.__get__):  # type: ignore[attr-defined]
+        read_requires_grad = torch.Tensor.requires_grad.__get__  # type: ignore[attr-defined]  # typed as a bool
+        if func in (torch.Tensor.register_hook, read_requires_grad):
             self.reason = "the forward pass registers a gradient hook, or reads requires_grad"
         elif func is not torch.Tensor.add_ and not self._counts.isdisjoint(map(id, tensors_in((args, kwargs)))):
             self.reason = "the forward pass reads num_batches_tracked"

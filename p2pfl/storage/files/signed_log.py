@@ -64,7 +64,8 @@ class LogOffset(msgspec.Struct, frozen=True):
 
 def readable_entries[E: HashedEntry](path: Path, entry_type: type[E]) -> list[E]:
     """Return the entries of a damaged log that can still be decoded, without verifying their signatures."""
-    decoder: msgspec.json.Decoder[_SignedLine[E]] = msgspec.json.Decoder(_SignedLine[entry_type])  # type: ignore[valid-type]
+    line_type = _SignedLine[entry_type]  # type: ignore[valid-type]  # msgspec needs the class at run time
+    decoder: msgspec.json.Decoder[_SignedLine[E]] = msgspec.json.Decoder(line_type)
     entries = []
     for line in path.read_bytes().splitlines() if path.exists() else ():
         with suppress(msgspec.MsgspecError, UnicodeDecodeError, RecursionError):
