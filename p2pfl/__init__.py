@@ -39,8 +39,8 @@ if TYPE_CHECKING:
     from p2pfl.data.clients.forms import Client
     from p2pfl.data.sources.load import Data, load_data
     from p2pfl.errors import P2pflError
-    from p2pfl.fits.peers import secure_fit
-    from p2pfl.fits.queries.secure_statistics import Statistics, secure_statistics
+    from p2pfl.fits.peers import secure_fit, secure_fit_async
+    from p2pfl.fits.queries.secure_statistics import Statistics, secure_statistics, secure_statistics_async
     from p2pfl.fits.result import FitResult
     from p2pfl.fits.study.result import StudyResult
     from p2pfl.graphs.schedule import Schedule
@@ -113,7 +113,9 @@ _HOMES = {
     "recommend": "p2pfl.simulation.recommendation.recommend",
     "sandbox": "p2pfl.grid.remote.loader",
     "secure_fit": "p2pfl.fits.peers",
+    "secure_fit_async": "p2pfl.fits.peers",
     "secure_statistics": "p2pfl.fits.queries.secure_statistics",
+    "secure_statistics_async": "p2pfl.fits.queries.secure_statistics",
     "sendable": "p2pfl.grid.remote.models",
     "simulate": "p2pfl.simulation.simulate",
     "sweep": "p2pfl.sweeps.sweep",
@@ -167,7 +169,9 @@ __all__ = [
     "recommend",
     "sandbox",
     "secure_fit",
+    "secure_fit_async",
     "secure_statistics",
+    "secure_statistics_async",
     "sendable",
     "simulate",
     "sweep",

@@ -124,6 +124,8 @@ def decode(raw: bytes) -> DecodedText:
     ).best()
     if match is None:
         raise TextDecodeError("the file has an unsupported text encoding. Save it as UTF-8.")
+    # The library returns garbled text for a damaged file, which would then be trained on. `test_text_files.py` has
+    # examples of that, and of the files that one fixed choice of sample and encodings would misread.
     text = str(match)
     if "\0" in text[:_HEAD_SIZE]:
         line = text.count("\n", 0, text.index("\0")) + 1

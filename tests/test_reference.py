@@ -51,8 +51,12 @@ def test_generated_pages_are_current() -> None:
 
 
 def test_every_exported_name_is_documented() -> None:
-    headings = re.findall(r"^## (?:class )?`(\w+)`$", read_reference("python_api/*.md"), re.M)
-    assert set(p2pfl.__all__) - set(headings) == set(), "Add these names to tests/support/reference/public_api.py."
+    reference = read_reference("python_api/*.md")
+    headings = re.findall(r"^## (?:class )?`(\w+)`$", reference, re.M)
+    coroutines = re.findall(r"`p2pfl\.(\w+_async)`", reference)  # under the heading of their blocking function
+    assert set(p2pfl.__all__) - {*headings, *coroutines} == set(), (
+        "Add these names to tests/support/reference/public_api.py."
+    )
 
 
 def test_every_command_is_documented_with_its_flags() -> None:

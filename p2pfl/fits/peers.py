@@ -38,8 +38,8 @@ async def secure_fit_async(
     """Compute a regression, survival curves or a baseline table over the rows of all participating peers.
 
     Every peer calls this function with its local rows and the same fit. All peers get the result that the pooled rows
-    would give, except that a Cox model is stratified by peer. Inside an event loop, await
-    `p2pfl.fits.peers.secure_fit_async`, which takes the same arguments.
+    would give, except that a Cox model is stratified by peer. Inside an event loop, await `p2pfl.secure_fit_async`,
+    which takes the same arguments.
 
     Args:
         data: This peer's table. Pass all of its columns, because the fit is compared with earlier fits. Rows with an

@@ -219,7 +219,7 @@ class Peer:
             track: The destination for the metrics of each round: "tensorboard:DIR" or a custom function. See
                 the manual page "Track metrics".
             attack_the_network: An attack such as "sign-flip" that makes this peer send manipulated models, for
-                experiments with robust aggregation. See `p2pfl.averaging.attacks.named` for the list. The attack must
+                experiments with robust aggregation. The manual page "Components" lists them. The attack must
                 be requested for every run, and is reported in a warning and in the peer's status.
             share_cores: Whether to divide the CPU cores among the network's peers on this machine. This sets PyTorch's
                 thread count for the entire process.

@@ -300,7 +300,7 @@ def _schedule(topology: str, nodes: int, seed: int, mixing: str) -> Schedule:
 class Recipe(NetworkRecipe, RunSettings, frozen=True, kw_only=True, forbid_unknown_fields=True):
     """All settings of a run, including both the network-wide training settings and the simulation settings.
 
-    Live peers use only the network-wide settings. `p2pfl.recipe.settings` describes every setting.
+    Live peers use only the network-wide settings. The manual page "Settings" describes every setting.
     """
 
     @property

@@ -64,8 +64,8 @@ async def secure_statistics_async(
     """Compute the count, sum, mean, variance and histogram of columns over the rows of all participating peers.
 
     Every peer calls this function with its local rows and the same query. All peers get the same result, and no peer
-    learns another peer's contribution. Inside an event loop, await
-    `p2pfl.fits.queries.secure_statistics.secure_statistics_async`, which takes the same arguments.
+    learns another peer's contribution. Inside an event loop, await `p2pfl.secure_statistics_async`, which takes the
+    same arguments.
 
     Args:
         columns: This peer's values, by column name or as a DataFrame. All peers must use the same names.

@@ -1,7 +1,8 @@
 """Lists the part of the Python API that the reference documents, and that therefore keeps working.
 
 A name belongs here if the README, the manual or an example uses it, or if a user's own model, learner, topology,
-algorithm, compressor or rule needs it. Every name in `p2pfl.__all__` has a topic. All other names are internal.
+algorithm, compressor or rule needs it. Every name in `p2pfl.__all__` has a topic, and `NAME_async` is described under
+`NAME`. All other names are internal.
 """
 
 from dataclasses import dataclass
