@@ -352,7 +352,7 @@ def test_command_help_shows_example(run: Run, words: list[str], monkeypatch: pyt
 )
 def test_help_shows_defaults(run: Run, words: str, defaults: list[str], monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("COLUMNS", "200")
-    shown = re.findall(r"\[default: \(?(.*?)\)?\]", run(words, "--help-all")[1])
+    shown = re.findall(r"\[default: (.*?)\]", run(words, "--help-all")[1])
     assert set(defaults) <= set(shown)
 
 

@@ -56,8 +56,8 @@ def test_simulate_full_help_describes_every_setting(output_of: OutputOf) -> None
 
 def test_short_help_shows_first_sentence_and_default(output_of: OutputOf) -> None:
     first = r"Passes over the local data per round\."
-    assert re.search(rf"{first} +\[default: \(1\)\]", output_of("start", "--help", columns=200))
-    full = rf"{first} With more epochs, the peers' models drift further apart\. +\[default: \(1\)\]"
+    assert re.search(rf"{first} +\[default: 1\]", output_of("start", "--help", columns=200))
+    full = rf"{first} With more epochs, the peers' models drift further apart\. +\[default: 1\]"
     assert re.search(full, output_of("start", "--help-all", columns=200))
 
 

@@ -239,7 +239,8 @@ def print_comparison(console: Console, comparison: ComparisonTables, with_tests:
     if with_tests and len(comparison.tests):
         heading = f"Difference in {study.quantity.heading} from the {study.best_adjective} group, {study.pairing}"
         print_frame(console, heading, for_display(comparison.tests, study.names), len(labels))
-        console.print(*(Text(f"{note}.") for note in tables.notes(comparison.comparisons)), sep="\n")
+        sentences = [Text(f"{note[0].upper()}{note[1:]}.") for note in tables.notes(comparison.comparisons)]
+        console.print(*sentences, sep="\n")
     if len(comparison.ranks):
         heading = "Rank correlation (Spearman's ρ) of the predicted noise floor with the results (1 = same ranking)"
         print_frame(console, heading, comparison.ranks, len(labels))

@@ -107,6 +107,9 @@ def print_help(command: TyperCommand | TyperGroup, ctx: Any) -> None:
     for param in panels.params:
         if getattr(param, "is_flag", False):
             param.metavar = ""  # Typer's "<bool>" suggests that the flag takes a value
+        if isinstance(param.show_default, str):  # Typer would put it in parentheses, as in "[default: (0)]"
+            param.default = param.show_default
+            param.show_default = True
         if param.secondary_opts:  # Typer's extra column for --no-NAME leaves so little room that it cuts flags off
             param.opts = [param.opts[0].replace("--", "--[no-]", 1)]
             param.secondary_opts = []
