@@ -7,6 +7,7 @@ MAX_MEMBERS = 4096  # of a live network
 
 DEFAULT_MAX_WAIT_S = 600.0  # for the other members in one round
 DEFAULT_QUORUM_WAIT_S = 600.0  # for a majority, in a run with a common model
+OPTIONAL_QUORUM_WAIT_S = 60.0  # the same if the common model is only the default
 
 MAX_MEAN_NUMBERS = 7500  # in one call of `LoopPeer.mean`; with 16 bytes for each masked number, they fill one notice
 

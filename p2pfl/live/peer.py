@@ -510,6 +510,10 @@ class Peer:
         """What the model has learned at this peer, without what it has received from the others."""
         return ModuleOrigin() if self._run is None else model_origin(self._run.state)
 
+    def use_plain_defaults(self) -> None:
+        """Leave the settings that no peer states at the defaults of a simulation, as experiments and the grid do."""
+        self._config = replace(self._config, training=replace(self._config.training, has_live_defaults=False))
+
     def state_provenance(self, provenance: Callable[[], Provenance]) -> None:
         """Make the saved files of a peer without a ledger state a provenance, as `LocalNetwork` does."""
         self._config = replace(self._config, local_provenance=provenance)

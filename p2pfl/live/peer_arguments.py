@@ -24,7 +24,7 @@ from p2pfl.live.driver.learner_setup import Build
 from p2pfl.live.state.config import PeerConfig
 from p2pfl.network.addresses.interfaces import listening_hosts
 from p2pfl.network.http.in_process_shortcut import InProcessRegistry
-from p2pfl.recipe.from_settings import build_network_recipe
+from p2pfl.recipe.from_settings import build_network_recipe, pin_open_choices
 from p2pfl.recipe.read_options import ReadOptions
 from p2pfl.recipe.recipe import learning_rate_increase_warning
 from p2pfl.recipe.topology_files import TopologyLike, load_schedule
@@ -229,7 +229,7 @@ def proposed_settings(
 ) -> dict[str, Setting]:
     """Check the settings that the user requires, and return them together with those of the run to resume."""
     checkpoint, files = config.checkpoint, config.output.files
-    settings = files.resume_settings(checkpoint, required) if checkpoint and files else required
+    settings = pin_open_choices(files.resume_settings(checkpoint, required)) if checkpoint and files else required
     recipe = build_network_recipe(settings)
     if recipe.proximal_warning:
         warn(recipe.proximal_warning)

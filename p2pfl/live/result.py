@@ -250,7 +250,7 @@ def _table_cells(result: Result) -> dict[str, str]:
     """Return the table cells for a result by column title, with an empty string for each missing value."""
     metrics = {"test loss": result.loss, **result.metrics}
     delivery_note = "its models reached no other peer" if result.undelivered else ""
-    if result.common_model.get("required") and not result.common_model["agreed"]:
+    if result.common_model.get("cause"):
         delivery_note = "ended without the common model"
     return {
         "peer": result.name,

@@ -75,7 +75,7 @@ class RunBuilder:
             peers=effect.peers,
         )
         if prepared.request_fingerprint and prepared.effective_settings:
-            settings, self._is_auto = prepared.effective_settings, self._is_auto or is_auto(settings.get("model"))
+            settings, self._is_auto = prepared.effective_settings, self._is_auto or peer.training.uses_auto(settings)
         recipe = build_network_recipe(settings)
         for extension in run.extensions.values():  # first, so that nothing is stored if an extension refuses the model
             prepared = extension.on_learner_built(prepared, learner, recipe)

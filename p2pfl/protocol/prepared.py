@@ -62,6 +62,7 @@ class ProtocolRules:
         hides_size: Whether offers omit the step count and training time, which reveal the number of samples.
         stop_after: Number of rounds without a better validation loss after which the run ends, or 0 to run all rounds.
         common_model: Whether the recipe asks that all members end with the same weights.
+        prefers_common_model: Whether a new run has a common model by default, which it gives up without a majority.
         is_open_ended: Whether the learner decides when its training ends, as a user's own loop does. Members may then
             finish in different rounds, and none pauses or takes fewer steps for the others.
         is_robust: Whether the recipe expects dishonest peers, and therefore uses a robust aggregation rule.
@@ -94,6 +95,7 @@ class ProtocolRules:
     hides_size: bool = False
     stop_after: int = 0
     common_model: bool = False
+    prefers_common_model: bool = False
     is_open_ended: bool = False
     is_robust: bool = False
     warns_about_links: bool = False
@@ -189,8 +191,8 @@ class Prepared:
     selection: State | None = None  # see `CheckpointContents.selection`
     secure_average: Vector | None = None  # see `CheckpointContents.secure_average`
     part: tuple[int, int] | None = None  # see `Prepare`
-    # With `auto`, the fields above describe this peer's provisional choices. Those of the peer that starts the run win.
-    request_fingerprint: str = ""  # fingerprint of `settings`, if `auto` was resolved
+    # The fields above may describe this peer's provisional choices. Those of the peer that starts the run win.
+    request_fingerprint: str = ""  # fingerprint of `settings`, if this peer has added choices to them
     suits_peers: Callable[[int], bool] = lambda count: True  # whether the choices suit a number of peers
     count_examples: Callable[[], int] | None = None  # replaces `examples` in a user's loop, which learns it later
 
@@ -202,7 +204,8 @@ class Prepared:
     @property
     def lobby_fingerprint(self) -> str:
         """The fingerprint by which waiting peers recognize that they have built a model for the same settings."""
-        return self.request_fingerprint or self.fingerprint
+        fingerprint = self.request_fingerprint or self.fingerprint
+        return f"{fingerprint}+" if "model" in self.settings else fingerprint  # files without a model mean `auto`
 
     def has_start_of(self, running: RunDescriptor) -> bool:
         """Return whether this is the model that a run starts from. For a resumed run, only frozen parameters tell."""

@@ -1,11 +1,13 @@
 """Turns `model = "auto"` and `rounds = "auto"` into ordinary settings, for peers, simulations and proposals.
 
+Live peers get the choices that suit any model by default.
+
 The choices depend only on what all peers know: the agreed schema, the number of peers and the explicit settings.
 `_adapt_to_owners` contains every difference of a proposal, with its reason.
 """
 
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from math import ceil, sqrt
 from typing import Any, Literal
 
@@ -33,6 +35,9 @@ _GROUPS = (
     ("common_model",),
 )
 AUTOMATIC_SETTINGS = tuple(dict.fromkeys(name for group in _GROUPS for name in group))
+# The choices that suit any model. The round length, batch size and weighting belong to the model that `auto` chooses.
+_PEER_GROUPS = (("topology",), ("rollback",), ("stop_after", "rounds", "personalize"), ("common_model",))
+PEER_DEFAULTS = ("model", "topology", "rounds", "rollback", "common_model")  # with other defaults than in a simulation
 MAX_COMPLETE_PEERS = 12  # with more peers, sending every model to every peer costs more than it gains
 VALIDATION_FRACTION = 0.15  # the fraction of the training samples that a run with `stop_after` holds out by default
 _MIN_PHOTO_SIDE = 64  # pixels; smaller images lack the detail that a pretrained backbone looks for
@@ -84,6 +89,18 @@ def _for_private_tables(data: DataProfile) -> dict[str, Setting]:
     clip = unbiased_clip(data)
     lr = min(0.05, 50 / clip**2) if is_regression else 7.5 / clip**2
     return choices | {"lr": float(f"{lr:.2g}"), "clip": clip}
+
+
+def private_table_defaults(settings: Mapping[str, Any], data: DataProfile) -> dict[str, Setting]:
+    """Return the clipping norm of `auto` and the learning rate that suits it, for any model on a private table."""
+    is_narrow_array = len(data.input_shape) == 1 and data.input_shape[0] <= _WIDE_TABLE  # and so no flat image
+    is_table = data.kind == "table" and (data.columns > 0 or is_narrow_array)
+    if not (is_table and _is_private(settings)) or "clip" in settings or settings.get("dp_unit") == "peer":
+        return {}
+    choices = _for_private_tables(replace(data, is_current=True))
+    if "lr" in settings or parse_name(settings.get("optimizer", "sgd")) != "sgd":
+        return {"clip": choices["clip"]}
+    return {"clip": choices["clip"], "lr": choices["lr"]}
 
 
 def _for_tables(data: DataProfile, is_private: bool) -> dict[str, Setting]:
@@ -141,6 +158,16 @@ def choose_topology(peers: int) -> str:
     return "complete" if peers <= MAX_COMPLETE_PEERS else "expander:k=8"
 
 
+def _for_any_model(settings: Mapping[str, Any], peers: int) -> dict[str, Setting]:
+    needs_tree = parse_name(settings.get("algorithm", "gossip")) == "relay"
+    return {
+        "topology": "tree" if needs_tree else choose_topology(peers),
+        "rollback": True,
+        "common_model": True,
+        "personalize": not settings.get("tune"),
+    }
+
+
 def _adapt_to_owners(
     choices: Mapping[str, Setting], settings: Mapping[str, Any], data: DataProfile, samples: Sequence[int]
 ) -> dict[str, Setting]:
@@ -177,10 +204,7 @@ def _choices(
     choices = choose(data, _is_private(settings))
     if data.kind == "chats":  # this dataset is encoded for one model
         choices["model"] = "log-bilinear"
-    needs_tree = parse_name(settings.get("algorithm", "gossip")) == "relay"
-    choices |= {"topology": "tree" if needs_tree else choose_topology(peers), "rollback": True, "common_model": True}
-    choices = {"optimizer": SETTINGS["optimizer"].default, **choices}
-    choices["personalize"] = not settings.get("tune")
+    choices = {"optimizer": SETTINGS["optimizer"].default, **choices, **_for_any_model(settings, peers)}
 
     has_explicit_round_length = "epochs" in settings or "steps" in settings
     steps = settings.get("steps") if has_explicit_round_length else choices.get("steps")
@@ -213,8 +237,48 @@ def choose_settings(
     """
     resolved = without_auto(settings)
     choices = _choices(resolved, data, peers, owner_samples)
-    resolved["model"] = choices["model"]
-    for group in _GROUPS:
+    return _add_choices(resolved | {"model": choices["model"]}, choices, _GROUPS, check)
+
+
+@dataclass(frozen=True)
+class LearnerAbilities:
+    """What p2pfl may do with a live peer's learner, apart from training it."""
+
+    measures_loss: bool = False  # on training and validation samples
+    may_lower_lr: bool = False  # false if the user's own optimizer has the rate
+    may_change_rounds: bool = False  # false if the user's own schedule may expect their number
+    may_personalize: bool = False
+
+
+def choose_peer_defaults(
+    settings: Mapping[str, Any], peers: int, learner: LearnerAbilities, check: Callable[[Mapping[str, Any]], object]
+) -> dict[str, Any]:
+    """Return the settings of live peers without `auto`, together with those of its choices that suit any model.
+
+    Args:
+        check: See `choose_settings`.
+    """
+    from p2pfl.optimization.named import needs_fixed_rounds  # lazy, since --help needs no PyTorch
+
+    choices = {**_for_any_model(settings, peers), **_UNTIL_CONVERGED}
+    if not (learner.measures_loss and learner.may_lower_lr) or "lr" in settings:  # a stated rate is never changed
+        del choices["rollback"]
+    has_fixed_rounds = "rounds" in settings or needs_fixed_rounds(str(settings.get("lr_schedule", "constant")))
+    if not (learner.measures_loss and learner.may_change_rounds) or has_fixed_rounds:
+        del choices["stop_after"]
+    if not learner.may_personalize:
+        del choices["personalize"]
+    return _add_choices(dict(settings), choices, _PEER_GROUPS, check)
+
+
+def _add_choices(
+    resolved: dict[str, Any],
+    choices: Mapping[str, Setting],
+    groups: Sequence[Sequence[str]],
+    check: Callable[[Mapping[str, Any]], object],
+) -> dict[str, Any]:
+    """Return the settings with each group of choices that they leave open, unless it causes a conflict."""
+    for group in groups:
         if group[0] in choices and group[0] not in resolved:
             extended = {**{name: choices[name] for name in group if name in choices}, **resolved}
             try:
@@ -274,14 +338,16 @@ def format_choices(resolved: Mapping[str, Any]) -> str:
     return ", ".join(listed)
 
 
-def suggest_auto(settings: Mapping[str, Any], rounds: Sequence[RoundScores]) -> str:
+def suggest_auto(settings: Mapping[str, Any], rounds: Sequence[RoundScores], *, keeps_model: bool = False) -> str:
     """Return a hint if a finished run without `auto` has passed its best round or was still improving, or else ""."""
     from p2pfl.optimization.trend import LearningCurves, find_state  # lazy, since --help needs no NumPy
 
     if settings.get("stop_after") or settings.get("attack") or _is_private(settings):
         return ""
     model = str(settings.get("model", ""))
-    advice = "Try --rounds auto" if is_function_reference(model) or model == "own" else "Try --model auto"
+    advice = (
+        "Try --rounds auto" if keeps_model or is_function_reference(model) or model == "own" else "Try --model auto"
+    )
     state, _ = find_state(LearningCurves.from_rounds(rounds))
     if state == "still improving":
         return f"The model was still improving. {advice}, which trains until it has converged."

@@ -13,7 +13,14 @@ from p2pfl.errors import RecipeError, UsageError
 from p2pfl.optimization.named import optimizer_default_lr
 from p2pfl.printable import shell_quote
 from p2pfl.protocol.rounds.neighborhood import why_too_many_peers
-from p2pfl.recipe.auto import DataProfile, as_recipe_fields, choose_settings, explicit_settings, is_auto
+from p2pfl.recipe.auto import (
+    AUTOMATIC_SETTINGS,
+    DataProfile,
+    as_recipe_fields,
+    choose_settings,
+    explicit_settings,
+    is_auto,
+)
 from p2pfl.recipe.checks import (
     NEIGHBOR_SETTINGS,
     check_attack,
@@ -136,6 +143,13 @@ def effective_settings(settings: Mapping[str, Setting]) -> dict[str, Setting]:
     omitted = {key for key in ("min_peers", "classes", unused) if key not in settings}
     all_settings = {name: getattr(recipe, name) for name in NetworkRecipe.__struct_fields__ if name not in omitted}
     return {**all_settings, **settings}
+
+
+def pin_open_choices(settings: Mapping[str, Setting]) -> dict[str, Setting]:
+    """Return a stored run's settings with the values that a peer without its checkpoint would choose anew."""
+    chosen = {"model", *AUTOMATIC_SETTINGS} - {"common_model", "epochs", "steps"}
+    pinned = {name: value for name, value in effective_settings(settings).items() if name in chosen}
+    return {**pinned, **settings}
 
 
 def restore_settings(requested: Mapping[str, Setting], stored: Mapping[str, Setting]) -> dict[str, Setting]:

@@ -169,6 +169,7 @@ class HostedPeers:
             process=self._registry,
         )
         peer.disable_checkpoints()
+        peer.use_plain_defaults()
         peer.request_settings(**settings)
 
         def save_summary(result: Result) -> None:

@@ -61,7 +61,8 @@ class VirtualDisk:
     def save_checkpoint(self, node, effect):
         if self.is_full:
             return
-        settings = dict(node.core.settings) | ({"common_model": True} if node.agreement.ending else {})
+        is_required = node.agreement.ending and not node.agreement.is_optional
+        settings = dict(node.core.settings) | ({"common_model": True} if is_required else {})
         checkpoint = CheckpointMetadata(
             peer=node.peer, seat="", name=node.name, network="", incarnation=0, round=effect.round, settings=settings
         )

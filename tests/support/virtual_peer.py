@@ -263,6 +263,7 @@ def handle_prepare(node: VirtualPeer, settings: Mapping[str, Setting], common: b
         exchange=str(values.get("exchange", "average")),
         differences=bool(values.get("compressor")),
         stop_after=int(values.get("stop_after", 0)),
+        prefers_common_model=bool(values.get("prefers_common_model", False)),
         is_robust=bool(values.get("robust", False)),
         hides_size=bool(values.get("hides_size", False)),
         balanced=bool(values.get("balanced", False)),

@@ -136,7 +136,7 @@ def build_peer(
 
     ports = [_FIRST_PORT + 16 * turn + offset for offset in range(count)]
     addresses = tuple(f"127.0.0.1:{port}" for port in ports if port != ports[index])
-    return Peer(
+    peer = Peer(
         f"peer-{index}",
         *learner_args,
         network="bench",
@@ -147,3 +147,5 @@ def build_peer(
         discovery=no_discovery,
         **{"interface": "127.0.0.1", "port": ports[index], "peers": addresses, **peer_kwargs},
     )
+    peer.use_plain_defaults()
+    return peer

@@ -32,6 +32,7 @@ from p2pfl.storage.keys.network_keys import create_network
 create_network("bench-memory")
 learning = LearnerBuilder(part=(1, 5))
 peer = Peer("idle", learning, network="bench-memory", interface="127.0.0.1", port=0)
+peer.use_plain_defaults()
 peer.request_settings(min_peers=2)
 
 async def main():

@@ -57,6 +57,7 @@ def _launch_peers(peers: int, folder: Path) -> tuple[float, list[float]]:
     command = [sys.executable, "-c", _COMMAND]
     subprocess.run([*command, "network", "create", network], env=environment, capture_output=True, check=True)
     command += ["start", "--interface", "127.0.0.1", "--no-page", "--min-peers", str(peers), "--rounds", "1"]
+    command += ["--topology", "ring", "--no-rollback", "--no-common-model"]
     processes: list[subprocess.Popen[str]] = []
     start_time = time.perf_counter()
     with ExitStack() as stack:

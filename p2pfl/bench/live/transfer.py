@@ -164,6 +164,7 @@ def _trainer_main(index: int, barrier: Barrier, pipe: Connection, model_mb: int)
         peers=(f"127.0.0.1:{ports[1 - index]}",),
         sinks=(log,),
     )
+    peer.use_plain_defaults()
     peer.request_settings(rounds=5, batch_size=8, min_peers=2, lr=1e-6)
     barrier.wait()
     asyncio.run(peer.run())

@@ -200,7 +200,7 @@ def _print_description(console: Console, description: _Description, out: Path | 
 
     flags = {"preparation": out} if out else {**description.options, "if_present": False}
     target = [] if description.schema.target else ["--target", "COLUMN"]
-    start = command_line("start", "--data", str(description.path), *target, *read_arguments(flags), "--model", "auto")
+    start = command_line("start", "--data", str(description.path), *target, *read_arguments(flags))
     if out is not None:
         print_line(console, f"Wrote {out}. Edit it if needed, and reuse it for later exports.")
     if not description.error:

@@ -9,7 +9,7 @@ from typing import Annotated, Any
 import typer
 
 from p2pfl.cli.options.recipe_flags import Settings
-from p2pfl.recipe.auto import AUTOMATIC_SETTINGS, is_auto
+from p2pfl.recipe.auto import AUTOMATIC_SETTINGS, PEER_DEFAULTS, is_auto
 from p2pfl.recipe.read_options import READ_SETTINGS
 from p2pfl.recipe.relative_paths import VOCABULARY_OPTION
 from p2pfl.recipe.settings import SETTINGS, NetworkSettings
@@ -149,7 +149,7 @@ def _network_settings(project_settings: Mapping[str, Setting], overrides: Mappin
     from p2pfl.recipe.from_settings import dependent_defaults
 
     combined = {**project_settings, **overrides}
-    requested_anyway = set(dependent_defaults(combined))  # the stated value overrides another default
+    requested_anyway = {*dependent_defaults(combined), *PEER_DEFAULTS}  # the stated value overrides another default
     if is_auto(combined.get("model")):
         requested_anyway.update(AUTOMATIC_SETTINGS)
     if project_settings.get("epsilon") or project_settings.get("noise"):

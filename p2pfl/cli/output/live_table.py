@@ -96,6 +96,8 @@ class LiveTable:
         self._warnings = WarningSelector()
         self._rounds = rounds
         self._printed_rounds = 0  # number of rounds already printed as a progress line
+        self._line_interval_s = 0.0
+        self._last_line_s: float | None = None
         self._budget = 0.0
         self._lost_models = 0  # models that were lost or refused since the last line about a round
         self._live = Live(console=console, auto_refresh=False, transient=False) if console.is_terminal else None
@@ -143,8 +145,19 @@ class LiveTable:
             case _:
                 pass
         self._print_warning(name, event)
-        if self._live is None and isinstance(event, RoundFinished):
+        if self._live is None and isinstance(event, RoundFinished) and self._is_line_due(event.time_s):
             self._print_round()
+
+    def _is_line_due(self, now: float) -> bool:
+        """Return whether a round gets a progress line. With an interval, that of the first round is omitted too."""
+        if not self._line_interval_s:
+            return True
+        if self._last_line_s is None:
+            self._last_line_s = now
+        if now < self._last_line_s + self._line_interval_s:
+            return False
+        self._last_line_s = now
+        return True
 
     def _print_warning(self, name: str, event: RunEvent) -> None:
         """Print an event's warning, if it has one. With many peers, missing models are only counted."""
@@ -161,6 +174,10 @@ class LiveTable:
     def set_rounds(self, rounds: int) -> None:
         """Set the total number of rounds, or 0 for an unlimited run."""
         self._rounds = rounds
+
+    def set_line_interval(self, seconds: float) -> None:
+        """Set the shortest time between two progress lines outside a terminal."""
+        self._line_interval_s = seconds
 
     def set_budget(self, epsilon: float) -> None:
         """Set the run's privacy budget (epsilon), or 0 if there is no budget."""

@@ -39,7 +39,7 @@ from p2pfl.cli.peer.start_options import STANDBY_OPTIONS, StartOptions
 from p2pfl.cli.peer.start_output import PeerPrinter
 from p2pfl.cli.peer.start_page import PeerPage, serve_peer_page
 from p2pfl.cli.peer.start_run import EXIT_NEVER_AVERAGED, ForegroundRun, exit_status, print_summary
-from p2pfl.errors import DataError, ModelError, NetworkError, P2pflError, UsageError
+from p2pfl.errors import ModelError, NetworkError, P2pflError, UsageError
 from p2pfl.events import Sink
 from p2pfl.lazy_torch import import_with_torch
 from p2pfl.printable import format_names, pluralize, printable
@@ -52,6 +52,7 @@ from p2pfl.service.units import EXIT_TERMINATED
 from p2pfl.storage.files.rotation import Rotation
 from p2pfl.storage.run_lock import lock_run_folder
 from p2pfl.telemetry.run_folder.summary import PeerSummary
+from p2pfl.types import AUTO
 
 if TYPE_CHECKING:
     from p2pfl.data.examples import Data
@@ -68,16 +69,16 @@ p2pfl start --data mnist10k --part 2/2
 p2pfl start --standby --max-peers 8
 p2pfl start --run monday --hold --part auto/30
 p2pfl start my-project/ --data my-patients.csv
-p2pfl start --network lab --data scans/ --model auto --min-peers 3
-p2pfl start --network lab --data scans/ --secure --topology complete --min-peers 4
-p2pfl start --network lab --data rows.csv --target price --model auto --peer 192.168.1.20:7470
+p2pfl start --network lab --data scans/ --min-peers 3
+p2pfl start --network lab --data scans/ --secure --min-peers 4
+p2pfl start --network lab --data rows.csv --target price --peer 192.168.1.20:7470
 p2pfl start --network lab --part 5/5 --ATTACK-THE-NETWORK sign-flip"""
 
 
 def _start(**arguments: Any) -> None:
     """Start a peer that trains on local data and averages models with its neighbors.
 
-    Exits with 3 if it received or delivered no model, or lacks the common model.
+    Exits with 3 if it received or delivered no model, or lacks a common model that was required.
     """
     options = StartOptions(**arguments)
     if options.standby:
@@ -249,7 +250,7 @@ class _PeerStart:
 
     def _read_data_and_choose_folder(self) -> Path:
         """Check and describe the data, and only then create the run folder."""
-        from p2pfl.data.sources.builtin import is_builtin_data
+        from p2pfl.data.sources.builtin import is_builtin_data, is_builtin_name
         from p2pfl.data.sources.load import check_default_model
         from p2pfl.learning.training.earlier_model import EarlierModel
         from p2pfl.live.state.peer_files import file_stem
@@ -268,15 +269,13 @@ class _PeerStart:
         checkpoint = RunFolder(folder).checkpoint_file(file_stem(self._name)) if has_checkpoint else None
         builder.continue_from(EarlierModel.read(checkpoint))
         has_model = any(extension.supply_model(builder, checkpoint) for extension in self._extensions)
-        if not (has_checkpoint or has_model or recipe.privacy):  # with differential privacy, images have a fixed shape
-            check_default_model({**options.settings, **builder.options, "data": data})
-        try:
-            with suggest_table_options(data, builder.read_options), self._console.status(f"reading {builder.data} …"):
-                builder.check(recipe.privacy, recipe.class_names, resumed=has_checkpoint)
-        except DataError as error:
-            is_model_open = "model" not in options.settings and recipe.min_peers > 1  # another peer may choose `auto`
-            if recipe.privacy or options.service or not (is_model_open and builder.await_auto(error)):
-                raise
+        is_untrained = not (has_checkpoint or has_model)
+        if is_untrained and builder.own_model is None and not is_builtin_name(data):
+            builder.own_model = AUTO  # unless another peer names a model
+        if is_untrained and not recipe.privacy:  # with differential privacy, images have a fixed shape
+            check_default_model({**options.settings, **builder.options, "data": data, "model": builder.own_model})
+        with suggest_table_options(data, builder.read_options), self._console.status(f"reading {builder.data} …"):
+            builder.check(recipe.privacy, recipe.class_names, resumed=has_checkpoint)
         is_part_auto = self._part and not self._part[0]  # --part auto has the part number 0
         if is_part_auto and not is_builtin_data(builder.read()):
             raise UsageError(f"--part auto only deals built-in datasets, not {data}. Remove it, or pass I/N.")
@@ -412,7 +411,9 @@ class _PeerStart:
             print_summary(console, summary, "\n".join(filter(None, warnings)))
             for extension in self._extensions:
                 extension.print_result(summary, result)
-            if not resume_hint and (hint := suggest_auto(result.settings, list(self._printer.scores))):
+            if not resume_hint and (
+                hint := suggest_auto(result.settings, list(self._printer.scores), keeps_model=True)
+            ):
                 print_line(console, hint)
             self._print_models(summary, result)
         elif result.resumed and result.common_model.get("agreed"):

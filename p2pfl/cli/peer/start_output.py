@@ -29,6 +29,7 @@ if TYPE_CHECKING:
     from p2pfl.learning.training.learner_builder import LearnerBuilder
 
 _MEMBER_LINES_PER_S = 0.5  # arrivals and departures beyond this rate are only counted
+_PROGRESS_INTERVAL_S = 30.0
 
 
 class PeerPrinter:
@@ -177,6 +178,8 @@ class PeerPrinter:
 
         recipe = build_network_recipe(settings)
         self.live_table.set_rounds(recipe.rounds)
+        if 0 < recipe.stop_after < recipe.rounds:  # such a run often has dozens of short rounds
+            self.live_table.set_line_interval(_PROGRESS_INTERVAL_S)
         self.live_table.set_budget(recipe.epsilon)
         if 0 < recipe.rounds <= round:
             self.print_message(

@@ -136,7 +136,7 @@ class ForegroundRun:
 
         rounds = build_network_recipe(self._files.settings).rounds
         is_complete = self._result is not None and (self._result.converged or 0 < rounds <= self._result.round)
-        if (outcome := self.summary.get("common_model")) and outcome["required"]:
+        if (outcome := self.summary.get("common_model")) and (outcome["required"] or outcome["agreed"]):
             is_complete = outcome["agreed"]
         return not is_complete and (self._files.folder / CHECKPOINTS_DIR).is_dir()
 

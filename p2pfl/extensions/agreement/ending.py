@@ -101,6 +101,15 @@ class Ending:
         return self.stage in (Stage.DONE, Stage.FAILED)
 
     @property
+    def is_optional(self) -> bool:
+        """Whether this peer finishes with its own model if there is no agreed one."""
+        return self._config.is_optional(self.voter.state)
+
+    @property
+    def _wait_limit_s(self) -> float:
+        return self._config.optional_wait_s if self.is_optional else self._config.quorum_wait_s
+
+    @property
     def end(self) -> RunEnd | None:
         """The end of the run, once it is agreed."""
         return None if self._confirmation is None else self._confirmation.end
@@ -218,7 +227,8 @@ class Ending:
         """Finish without training if this peer is still joining, but no training member is left to admit it."""
         lifecycle = self._components.lifecycle
         phases = {status.phase for status in others.values()}
-        is_stuck = lifecycle.state == "joining" and "training" not in phases and self._quorum.has_majority
+        is_paused = not (self._quorum.has_majority or self._quorum.has_given_up)
+        is_stuck = lifecycle.state == "joining" and "training" not in phases and not is_paused
         self._join_timer.run_while(is_stuck, now)
         timeout_s = 0.0 if "finished" in phases else LINGER_S  # a finished member shows that training is over
         if self._join_timer.has_run_for(timeout_s, now):
@@ -236,10 +246,12 @@ class Ending:
     def _vote(self, others: Mapping[Tag, Status], now: float) -> list[Effect]:
         """Check the quorum, cast the next vote, and download the proposed model. Set `problem` to give up."""
         statuses = self._with_own_status(others)
-        limit_s = self._config.quorum_wait_s
+        limit_s = self._wait_limit_s
         is_loop_training = self._context.rules.is_open_ended and self._components.lifecycle.state == "running"
         needs_quorum = not is_loop_training  # a user's loop keeps training without a majority
-        effects = self._quorum.update(self.voter.state, limit_s, now) if needs_quorum else []
+        effects = (
+            self._quorum.update(self.voter.state, limit_s, now, may_give_up=self.is_optional) if needs_quorum else []
+        )
         effects += self._election.vote(statuses, now)
         pending_proposal = self.voter.awaiting_weights  # this peer accepts it only once it has the model
         needed_model = self.voter.state.record if pending_proposal is None else pending_proposal.record
@@ -247,6 +259,8 @@ class Ending:
         self.needed_links += self._download.needed_links
         if needs_quorum:
             self.problem = self._election.find_problem(statuses, limit_s, self.transfers.is_busy, now)
+        if self._quorum.has_given_up and self._components.lifecycle.state == "finished":
+            self.problem = self._quorum.describe_absence(self.voter.state, now)
         is_stalled = bool(self.problem) and self._quorum.has_majority
         if is_stalled and pending_proposal is not None and pending_proposal.record is not None:
             self.problem = self._download.explain_refusal(pending_proposal.record, statuses) or self.problem
@@ -304,9 +318,7 @@ class Ending:
         effects = self._download.advance(end.record, statuses, now)
         self.needed_links += self._download.needed_links
         if self.result is None:
-            self.problem = self._download.find_problem(
-                end.record, end.members, statuses, self._config.quorum_wait_s, now
-            )
+            self.problem = self._download.find_problem(end.record, end.members, statuses, self._wait_limit_s, now)
         return effects
 
     def _collect_signatures(self, others: Mapping[Tag, Status]) -> Confirmation:

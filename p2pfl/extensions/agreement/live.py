@@ -51,14 +51,18 @@ class LiveAgreement(LiveExtension):
 
     @classmethod
     def configure(cls, config: PeerConfig) -> PeerConfig:
-        if not 0 <= config.options["quorum_wait"] < inf:
-            raise UsageError(f"quorum_wait must be 0 or more seconds, but it is {config.options['quorum_wait']}.")
+        wait_s = config.options["quorum_wait"]
+        if wait_s is not None and not 0 <= wait_s < inf:
+            raise UsageError(f"quorum_wait must be 0 or more seconds, but it is {wait_s}.")
         return config
 
     @property
     def _requested_common_model(self) -> bool | None:
         """The value of `common_model` that this peer proposes, or None if it leaves the choice to the others."""
-        return None if SETTING not in self.run.proposed_settings else bool(self.run.proposed_settings[SETTING])
+        settings = self.run.proposed_settings
+        if SETTING in settings:
+            return bool(settings[SETTING])
+        return False if settings.get("tune") else None  # `tune` can be added to a run that is resumed
 
     def attach(self, core: PeerCore) -> None:
         """Attach the protocol part, and give it access to this peer's weights, files and release gate."""
@@ -75,7 +79,6 @@ class LiveAgreement(LiveExtension):
         config = AgreementConfig(
             weights=weights,
             requested=self._requested_common_model,
-            quorum_wait_s=self.options["quorum_wait"],
             memory=memory,
             resumed=resumed,
             save_result=self._save_result,
@@ -83,6 +86,8 @@ class LiveAgreement(LiveExtension):
             release=partial(self._authorize_release, memory),
             provenance=partial(self._provenance, memory),
         )
+        if (wait_s := self.options["quorum_wait"]) is not None:
+            config = replace(config, quorum_wait_s=wait_s, optional_wait_s=wait_s)
         self._protocol = core.attach(partial(Agreement, config))
 
     def _read_resumed_folder(self) -> ResumedFolder | None:
@@ -219,12 +224,12 @@ class LiveAgreement(LiveExtension):
         """Add the run's identity, its `common_model` and the last secure average to a checkpoint."""
         if self._protocol is None:
             return saved
-        # The checkpoint records whether the run has a common model, whatever this peer has requested.
+        # The checkpoint records whether the run requires a common model, whatever this peer has requested.
         settings = {name: value for name, value in saved.metadata.settings.items() if name != SETTING}
-        has_common_model = self._protocol.ending is not None
-        if has_common_model:
+        is_required = self._protocol.ending is not None and not self._protocol.is_optional
+        if is_required:
             settings[SETTING] = True
-        recipe = {**saved.metadata.recipe, SETTING: has_common_model}
+        recipe = {**saved.metadata.recipe, SETTING: is_required}
         metadata = structs.replace(saved.metadata, settings=settings, recipe=recipe)
         run, average = self._protocol.describe_for_checkpoint()
         return replace(saved, metadata=checkpoint_with_run(metadata, run), secure_average=average)
@@ -276,7 +281,8 @@ class LiveAgreement(LiveExtension):
     def _log_shortfalls(self, outcome: Outcome | None, discarded_rounds: int) -> None:
         if discarded_rounds:
             self.run.config.log_warning(describe_discarded_rounds(discarded_rounds, outcome))
-        if outcome is not None and lacks_common_model(outcome):
+        has_given_up = self._protocol is not None and bool(self._protocol.problem)
+        if outcome is not None and (lacks_common_model(outcome) or has_given_up):
             self.run.config.log_warning(outcome["text"])
 
     def on_result(self, result: Result) -> Result:
@@ -290,7 +296,7 @@ class LiveAgreement(LiveExtension):
         result = replace(result, extras=extras | _describe_run(protocol))
         if outcome is not None and outcome["agreed"]:
             result = replace(result, model_kind="common", model_round=outcome["round"])
-        if protocol.problem:
+        if protocol.problem and (outcome is None or outcome["required"]):
             result = mark_stopped(result, "quorum timeout", _STOPPED_BY)
         end = protocol.end
         has_joined_agreement = protocol.ending is not None

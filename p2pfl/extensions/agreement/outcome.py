@@ -11,16 +11,15 @@ from p2pfl.protocol.messages import MemberRecord
 
 _HASH_CHARS = 6
 _MAX_NAMES = 3
-_ADVICE = "To end with one common model, start the run with --common-model."
 
 
 class Outcome(TypedDict, total=False):
     """The entry "common_model" of summary.json. The keys from `run` on are present only if `agreed` is true."""
 
-    required: bool  # whether the run has the setting `common_model`
+    required: bool  # whether a member has asked for a common model, or the peer has given up without any model
     agreed: bool  # whether this peer has saved the model that the members agreed on
     text: str  # a sentence for the user
-    cause: str  # why a required model is missing; absent otherwise
+    cause: str  # why the run's common model is missing; absent otherwise
     hash: str  # of this peer's shared weights, or empty if it is unknown
     same_at: int  # the members that are known to have these weights, including this peer
     members: int
@@ -43,9 +42,9 @@ def describe_outcome(
     """
     end = agreement.end
     if end is not None and agreement.has_result and is_saved:
-        return describe_end(end.signed_by(agreement.signer))
-    requires_common_model = agreement.ending is not None or agreement.identity.resumption is not None
-    if requires_common_model:
+        return describe_end(end.signed_by(agreement.signer), is_required=not agreement.is_optional)
+    has_common_model = agreement.ending is not None or agreement.identity.resumption is not None
+    if has_common_model:
         return _describe_failure(agreement, members, file_of, is_saved=is_saved)
     return _describe_comparison(agreement, members) if is_saved else None
 
@@ -64,9 +63,13 @@ def _describe_failure(
     else:
         situation = "has no common model"
         advice = HELP_ADVICE
-    text = f"This peer {situation}: {cause}. {advice}"
+    has_nothing = bool(agreement.problem) and not agreement.saved_round
+    is_required = not agreement.is_optional or agreement.has_result or has_nothing
+    text = f"This peer {situation}: {cause}."
+    if is_required:
+        text += f" {advice}"
     member_count = max(1, len(_known_voters(agreement)))
-    return Outcome(required=True, agreed=False, text=text, cause=cause, hash="", same_at=1, members=member_count)
+    return Outcome(required=is_required, agreed=False, text=text, cause=cause, hash="", same_at=1, members=member_count)
 
 
 def _failure_cause(agreement: Agreement) -> str:
@@ -92,12 +95,12 @@ def _advise_asking_others(agreement: Agreement, members: Sequence[MemberRecord],
     return f"If the others have finished, resume while one of them is running, or ask {', or '.join(requests)}."
 
 
-def describe_end(end: RunEnd) -> Outcome:
+def describe_end(end: RunEnd, *, is_required: bool = True) -> Outcome:
     """Return the outcome for a peer that has saved and signed the agreed model."""
     record = end.record
     names = end.names
     return Outcome(
-        required=True,
+        required=is_required,
         agreed=True,
         text=_describe_identical_models(record.hash, len(end.signatures), len(end.members)),
         hash=record.hash.hex(),
@@ -132,9 +135,7 @@ def _describe_comparison(agreement: Agreement, members: Sequence[MemberRecord]) 
     if identical == total:
         text = _describe_identical_models(own, identical, total)
     elif have_others_left:
-        text = (
-            f"The other members left earlier, so their models may differ. This peer's is from round {round}. {_ADVICE}"
-        )
+        text = f"The other members left earlier, so their models may differ. This peer's is from round {round}."
     else:
         is_close = comparison.is_close_by_member if comparison else {}
         text = _describe_differences(hashes, is_close, total, round)
@@ -149,17 +150,17 @@ def _describe_differences(
     Args:
         is_close: Whether a member's model equals this peer's up to rounding, for the members of which that is known.
     """
-    round_and_advice = f"This peer's is from round {round}. {_ADVICE}"
+    own_round = f"This peer's is from round {round}."
     if not all(is_close.values()):
-        return f"The members' models differ. {round_and_advice}"
+        return f"The members' models differ. {own_round}"
     if len(is_close) == member_count:
         return f"The members' shared weights are equal up to rounding. This peer's are from round {round}."
     hashes_differ = len(set(hashes.values())) > 1
     is_distance_unknown = any(tag not in is_close for tag in hashes)  # a model may be zero or not finite
     if hashes_differ and is_distance_unknown:
-        return f"The members' models are not identical, but the size of the difference is unknown. {round_and_advice}"
+        return f"The members' models are not identical, but the size of the difference is unknown. {own_round}"
     incomplete = "Not all members' models could be compared, so they may still be the same."
-    return f"{incomplete} {round_and_advice}"
+    return f"{incomplete} {own_round}"
 
 
 def _may_have_reached(member: MemberRecord, round: int) -> bool:

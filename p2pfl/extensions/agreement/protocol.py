@@ -105,6 +105,13 @@ class Agreement(ProtocolExtension):
         return "" if current is None else current.problem
 
     @property
+    def is_optional(self) -> bool:
+        """Whether the peer's run has a common model only by default."""
+        if self.ending is not None:
+            return self.ending.is_optional
+        return self._config.resumed is not None and self._config.is_optional(self._config.resumed.run.state)
+
+    @property
     def lineage(self) -> Lineage:
         """The run that the peer's model is from."""
         return self.identity.tracker.lineage if self.end is None else self.end.lineage
@@ -276,7 +283,7 @@ class Agreement(ProtocolExtension):
         assert self.ending is not None  # this hook is only enabled in a run with a common model
         assert self.quorum is not None
         assert self._context is not None
-        if self._context.rules.is_open_ended:  # a user's own loop keeps training without the others
+        if self._context.rules.is_open_ended or self.quorum.has_given_up:  # a user's own loop never pauses
             return [], "continue"
         state = self.ending.voter.state
         is_alone = self._context.history.rounds_alone >= _MAX_ROUNDS_ALONE
@@ -384,7 +391,8 @@ class Agreement(ProtocolExtension):
         resumption = self.identity.resumption
         if self._lifecycle.state == "left":
             return []
-        if self.problem:
+        ends_with_own_model = self.ending is not None and self.ending.is_optional
+        if self.problem and not ends_with_own_model:
             return self._lifecycle.leave("stopped")
         if resumption is not None and resumption.is_over:
             return self._lifecycle.leave("rounds")  # the reason for a normal end: all rounds are done

@@ -164,7 +164,8 @@ class Comparison:
             model: nn.Module | Build = builder.__call__  # a plain function keeps the agreed schema
         else:
             model = copy_module(self.config.options["untrained"])
-        alone = replace(setup, model=model, resumed=None, validation=validation or setup.validation)
+        held_out = validation or setup.validation
+        alone = replace(setup, model=model, resumed=None, validation=held_out, has_live_defaults=False)
         prepared, learner = alone.build(dict(self.settings))
         assert isinstance(learner, TorchLearner)  # built from a module or a model name
         if setup.init and setup.init.exists():

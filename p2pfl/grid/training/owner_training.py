@@ -85,6 +85,7 @@ async def run_approved_training(job: TrainJob, emit: Callable[[RunEvent], None],
         only=frozenset(request.proposal.owners),
     )
     peer.replace_requests(RequestedSettings.from_recipe(run_settings(request.proposal, request.asked.graph)))
+    peer.use_plain_defaults()
 
     try:
         result = await peer.run()

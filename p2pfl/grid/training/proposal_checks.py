@@ -161,7 +161,9 @@ def _check_learner(proposal: Proposal, weights: Mapping[str, torch.Tensor], sche
     task: Task = "classification" if schema.labels else "regression"
     data = Data("placeholder", examples, examples, task, schema.shape, schema.outputs, schema.labels, {})
     training = CheckedTraining(proposal, weights, data, seat="0")
-    setup = LearnerSetup(lambda recipe: training.build_learner(recipe, _release_nothing), has_real_data=True)
+    setup = LearnerSetup(
+        lambda recipe: training.build_learner(recipe, _release_nothing), has_real_data=True, has_live_defaults=False
+    )
     try:
         setup.build(run_settings(proposal, SafeGraph.of_json(proposal.graph).digest))
     except MissingExtra:

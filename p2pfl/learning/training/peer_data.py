@@ -29,7 +29,7 @@ from p2pfl.data.sources.builtin import BUNDLED, is_builtin_data
 from p2pfl.data.sources.load import Data, image_source, is_table_source, load_data, part_of
 from p2pfl.data.tables.declarations.specification import TablePreprocessing
 from p2pfl.data.validation import split_train_validation
-from p2pfl.errors import DataError, RecipeError
+from p2pfl.errors import RecipeError
 from p2pfl.learning.models.named import data_profile
 from p2pfl.learning.training.converged import validation_fraction
 from p2pfl.learning.training.earlier_model import EarlierModel
@@ -74,7 +74,6 @@ class PeerData:
     _is_private: bool = field(default=False, init=False)  # with privacy noise, the schema must not be inferred
     _is_resumed: bool = field(default=False, init=False)  # a checkpoint has fixed the schema
     _request: NetworkRecipe | None = field(default=None, init=False)  # the recipe before `auto` is resolved
-    _refusal: str = field(default="", init=False)  # why only a run with `auto` can use the table; see `await_auto`
     _is_network_auto: bool | None = field(default=None, init=False)  # see `NetworkFacts`; None before an agreement
 
     @property
@@ -112,7 +111,7 @@ class PeerData:
     def read_options(self) -> ReadOptions:
         """The options for reading the data, including those that `auto` implies."""
         options = self.options | ReadOptions(auto_encoding=True, encoding_version=self._encoding_version)
-        if self._is_private or not (self._is_automatic or self._refusal):
+        if self._is_private or not self._is_automatic:
             del options["auto_encoding"], options["encoding_version"]
         return options
 
@@ -128,25 +127,11 @@ class PeerData:
     def _is_automatic(self) -> bool:
         return self._asks_for_auto if self._is_network_auto is None else self._is_network_auto
 
-    def await_auto(self, refusal: DataError) -> bool:
-        """Return whether `auto` can read a table that was refused. If so, `follow` refuses it only in other runs."""
-        if self._is_automatic or self._is_private or not is_table_source(self.name, self.options):
-            return False
-        self._refusal = str(refusal)
-        try:
-            self.read()
-        except DataError:
-            self._refusal = ""
-        return bool(self._refusal)
-
     def follow(self, request: NetworkRecipe, agreed_schema: bytes = b"") -> None:
         """Set the recipe that the members request and the schema that they have, which decide how the data is read."""
         before = self.read_options
         self._request = request
         self._is_network_auto = decode_network_facts(agreed_schema).is_auto if agreed_schema else None
-        if self._refusal and not self._is_automatic:
-            error = DataError(f"the table is read as shown only with --model auto.\nOtherwise: {self._refusal}")
-            raise error.fixed_by("model")
         kind = self._full_dataset and self._full_dataset.preparation.get("kind")
         if before != self.read_options and kind in ("table", "text"):
             self._full_dataset = None

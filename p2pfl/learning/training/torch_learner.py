@@ -225,7 +225,7 @@ class TorchLearner:
         self._eval_batch_size = evaluated_at_once
         self._step_correction: StepCorrection | None = None
         self._poison_labels: Callable[[torch.Tensor], torch.Tensor] | None = None  # label attack, set by `mislead`
-        self._local_evaluator: Evaluator | None = None  # for `own_loss`
+        self._local_evaluators: dict[int, Evaluator] = {}  # by the distance between their samples
         self._drops_last = drop_last
         self._rollback = RoundRollback(self._flat, self._optimizer) if rollback and privacy is None else None
         self.rounds = 0
@@ -352,7 +352,7 @@ class TorchLearner:
         initial = self._flat.vector.clone() if is_peer_level or self._outgoing_hook is not None else None
         with DEFAULT_RNG_LOCK:  # time spent waiting for other peers in this process does not count toward the budget
             attempt = partial(self._train_round, round, budget_s, stopped, even or self._drops_last)
-            result = attempt() if self._rollback is None else self._rollback.train(attempt, self.own_loss)
+            result = attempt() if self._rollback is None else self._rollback.train(attempt, self.spread_loss)
         if self._private_training is not None:
             self._private_training.finish_round(round, result.steps, initial, self._flat.vector)
         if self._outgoing_hook is not None and initial is not None:
@@ -475,12 +475,19 @@ class TorchLearner:
 
     def own_loss(self) -> float:
         """Return the loss of the current model on a fixed subset of the local training samples."""
-        if self._local_evaluator is None:
-            samples = self._local_samples()
+        return self._local_loss(stride=1)
+
+    def spread_loss(self) -> float:
+        """Return the loss on fixed samples from the whole training set. The first of sorted samples are untypical."""
+        return self._local_loss(stride=max(1, self.examples // LOCAL_LOSS_SAMPLES))
+
+    def _local_loss(self, stride: int) -> float:
+        if stride not in self._local_evaluators:
+            samples = self._local_samples(stride)
             if self._poison_labels is not None:
                 samples = samples.with_targets(self._poison_labels(self._read_batch(samples)[1]))
-            self._local_evaluator = Evaluator(self._loss, samples, self._batch_size, caches=True)
-        loss = self._local_evaluator({}).loss
+            self._local_evaluators[stride] = Evaluator(self._loss, samples, self._batch_size, caches=True)
+        loss = self._local_evaluators[stride]({}).loss
         return math.inf if loss is None else loss
 
     def fit_output_bias(self, examples: Examples) -> None:
@@ -498,12 +505,12 @@ class TorchLearner:
         """
         num_classes = count_attacked_classes(self.model, self._loss, *self.batch_for_model(self._local_samples()))
         self._poison_labels = lambda true_labels: labels(true_labels, num_classes)
-        self._local_evaluator = None
+        self._local_evaluators.clear()
 
-    def _local_samples(self) -> Examples:
-        """Return the first `LOCAL_LOSS_SAMPLES` training samples, repeated if there are fewer."""
+    def _local_samples(self, stride: int = 1) -> Examples:
+        """Return `LOCAL_LOSS_SAMPLES` training samples at this distance, repeated if there are fewer."""
         assert self._train is not None  # never called for a peer without training data
-        return self._train.subset(torch.arange(LOCAL_LOSS_SAMPLES) % len(self._train))
+        return self._train.subset(stride * torch.arange(LOCAL_LOSS_SAMPLES) % len(self._train))
 
     def _read_batch(self, examples: Examples) -> tuple[Any, Any]:
         with preserve_rng_state(self._device, seed=0):

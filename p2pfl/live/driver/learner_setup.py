@@ -49,6 +49,7 @@ from p2pfl.learning.training.learner_builder import LearnerBuilder
 from p2pfl.learning.training.neighbor_loss import check_supports_local_loss
 from p2pfl.learning.training.peer_metrics import attach_metrics
 from p2pfl.learning.training.torch_learner import TorchLearner
+from p2pfl.live.driver.defaults import add_peer_defaults, can_measure_loss, profile_of_rows, relies_on_loss
 from p2pfl.live.driver.learner_checks import (
     check_noise,
     check_public_encoding,
@@ -63,7 +64,7 @@ from p2pfl.protocol.frozen_weights import QUANTIZED, FrozenWeights
 from p2pfl.protocol.messages import Settings
 from p2pfl.protocol.prepared import Prepared
 from p2pfl.protocol.schema_types import LocalSchema
-from p2pfl.recipe.auto import choose_topology, is_auto, without_auto
+from p2pfl.recipe.auto import DataProfile, LearnerAbilities, choose_topology, is_auto, private_table_defaults
 from p2pfl.recipe.from_settings import build_network_recipe, effective_settings, resolve_auto
 from p2pfl.recipe.protocol_rules import build_averaging, build_protocol_rules, build_slice_sizes
 from p2pfl.recipe.recipe import NetworkRecipe, may_average_statistics
@@ -224,6 +225,7 @@ class LearnerSetup:
     metrics: Sequence[CustomMetric] = ()  # custom metrics, used if `model` is a module
     validation: float = 0.0  # fraction of the training samples to hold out, if `model` is a module
     restores_device: bool = False  # whether the module returns to its original device, because the user chose none
+    has_live_defaults: bool = True  # whether open settings get the choices of `auto`, or the defaults of a simulation
     _learners: WeakSet[TorchLearner] = field(default_factory=WeakSet, compare=False)  # shared with modified copies
 
     def stop_workers(self) -> None:
@@ -267,7 +269,7 @@ class LearnerSetup:
             agreed_schema: The encoded schema that all members agreed on. If empty, the schema of the local data is
                 used.
             include_frozen: Whether to share frozen parameters too.
-            peers: The number of peers that `auto` chooses for, if it exceeds `min_peers`.
+            peers: The number of peers that the topology is chosen for, if it exceeds `min_peers`.
 
         Raises:
             RecipeError: If the model or data is incompatible with the settings.
@@ -279,24 +281,68 @@ class LearnerSetup:
                 fingerprint = build_network_recipe(settings).fingerprint
                 rules = replace(prepared.rules, is_open_ended=True)
                 return replace(prepared, settings=settings, request_fingerprint=fingerprint, rules=rules), learner
-            requested, profile = build_network_recipe(settings), None
-            if isinstance(self.model, HasSchema):
-                self._select_schema(self.model, agreed_schema, requested)
-            if without_auto(settings) == settings:
-                prepared, learner = self._build_with_statistics(settings, include_frozen)
-                if learner.layout.buffers and "buffers" not in settings:
-                    prepared = replace(prepared, settings=settings, request_fingerprint=requested.fingerprint)
-                return prepared, learner
-            if isinstance(self.model, LearnerBuilder) and is_auto(requested.model):
-                profile = self.model.profile()
+            requested = build_network_recipe(settings)
             peers = max(peers, requested.min_peers)
-            prepared, learner = self._build_with_statistics(resolve_auto(settings, profile, peers), include_frozen)
-            return replace(
-                prepared,
-                settings=settings,
-                request_fingerprint=requested.fingerprint,
-                suits_peers=lambda count: choose_topology(count) == choose_topology(peers),
-            ), learner
+            abilities = self._abilities()
+            chosen = self._choose_settings(settings, agreed_schema, peers, abilities)
+            prepared, learner = self._build_chosen(settings, chosen, include_frozen)
+            if relies_on_loss(settings, chosen) and not self.uses_auto(settings) and not can_measure_loss(learner):
+                chosen = self._choose_settings(settings, agreed_schema, peers, LearnerAbilities())
+                prepared, learner = self._build_chosen(settings, chosen, include_frozen)
+            if prepared.settings != settings:
+                prepared = replace(prepared, settings=settings, request_fingerprint=requested.fingerprint)
+            if "topology" in chosen and "topology" not in settings:
+                prepared = replace(prepared, suits_peers=lambda count: choose_topology(count) == choose_topology(peers))
+            return prepared, learner
+
+    def uses_auto(self, settings: Settings) -> bool:
+        """Return whether `auto` chooses the model: on request, or by default for the user's own files."""
+        default = self.model.own_model if isinstance(self.model, LearnerBuilder) and self.resumed is None else None
+        return is_auto(settings.get("model", default))
+
+    def _abilities(self) -> LearnerAbilities:
+        if not isinstance(self.model, nn.Module | LearnerBuilder):  # a function may return any learner
+            return LearnerAbilities()
+        has_own_schedule = self.learner_options.get("schedule") is not None
+        return LearnerAbilities(
+            measures_loss=True,
+            may_lower_lr=self.learner_options.get("optimizer") is None and not has_own_schedule,
+            may_change_rounds=not has_own_schedule,
+            may_personalize=isinstance(self.model, LearnerBuilder),  # that needs a copy, which a module may not allow
+        )
+
+    def _choose_settings(
+        self, requested: Settings, agreed_schema: bytes, peers: int, abilities: LearnerAbilities
+    ) -> Settings:
+        """Select the data's schema, and return the requested settings with the choices of `auto` or the defaults."""
+        uses_auto = self.uses_auto(requested)
+        has_defaults = self.has_live_defaults and self.resumed is None and not uses_auto
+        settings = {"model": AUTO, **requested} if uses_auto else resolve_auto(requested, None, peers)
+        if has_defaults:
+            settings = add_peer_defaults(settings, peers, abilities)
+        recipe = build_network_recipe(settings)
+        if isinstance(self.model, HasSchema):
+            self._select_schema(self.model, agreed_schema, recipe)
+        if uses_auto:
+            return resolve_auto(settings, self._profile() if isinstance(self.model, LearnerBuilder) else None, peers)
+        if has_defaults and recipe.privacy is not None and (profile := self._profile()) is not None:
+            return {**settings, **private_table_defaults(settings, profile)}
+        return settings
+
+    def _profile(self) -> DataProfile | None:
+        """Return the shape of the data, or None if only the user's code knows it."""
+        if isinstance(self.model, LearnerBuilder):
+            return self.model.profile()
+        return profile_of_rows(to_learner_datasets(*self.datasets).train) if isinstance(self.model, nn.Module) else None
+
+    def _build_chosen(self, requested: Settings, chosen: Settings, include_frozen: bool) -> tuple[Prepared, Learner]:
+        """Build the learner. A common model that no peer has asked for is only a preference."""
+        is_required = is_auto(requested.get("model")) or "common_model" in requested
+        if is_required or not chosen.get("common_model"):
+            return self._build_with_statistics(chosen, include_frozen)
+        settings = {name: value for name, value in chosen.items() if name != "common_model"}
+        prepared, learner = self._build_with_statistics(settings, include_frozen)
+        return replace(prepared, rules=replace(prepared.rules, prefers_common_model=True)), learner
 
     def _build_with_statistics(self, settings: Settings, include_frozen: bool) -> tuple[Prepared, Learner]:
         """Build the learner, and average the running statistics of its model unless a peer has set `buffers`."""

@@ -162,6 +162,7 @@ def run_peers(connection: Connection, encoded: bytes) -> None:
             keep=spec.keep,
             process=process,
         )
+        peer.use_plain_defaults()
         peer.request_settings(**spec.settings)
         try:
             result = await peer.run()

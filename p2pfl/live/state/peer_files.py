@@ -151,12 +151,10 @@ class PeerFiles:
         return metadata is not None and metadata.rounds_done >= round
 
     def awaits_common_model(self, checkpoint: CheckpointMetadata) -> bool:
-        """Return whether the checkpoint's run has a common model that this peer or another member may still lack."""
-        if not checkpoint.settings.get("common_model"):
-            return False
+        """Return whether the checkpoint's run requires a common model that this peer lacks, or has one for others."""
         metadata = self.saved_metadata()
         if metadata is None or not checkpoint.ends_with(metadata):
-            return True
+            return bool(checkpoint.settings.get("common_model"))
         return bool(RunFolder(self.folder).summary_or_empty().get("without_model"))
 
     def _recovery_hint(self, round: int) -> str:

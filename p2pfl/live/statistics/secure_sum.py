@@ -93,6 +93,7 @@ def make_sum_peer(
         counted=False,  # the caller handles the release gate, and the peer trains nothing
         **peer_options,
     )
+    peer.use_plain_defaults()
     peer.request_settings(model=query_name)
     return peer
 

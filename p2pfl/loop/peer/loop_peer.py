@@ -15,6 +15,7 @@ from p2pfl.budget.ledger import name_of
 from p2pfl.data.sources.frames import frame_as_file
 from p2pfl.errors import NetworkError, UsageError
 from p2pfl.events import Sink
+from p2pfl.limits import OPTIONAL_QUORUM_WAIT_S
 from p2pfl.live.peer import Peer
 from p2pfl.live.result import Result
 from p2pfl.loop.blocks import completed_runs, describe_block, exclusive_block
@@ -40,7 +41,6 @@ from p2pfl.setting_references import LOOP
 from p2pfl.specs.arguments import FLAG
 
 DEFAULT_EVERY = 50
-_QUORUM_WAIT_S = 60.0  # absent members have had the rest of the loop to return
 _UNUSED_WARNING = "the peer was never started. Put the loop into a block: `with p2pfl.gossip(…):`."
 _UNRECORDED_WARNING = (
     "values that are logged after the block describe the run's final model, but the model has other weights, so they "
@@ -155,7 +155,7 @@ class LoopPeer:
         self._has_chosen_topology = "topology" in options
         self.pace = Pace(every, self._roster)
         sinks: tuple[Sink, ...] = (self._output, *options.pop("sinks", ()))
-        options = {"quorum_wait": _QUORUM_WAIT_S, "common_model": True, **options}
+        options = {"quorum_wait": OPTIONAL_QUORUM_WAIT_S, "common_model": True, **options}
         self._peer = Peer(name, self._learner, sinks=sinks, **options)
         is_encrypted = not options.get("insecure")
         setup = MemberSetup(

@@ -487,13 +487,13 @@ def _suggested_commands(recipe: Recipe) -> tuple[str, ...]:
     effective_defaults = {**defaults, **dependent_defaults(msgspec.structs.asdict(recipe))}
     for command in ("simulate", "start"):
         peers = str(recipe.peers)
+        stated = ("lr", "model", "topology", "rounds") if command == "start" else ("lr",)  # peers have other defaults
         words = ["--data", recipe.data]
         words += ["--peers", peers] if command == "simulate" else ["--part", f"1/{peers}", "--min-peers", peers]
         for name, entry in SETTINGS.items():
             value = getattr(recipe, name)
-            is_redundant = name in ("peers", "min_peers", "data") or (
-                value == effective_defaults[name] and name != "lr"
-            )
+            is_default = value == effective_defaults[name] and name not in stated
+            is_redundant = is_default or name in ("peers", "min_peers", "data")
             if is_redundant or command not in entry.about.commands:
                 continue
             if entry.about.listed:

@@ -75,6 +75,7 @@ class State(msgspec.Struct, frozen=True, array_like=True):
         slot: The number of earlier states.
         closers: The members that average their final models in closing rounds, once training has ended. They
             are in the order of their nodes in those rounds.
+        is_optional: Whether no initial member has asked for the common model.
     """
 
     run: ShortText
@@ -84,6 +85,7 @@ class State(msgspec.Struct, frozen=True, array_like=True):
     slot: Count = 0
     closers: Tags = ""
     record: Record | None = None
+    is_optional: bool = False
 
     def __post_init__(self) -> None:
         if self.record is not None and self.record.run != self.run:

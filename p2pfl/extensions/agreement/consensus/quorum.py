@@ -24,6 +24,7 @@ class Quorum:
         members: The record of each known peer, by tag.
         has_majority: Whether a majority of the voters was present at the last `update`.
         pause_reason: Why the run is paused, once that has lasted long enough to be reported. Otherwise empty.
+        has_given_up: Whether the peer has stopped waiting for the members that an optional common model needs.
     """
 
     def __init__(self, components: PeerComponents, rules: ProtocolRules) -> None:
@@ -34,6 +35,7 @@ class Quorum:
         self.pause_reason = ""
         self.members: dict[Tag, MemberRecord] = {}
         self.has_majority = True
+        self.has_given_up = False
         for member in components.table:
             self._on_member_changed(None, member)
         components.table.observers.append(self._on_member_changed)
@@ -147,18 +149,39 @@ class Quorum:
         """Return whether a member is present and has been admitted to the run."""
         return self.is_present(tag, now) and self._is_admitted(tag)
 
-    def update(self, state: State, limit_s: float, now: float) -> list[Effect]:
-        """Update `has_majority` and `pause_reason`. Return a message if a pause has just begun or ended."""
+    def update(self, state: State, limit_s: float, now: float, *, may_give_up: bool = False) -> list[Effect]:
+        """Update the attributes. Return a message if a pause has just begun or ended.
+
+        Args:
+            may_give_up: Whether the peer continues after `limit_s`, or at once if the majority has left on purpose.
+        """
         absent = self.voters_missing_for_majority(state, now)
         self.has_majority = not absent
         lacks_members = bool(absent) or self.lacks_senders(now)
         self._pause_timer.run_while(lacks_members, now)
-        was_paused = bool(self.pause_reason)
-        is_paused = self._pause_timer.has_run_for(_REPORT_AFTER_S, now)
+        before = (bool(self.pause_reason), self.has_given_up)
+        if not (lacks_members and may_give_up):
+            self.has_given_up = False
+        elif self._pause_timer.has_run_for(limit_s, now) or self._has_majority_left(state):
+            self.has_given_up = True
+        is_paused = self._pause_timer.has_run_for(_REPORT_AFTER_S, now) and not self.has_given_up
         self.pause_reason = self._describe_pause(state, absent, limit_s, now) if is_paused else ""
-        if is_paused == was_paused:
+        if (is_paused, self.has_given_up) == before:
             return []
-        return [Emit(Told(peer=self._components.table.me.peer, text=self._describe_change(), pause=self.pause_reason))]
+        text = self._describe_change(state, now)
+        return [Emit(Told(peer=self._components.table.me.peer, text=text, pause=self.pause_reason))]
+
+    def _has_majority_left(self, state: State) -> bool:
+        """Return whether so many voters have announced their departure that the others are no majority."""
+        voters = split_tags(state.voters)
+        departed = [tag for tag in voters if tag in self.members and self.members[tag].state == "left"]
+        return blocks_majority(len(departed), len(voters))
+
+    def describe_absence(self, state: State, now: float) -> str:
+        """Return whom the run lacks for a common model."""
+        if absent := self.voters_missing_for_majority(state, now):
+            return f"a majority of the members is gone ({self.list_names(absent)})"
+        return f"secure sums need {self._rules.min_senders + 1} members"
 
     def _describe_pause(self, state: State, absent: list[Tag], limit_s: float, now: float) -> str:
         """Return whom the paused run waits for: the `absent` voters, or else further senders for its secure sums."""
@@ -173,8 +196,10 @@ class Quorum:
             awaited = f"{self.list_names(gone)}, or a new member" if gone else "a new member"
         return f"the run is paused, because {need}. Waiting up to {limit_s:g} s for {awaited}"
 
-    def _describe_change(self) -> str:
+    def _describe_change(self, state: State, now: float) -> str:
         """Return the message for a pause that has just begun or ended."""
+        if self.has_given_up:
+            return f"{self.describe_absence(state, now)}, so this peer continues, and keeps its own model"
         if self.pause_reason:
             return f"{self.pause_reason}. Press Ctrl-C to stop waiting and keep this peer's own model."
         if self._components.lifecycle.state == "finished":

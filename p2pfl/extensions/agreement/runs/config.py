@@ -3,10 +3,10 @@
 from collections.abc import Callable
 from dataclasses import dataclass, field
 
-from p2pfl.extensions.agreement.consensus.notices import Record
+from p2pfl.extensions.agreement.consensus.notices import Record, State
 from p2pfl.extensions.agreement.runs.records import ResumedFolder, RunEnd, RunMemory
 from p2pfl.extensions.agreement.runs.weights import SharedWeights
-from p2pfl.limits import DEFAULT_QUORUM_WAIT_S
+from p2pfl.limits import DEFAULT_QUORUM_WAIT_S, OPTIONAL_QUORUM_WAIT_S
 from p2pfl.privacy.provenance import UNKNOWN_ORIGIN, Provenance
 from p2pfl.protocol.rounds.model_history import RoundModel
 from p2pfl.types import PeerId
@@ -35,6 +35,11 @@ class AgreementConfig:
     load_result: Callable[[], Vector | None] = lambda: None
     release: Callable[[RunEnd, PeerId], bool] = lambda end, peer: False
     provenance: Callable[[RunEnd], Provenance] = lambda end: UNKNOWN_ORIGIN  # of a result that this peer holds
+    optional_wait_s: float = OPTIONAL_QUORUM_WAIT_S  # replaces `quorum_wait_s` in a run for which `is_optional` holds
+
+    def is_optional(self, state: State | None) -> bool:
+        """Return whether a run has a common model only by default, so that this peer may finish without it."""
+        return state is not None and state.is_optional and self.requested is None
 
     def keep_weights(self, record: Record, vector: Vector) -> None:
         """Store a result's weights, so that this peer still has them after a restart."""

@@ -62,7 +62,7 @@ class RunIdentity:
         lineage = folder.run.lineage
         is_finished = folder.end is not None
         had_common_model = folder.run.state is not None or folder.unnamed_voters > 0
-        wants_common_model = bool(config.requested)
+        wants_common_model = bool(config.requested) or config.is_optional(folder.run.state)
         if is_finished or (had_common_model and wants_common_model):
             self.resumption = Resumption(config, folder, components, self.result_sender, self.result_receiver)
         elif had_common_model:  # the user has turned it off, which makes this a new run
@@ -264,7 +264,7 @@ class RunIdentity:
             needed = max([self._required_member_count(), *quorums_of_others])
             return f"{needed} of the run's members" if self._components.table.active_count < needed else ""
         absent = voters_missing_for_majority(state, [self._components.table.me.peer, *ready])
-        if not absent:
+        if not absent or self._config.is_optional(state):
             return ""
         voter_count = len(split_tags(state.voters))
         names = list_members(absent, self._folder.run.names)
@@ -333,7 +333,7 @@ class RunIdentity:
         prepared = self._components.lobby.prepared
         missing = self._describe_missing_members()
         has_too_few_peers = prepared is not None and self._components.table.active_count < prepared.rules.min_peers
-        if has_too_few_peers and missing == "":
+        if has_too_few_peers and missing == "" and not self._config.is_optional(self.resumed_state()):
             # Only --min-peers is unmet. The user reads "resuming needs {missing}, and at least --min-peers".
             missing = "a majority of the run's voters"
         return resumption.update(self.resumed_state(), missing, now)

@@ -67,12 +67,20 @@ class RunSetup:
     ) -> State | None:
         """Return the first state of a new run, or None if it has no common model. `salt` makes the run's ID unique."""
         choices = [ready.common_model for ready in members.values() if ready.common_model is not None]
-        wants_common_model = any(choices) if choices else self.recipe_implies_common_model
-        if not wants_common_model or self._would_every_result_leak(running):
+        is_required = any(choices) if choices else self.recipe_implies_common_model
+        is_optional = not (choices or is_required) and self._has_common_model_by_default(running)
+        if not (is_required or is_optional) or self._would_every_result_leak(running):
             return None
         voters = join_tags(tag_of(peer) for peer, ready in members.items() if ready.votes)
         run = short_digest(voters, running.start, salt)
-        return State(run=run, recipe=recipe_digest(running), size=len(members), voters=voters)
+        return State(run=run, recipe=recipe_digest(running), size=len(members), voters=voters, is_optional=is_optional)
+
+    def _has_common_model_by_default(self, running: RunDescriptor) -> bool:
+        """Return whether a new run has a common model although nobody asks for one, or continues such a run."""
+        if self._config.resumed is not None:
+            return self._config.is_optional(self._config.resumed.run.state)
+        prepared = self._components.lobby.prepared
+        return prepared is not None and prepared.rules.prefers_common_model and running.start == 0
 
     def _would_every_result_leak(self, running: RunDescriptor) -> bool:
         """Return whether every possible result, together with a member's secure sum, would reveal one peer's model."""

@@ -215,7 +215,7 @@ class StandingTracker:
             return "ended"
         self.is_known_alive = self.is_known_alive or lifecycle.state == "running" or self._has_active_member()
         members_finish_together = prepared is not None and not prepared.rules.is_open_ended
-        needs_majority = state is not None and members_finish_together
+        needs_majority = state is not None and members_finish_together and not state.is_optional
         has_company = has_majority if needs_majority else self._has_company()
         self._alone_timer.run_while(not has_company, now)
         self._update_signs_of_missed_end(has_company, now)
