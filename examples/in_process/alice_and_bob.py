@@ -9,7 +9,7 @@ import p2pfl
 
 rounds = int(sys.argv[1]) if len(sys.argv) > 1 else 5
 
-network = p2pfl.LocalNetwork(topology="ring", seed=1)
+network = p2pfl.LocalNetwork(seed=1)
 for index, name in enumerate(["alice", "bob"]):
     data = p2pfl.load_data("mnist10k", part=(index + 1, 2), alpha=0.3, seed=1)
     common_digits = sorted(data.train.targets.bincount(minlength=10).topk(3).indices.tolist())

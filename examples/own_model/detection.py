@@ -45,7 +45,7 @@ def detector() -> nn.Module:
 
 
 torch.manual_seed(0)
-network, test = p2pfl.LocalNetwork(topology="complete", batch_size=4, optimizer="adam", lr=0.005), loader(16)
+network, test = p2pfl.LocalNetwork(batch_size=4, optimizer="adam", lr=0.005), loader(16)
 for name in ["north", "south", "west"]:
     network.add(name, detector(), loader(32), test)
 

@@ -32,7 +32,7 @@ tokens = {owner: torch.tensor(tokenizer(text, verbose=False)["input_ids"][:6400]
 held_out = torch.cat([own[:256] for own in tokens.values()]).view(-1, 32)  # test set with text from every owner
 
 for owners in (list(texts), *([owner] for owner in texts)):
-    network = p2pfl.LocalNetwork(topology="complete", steps=10, batch_size=4, progress=True)
+    network = p2pfl.LocalNetwork(steps=10, batch_size=4, progress=True)
     for owner in owners:
         train, test = ({"input_ids": rows, "labels": rows} for rows in (tokens[owner][256:].view(-1, 32), held_out))
         network.add(owner, copy.deepcopy(model), train, test, optimizer=lambda ps: torch.optim.AdamW(ps, lr=3e-3))

@@ -36,7 +36,7 @@ class Network(nn.Module):
         return 150 + 50 * self.layers(x)
 
 
-clinics = p2pfl.LocalNetwork(topology="complete", epochs=2, batch_size=16)
+clinics = p2pfl.LocalNetwork(epochs=2, batch_size=16)
 for index, name in enumerate(["north", "south", "west"]):
     partition = slice(120 * index, 120 * (index + 1))
     clinics.add(

@@ -36,7 +36,7 @@ def loss(outputs: dict[str, torch.Tensor], masks: torch.Tensor) -> torch.Tensor:
     return torch.nn.functional.cross_entropy(outputs["out"], masks, ignore_index=UNLABELED)
 
 
-network = p2pfl.LocalNetwork(topology="complete", batch_size=4, optimizer="adam", lr=0.003, buffers="mix")
+network = p2pfl.LocalNetwork(batch_size=4, optimizer="adam", lr=0.003, buffers="mix")
 for name in ["north", "south", "west"]:
     torch.manual_seed(0)
     model = lraspp_mobilenet_v3_large(weights_backbone=None, num_classes=3)

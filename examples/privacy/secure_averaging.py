@@ -15,7 +15,7 @@ rounds = int(sys.argv[1]) if len(sys.argv) > 1 else 5
 
 def train(secure: bool) -> dict[str, p2pfl.Result]:
     """Train on a complete graph, and return each hospital's result by name."""
-    network = p2pfl.LocalNetwork(topology="complete", seed=1, secure=secure)
+    network = p2pfl.LocalNetwork(seed=1, secure=secure)
     for index, name in enumerate(HOSPITALS):
         data = p2pfl.load_data("mnist10k", part=(index + 1, len(HOSPITALS)), alpha=0.3, seed=1)
         network.add(name, p2pfl.build_model("mlp", data.input_shape, data.outputs, seed=1), data.train, data.test)

@@ -117,6 +117,6 @@ def divergence_warning(name: str, round: int) -> str:
     """Return the warning that a peer's model has diverged, given the zero-based round in which it first did."""
     return (
         f"the model of {name} diverged in round {round + 1}. Other peers leave it out of their averages while its "
-        f"weights are too large, and {name} continues from their models. Lower that peer's learning rate, use "
-        "--model auto, or check its data."
+        f"weights are too large, and {name} continues from their models. Lower that peer's learning rate, "
+        "or check its data."
     )

@@ -49,6 +49,7 @@ from p2pfl.recipe.read_options import read_arguments, read_options
 from p2pfl.recipe.settings import SETTINGS
 from p2pfl.runtime.thread_limits import threads_for_new_libraries
 from p2pfl.service.units import EXIT_TERMINATED
+from p2pfl.specs import is_function_reference
 from p2pfl.storage.files.rotation import Rotation
 from p2pfl.storage.run_lock import lock_run_folder
 from p2pfl.telemetry.run_folder.summary import PeerSummary
@@ -269,10 +270,9 @@ class _PeerStart:
         checkpoint = RunFolder(folder).checkpoint_file(file_stem(self._name)) if has_checkpoint else None
         builder.continue_from(EarlierModel.read(checkpoint))
         has_model = any(extension.supply_model(builder, checkpoint) for extension in self._extensions)
-        is_untrained = not (has_checkpoint or has_model)
-        if is_untrained and builder.own_model is None and not is_builtin_name(data):
-            builder.own_model = AUTO  # unless another peer names a model
-        if is_untrained and not recipe.privacy:  # with differential privacy, images have a fixed shape
+        if not has_checkpoint and builder.own_model is None and not is_builtin_name(data):
+            self._choose_model_for_own_data()
+        if not (has_checkpoint or has_model or recipe.privacy):  # with differential privacy, images have a fixed shape
             check_default_model({**options.settings, **builder.options, "data": data, "model": builder.own_model})
         with suggest_table_options(data, builder.read_options), self._console.status(f"reading {builder.data} …"):
             builder.check(recipe.privacy, recipe.class_names, resumed=has_checkpoint)
@@ -285,6 +285,14 @@ class _PeerStart:
             folder = create_run_folder(folder_name)
             self._context.with_resource(lock_run_folder(folder))
         return folder
+
+    def _choose_model_for_own_data(self) -> None:
+        """Leave the model to `auto` unless another peer names one. Initial weights fit only their own model."""
+        earlier = self._builder.earlier
+        if earlier is None:
+            self._builder.own_model = AUTO
+        elif earlier.metadata.model not in ("", "own") and not is_function_reference(earlier.metadata.model):
+            self._options.settings["model"] = earlier.metadata.model
 
     def _join_command_maker(self) -> Callable[[Part | None], str]:
         """Return a function that builds the command for the machine after the one with a given part."""

@@ -82,7 +82,7 @@ def print_verdict(console: Console, entry: Mapping[str, Any] | None, settings: M
     print_prose(console, " ".join([verdict.sentence, *verdict.findings]))
     if settings and MAJORITY_NOTE in verdict.notes and not any(map(settings.get, ("stop_after", "epsilon", "noise"))):
         alternative = "" if settings.get("class_weight") == "balanced" else " or --class-weight balanced"
-        print_prose(console, f"To predict the other classes too, try --model auto{alternative}.")
+        print_prose(console, f"To predict the other classes too, try --rounds auto{alternative}.")
     if verdict.command:
         print_line(console, f"to compare with training alone:  {verdict.command}")
 

@@ -91,7 +91,7 @@ function FirstSteps({ folders }) {
       <dl class="commands">
         <dt><code>p2pfl demo</code></dt>
         <dd>watch five peers train together (takes about 30 seconds)</dd>
-        <dt><code>p2pfl start --model auto</code></dt>
+        <dt><code>p2pfl start</code></dt>
         <dd>start a peer that trains with peers on other machines</dd>
         <dt><code>p2pfl simulate</code></dt>
         <dd>simulate many peers</dd>

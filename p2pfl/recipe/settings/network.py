@@ -52,7 +52,8 @@ class NetworkSettings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_
         str,
         SettingInfo(
             "Communication graph: ring, torus, complete, random-regular:k=4, a file, mine.py:function, … (p2pfl "
-            "topology list). With more edges, models reach consensus faster but traffic increases.",
+            "topology list). More edges mean faster consensus and more traffic. Live peers default to complete, or "
+            "to expander:k=8 above 12 peers.",
             AVERAGING,
             PROPOSAL_COMMANDS,
             shown=PROPOSAL_COMMANDS,
@@ -193,8 +194,8 @@ class NetworkSettings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_
     rounds: Annotated[
         Count,
         SettingInfo(
-            "Number of rounds of local training and averaging, or auto to stop when converged. With 0, live peers "
-            "run until they are stopped.",
+            "Number of rounds of local training and averaging, or auto to stop when converged, which is the default "
+            "of live peers. With 0, they run until they are stopped.",
             TRAINING,
             PROPOSAL_COMMANDS,
             shown=PROPOSAL_COMMANDS,
@@ -215,7 +216,7 @@ class NetworkSettings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_
         bool,
         SettingInfo(
             "End the run with one model that all members agree on and save. Without a majority of its members, such a "
-            "run pauses.",
+            "run pauses. If it is not set, live peers have a common model unless the majority is gone.",
             TRAINING,
             LIVE_COMMANDS,
             changeable=("live", "simulated"),
@@ -224,7 +225,8 @@ class NetworkSettings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_
     rollback: Annotated[
         bool,
         SettingInfo(
-            "If training diverges, return to the last good model and continue with a lower learning rate.",
+            "If training diverges, return to the last good model and continue with a lower learning rate. Live peers "
+            "do so by default unless lr is set.",
             TRAINING,
             LIVE_COMMANDS,
         ),
@@ -262,7 +264,8 @@ class NetworkSettings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_
         str,
         SettingInfo(
             "Model: auto (also chooses how to train), mlp, cnn, scattering, logistic, tabm, gru, transformer, "
-            "resnet20, resnet18, module:function. Options follow a colon, as in mlp:hidden=256-128.",
+            "resnet20, resnet18, module:function. Options follow a colon, as in mlp:hidden=256-128. On "
+            "your own files, start defaults to auto.",
             TRAINING,
             PROPOSAL_COMMANDS,
             shown=PROPOSAL_COMMANDS,

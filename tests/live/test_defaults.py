@@ -1,0 +1,121 @@
+"""Tests the choices of `auto` that live peers make by default, and the settings and models that rule them out."""
+
+import json
+
+import numpy as np
+import pandas as pd
+import pytest
+import torch
+from torch import nn
+from torch.utils.data import IterableDataset
+
+import p2pfl
+from p2pfl.live.driver.learner_setup import LearnerSetup
+from p2pfl.recipe.from_settings import pin_open_choices
+
+INPUTS = torch.randn(80, 3, generator=torch.Generator().manual_seed(0))
+ROWS = (INPUTS, (INPUTS[:, 0] > 0).long())
+NEW = {"topology": "complete", "rounds": 200, "stop_after": 15, "rollback": True, "common_model": True}
+FIXED = {"rounds": 15, "stop_after": 0}
+UNMEASURED = {**FIXED, "rollback": False}
+
+
+class TrainsOnly(nn.Linear):
+    def forward(self, inputs):
+        assert self.training
+        return super().forward(inputs)
+
+
+class Stream(IterableDataset):
+    def __iter__(self):
+        return zip(*ROWS, strict=True)
+
+
+def choose(settings, model=None, train=ROWS, peers=0, **setup):
+    prepared, _ = LearnerSetup(model or nn.Linear(3, 2), (train, None), **setup).build(settings, peers=peers)
+    return {**prepared.effective_settings, "common_model": prepared.rules.prefers_common_model}
+
+
+@pytest.mark.parametrize(
+    ("settings", "arguments", "differences"),
+    [
+        ({}, {}, {}),
+        ({}, {"peers": 13}, {"topology": "expander:k=8"}),
+        ({"algorithm": "fedavg"}, {"peers": 13}, {}),
+        ({"topology": "ring", "rounds": 15}, {}, {"topology": "ring", **FIXED}),
+        ({"lr": 0.1}, {}, {"rollback": False}),
+        ({"lr_schedule": "cosine"}, {}, FIXED),
+        ({"tune": 3}, {}, {"common_model": False}),
+        ({"algorithm": "pairwise"}, {}, {"common_model": False, **FIXED}),
+        ({}, {"learner_options": {"optimizer": torch.optim.Adam}}, {"rollback": False}),
+        ({"steps": 2}, {"train": Stream()}, UNMEASURED),
+        ({}, {"has_live_defaults": False}, {"topology": "ring", "common_model": False, **UNMEASURED}),
+        pytest.param({"noise": 1.0}, {}, {"clip": 5, "lr": 0.3, **UNMEASURED}, marks=pytest.mark.slow),
+        pytest.param({"noise": 1.0, "clip": 1.0}, {}, {"clip": 1, "lr": 1, **UNMEASURED}, marks=pytest.mark.slow),
+    ],
+)
+def test_defaults_yield_to_settings_and_models(settings, arguments, differences):
+    expected = NEW | differences
+    chosen = choose(settings, **arguments)
+    assert {name: chosen[name] for name in expected} == expected
+
+
+def test_module_that_only_works_in_training_mode_keeps_fixed_rounds():
+    assert choose({}, TrainsOnly(3, 2)).items() >= UNMEASURED.items()
+
+
+def test_peer_without_a_checkpoint_keeps_the_settings_of_a_stored_run():
+    chosen = choose(pin_open_choices({"steps": 2}))
+    assert chosen.items() >= {"topology": "ring", **UNMEASURED}.items()
+
+
+def test_peers_with_different_classes_end_with_one_model(caplog):
+    centers = 4 * torch.eye(4)
+    noise = torch.randn(4, 20, 4, generator=torch.Generator().manual_seed(0))
+    network = p2pfl.LocalNetwork(rounds=3, steps=5)
+    for label in range(4):
+        train = (centers[label] + noise[label], torch.full((20,), label))
+        network.add(f"site-{label}", nn.Linear(4, 4), train, (centers, torch.arange(4)), device="cpu")
+    results = list(network.run().values())
+    assert all(torch.equal(result.vector, results[0].vector) for result in results)
+    assert [(result.accuracy, result.common_model["same_at"]) for result in results] == [(1, 4)] * 4
+    assert not caplog.records
+
+
+def test_module_recovers_from_the_default_learning_rate():
+    inputs = 30 * INPUTS.sort(dim=0).values
+    network = p2pfl.LocalNetwork(steps=20)
+    train = (inputs, inputs.sum(1, keepdim=True))
+    network.add("alice", nn.Linear(3, 1), train, train, device="cpu")
+    assert network.run(rounds=3)["alice"].loss < 0.05 * float(train[1].var())
+
+
+def write_table(path, seed):
+    rng = np.random.default_rng(seed)
+    table = pd.DataFrame(rng.normal(size=(150, 3)).round(2), columns=[*"abc"])
+    table["ill"] = np.where(table.a + rng.normal(size=150) > 0, "yes", "no")
+    table.loc[:5, "c"] = None
+    table.to_csv(path, index=False)
+    return "--data", str(path), "--target", "ill"
+
+
+def test_start_uses_auto_for_own_files_and_prints_20_lines_at_most(live):
+    names = ("alice", "bob")
+    peers = [live.start(name, *write_table(live.folder / f"{name}.csv", seed)) for seed, name in enumerate(names)]
+    for peer in peers:
+        assert peer.wait_for_exit() == 0, peer.output_tail()
+        assert peer.logged("model tabm")
+        assert peer.out[-1].strip().endswith("the same at 2 of 2 members")
+        assert len(peer.out + peer.err) <= 20, peer.output_tail()
+
+
+def test_survivor_of_a_kill_saves_its_own_model(live):
+    flags = ("--data", "tests.support.live:row_one", "--model", "tests.support.live:pausable_model")
+    flags += ("--rounds", "40", "--alone", "no", "--quorum-wait", "2")
+    alice, bob = (live.start(name, *flags) for name in ("alice", "bob"))
+    live.wait_until("bob trains", lambda: bob.output_contains("round 2/40"))
+    bob.kill()
+    assert alice.wait_for_exit() == 0, alice.output_tail()
+    assert alice.logged("own model of round 40", "bob")
+    summary = json.loads((live.folder / "alice" / "summary.json").read_text(encoding="utf-8"))
+    assert (live.folder / "alice" / summary["model"]).is_file()
