@@ -51,6 +51,7 @@ peer = p2pfl.Peer(
     optimizer=optimizer,
     **({"lr": float(lr)} if lr else {}),  # otherwise the optimizer's default
 )
+peer.use_plain_defaults()
 result = peer.run_sync(rounds=int(workload["rounds"]))
 intervals = list(pairwise(round_ends))
 metrics = {

@@ -135,6 +135,8 @@ async def run_worker(job: Report) -> None:
             topology=job["topology"],
             min_peers=job["peers"],
             steps=1,
+            common_model=False,
+            rollback=False,
         )
 
     async def run_peer(index: int) -> None:

@@ -125,6 +125,7 @@ def run_over_http(case: Problem, **settings: Any) -> torch.Tensor:
                     **settings,
                 )
             )
+            peers[-1].use_plain_defaults()
         async with asyncio.timeout(60), asyncio.TaskGroup() as group:
             tasks = [group.create_task(peer.run()) for peer in peers]
         return stack_models(task.result() for task in tasks)

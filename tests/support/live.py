@@ -413,6 +413,7 @@ async def run_scalar_peer(
         sinks=(sink,),
         **settings,
     )
+    peer.use_plain_defaults()
     loop = asyncio.get_running_loop()
     for number in (signal.SIGINT, signal.SIGTERM):
         loop.add_signal_handler(number, peer.stop)

@@ -128,6 +128,7 @@ class PeerGroup:
             device="cpu",
             **{**self.settings, **overrides},
         )
+        peer.use_plain_defaults()
         task = asyncio.create_task(peer.run())
         listening = asyncio.create_task(watch.wait_for(Listening))
         await asyncio.wait((task, listening), return_when=asyncio.FIRST_COMPLETED)
