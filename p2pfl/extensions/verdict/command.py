@@ -49,8 +49,6 @@ def train_baseline(console: Console, comparison: "Comparison") -> Verdict | None
     """Train the local-only model, and return the new verdict. An error or Ctrl-C only ends this training."""
     text = "training on this peer's data only, for comparison (Ctrl-C skips this)"
     try:
-        if not console.is_terminal:
-            print_line(console, text)
         with console.status(text) as status:
             comparison.add_alone(lambda: False, lambda n: status.update(f"{text}: round {n}"))
         return comparison.verdict()
