@@ -30,15 +30,13 @@ LIMITS = {
         "p2pfl/invitation/inviting.py": "can join, at most {:,}.",
         "p2pfl/desk/web/people.js": '"machines", {})',
     },
-    "extensions.verdict:MAX_AUTO_ALONE_S": {
-        "docs/guides/verdict.md": "expected to take {:g} s or more",
-        "README.md": "would take over {:g} s",
-    },
+    "extensions.verdict:MAX_AUTO_ALONE_S": {"docs/guides/verdict.md": "expected to take {:g} s or more"},
     "extensions.classroom.scores:MAX_ALONE_S": {"docs/reference/web_page.md": "expected to take, {:g} s or more"},
     "learning.step.device_fit:MIN_GPU_FLOPS": {"docs/reference/gpu.md": "fewer than {:,.0f}"},
     "learning.step.device_fit:MAX_COMPARED_PARAMETERS": {"docs/reference/gpu.md": "over {:,} parameters"},
     "limits:DEFAULT_MAX_WAIT_S": {"docs/reference/networking.md": "`max_wait_s`, by default {:g} s"},
-    "limits:DEFAULT_QUORUM_WAIT_S": {"docs/concepts/common_model.md": "`--quorum-wait` seconds ({:g} by default)"},
+    "limits:DEFAULT_QUORUM_WAIT_S": {"docs/concepts/common_model.md": "was stopped | {:g} s |"},
+    "limits:OPTIONAL_QUORUM_WAIT_S": {"docs/concepts/common_model.md": "(`--quorum-wait`) | {:g} s,"},
     "limits:MAX_MEAN_NUMBERS": {
         "docs/guides/own_loop.md": "takes up to {:,} numbers",
         "p2pfl/loop/peer/loop_peer.py": "at most {:,} numbers",

@@ -255,4 +255,14 @@ def test_join_command_names_recipe_file_without_slash(tmp_path):
 def test_private_project_leaves_other_defaults_to_the_network(tmp_path: Path) -> None:
     (tmp_path / "recipe.toml").write_text(to_toml(NetworkRecipe(epsilon=2.0)), encoding="utf-8")
     requested = read_project_with(tmp_path, {}, {}).settings
-    assert requested.keys() == {"epsilon", "delta", "clip", "dp_unit", "model", "lr", "batch_size"}
+    replaced_by_live_peers = {"topology", "rounds", "rollback", "common_model"}
+    assert requested.keys() - replaced_by_live_peers == {
+        "epsilon",
+        "delta",
+        "clip",
+        "dp_unit",
+        "model",
+        "lr",
+        "batch_size",
+    }
+    assert (requested["topology"], requested["rounds"], requested["common_model"]) == ("ring", 15, False)

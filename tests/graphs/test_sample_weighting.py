@@ -235,9 +235,7 @@ def test_peer_with_unknown_or_zero_sample_count_is_rejected() -> None:
         assert setup.build({})[0].examples == 0
         with pytest.raises(RecipeError, match=expected):
             setup.build({"weighting": "examples"})
-    assert (
-        LearnerSetup(module(), (dataset, None), {}, "0", None, None).build({"weighting": "examples"})[0].examples == 32
-    )
+    assert LearnerSetup(module(), (dataset, None)).build({"weighting": "examples", "rounds": 15})[0].examples == 32
 
 
 @pytest.mark.parametrize(

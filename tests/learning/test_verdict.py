@@ -157,4 +157,4 @@ def test_two_cases_give_no_auc_but_next_steps(settings, has_advice, capsys):
     assert (verdict.scores["together"]["AUC"], verdict.versus_trivial.outcome) == (None, "too few rows")
     assert mentions(verdict.sentence, "balanced accuracy", "p2pfl evaluate")
     print_verdict(Console(), msgspec.to_builtins(verdict), settings)
-    assert ("--model auto or --class-weight balanced" in capsys.readouterr().out) == has_advice
+    assert ("--rounds auto or --class-weight balanced" in capsys.readouterr().out) == has_advice

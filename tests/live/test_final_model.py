@@ -101,7 +101,7 @@ def test_spent_budget_stops_the_run_without_an_error(tmp_path):
 
 
 def test_resumed_peer_without_a_new_round_keeps_its_scores(tmp_path):
-    first, before = run(tmp_path, lr=0.25, rounds=2)
+    first, before = run(tmp_path, lr=0.25, rounds=2, common_model=False)
     resumed, after = run(tmp_path, lr=0.25, rounds=4, resume=True, stop=(0, "SIGTERM"))
     assert resumed.outcome.model == first.outcome.model
     assert (resumed.outcome.end, resumed.outcome.reason) == ("stopped", "SIGTERM")

@@ -30,7 +30,7 @@ from tests.support.hand_gossip import (
 
 def train_network(**settings):
     """Train four peers whose models start from different weights, and return their results."""
-    network = p2pfl.LocalNetwork(**{"steps": STEPS, "lr": LR, **settings})
+    network = p2pfl.LocalNetwork(**{"steps": STEPS, "lr": LR, "common_model": False, **settings})
     for seat, name in enumerate(NAMES):
         network.add(name, make_model(seat), TRAIN[seat], TEST, device="cpu")
     return list(network.run(ROUNDS).values())
@@ -76,7 +76,7 @@ def test_weighting_by_examples_equals_fedavg():
 
 
 def test_common_model_of_a_ring_is_the_mean_of_all_models(tmp_path):
-    results = train_network(topology="ring", common_model=True, out=tmp_path)
+    results = train_network(topology="ring", common_model=None, out=tmp_path)
     saved = stack_weights(p2pfl.load_model(result.file, make_model(7)) for result in results)
     torch.testing.assert_close(saved, COMPLETE @ train_by_hand(RING.matmul))
     assert torch.equal(saved, saved[0].expand(4, -1))

@@ -114,8 +114,8 @@ def is_runnable(block: Block) -> bool:
 
 def shorten(text: str) -> str:
     """Reduce the settings of a command or program to `MAX_VALUES`."""
-    if text.startswith("p2pfl start") and "--model auto" in text and not re.search("--(rounds|resume|epsilon)", text):
-        text = text.replace("--model auto", f"--model auto --rounds {MAX_VALUES['rounds']}")
+    if text.startswith("p2pfl start") and not re.search("--(rounds|resume|epsilon|join|standby)", text):
+        text = text.replace("p2pfl start", f"p2pfl start --rounds {MAX_VALUES['rounds']}", 1)
     return re.sub(
         rf"\b({'|'.join(MAX_VALUES)})(\"?[ =:]+)(\d+)\b",
         lambda match: f"{match[1]}{match[2]}{min(int(match[3]), MAX_VALUES[match[1]])}",
