@@ -33,6 +33,7 @@ def runs():
     return all_runs
 
 
+@pytest.mark.slow
 def test_each_group_uses_its_best_learning_rate(runs):
     result = study(runs, best="lr")
     assert (result.compared, result.within, result.labels) == ("topology", (), ["topology", "lr"])

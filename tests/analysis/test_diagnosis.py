@@ -241,6 +241,7 @@ def test_joiner_with_a_harder_test_set_does_not_hide_progress(tmp_path):
     assert mentions(diagnosis.lines[0], "alice", "40.0 %", "60.0 %")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("order", [1, -1])
 def test_model_that_beats_a_constant_at_one_site_has_learned(order, tmp_path):
     folders = write_live_run(tmp_path)
@@ -275,6 +276,7 @@ def test_clients_from_files_are_repeated_by_the_command(tmp_path, paste):
     assert paste(diagnose(run).limit.command)["peers"] == run.summary["peers"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("shortfall", "flags"),
     [("slow", ["--wait-for-all"]), ("late", ["--wait-for-all"]), ("absent", ["--min-peers", "3"])],

@@ -22,6 +22,7 @@ def sweep_folder(tmp_path_factory):
     return out
 
 
+@pytest.mark.slow
 def test_comparison_names_the_replaced_topology_and_omits_its_noise_floor(sweep_folder):
     comparison = plots.compare(sweep_folder)
     (sentence,) = [text for text in comparison.warnings.split(". ") if "replaced" in text]

@@ -17,6 +17,7 @@ def live_run(topology: str, seed: int, accuracy: float):
     return run
 
 
+@pytest.mark.slow
 def test_repetitions_count_as_one_seed_in_means_and_tests():
     ring = [live_run("ring", 0, accuracy) for accuracy in (0.8, 0.85, 0.9)] + [live_run("ring", 1, 0.65)]
     star = [live_run("star", 0, 0.5), live_run("star", 0, 0.6), live_run("star", 1, 0.45)]

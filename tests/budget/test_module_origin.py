@@ -160,6 +160,7 @@ def test_file_of_a_local_network_is_neither_published_nor_continued(file, tmp_pa
         publish("risk", saved)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_killed", [False, True])
 def test_every_file_of_the_owners_neighbor_has_the_owners_provenance(file, tmp_path, monkeypatch, is_killed):
     def copy_what_a_kill_would_leave(event):

@@ -367,6 +367,7 @@ def test_ban_includes_the_peers_that_are_linked_to_the_same_machine(named: str, 
     assert any(line.startswith(f"honest {honest.peer[:8]} was admitted") for line in lines)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("earlier_bans", "new_bans"), [(0, 16), (253, 3), (255, 1)])
 def test_ban_of_a_machine_with_many_peers_is_capped(earlier_bans: int, new_bans: int) -> None:
     earlier = {Identity(bytes([number, 1]) * 16).peer for number in range(earlier_bans)}

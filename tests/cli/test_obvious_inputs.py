@@ -244,6 +244,7 @@ def sales(seed, repeats=0):
     return pd.DataFrame({"id": ids, "area": (area := random.normal(90, 9, 100).round(2)), "price": 3 * area})
 
 
+@pytest.mark.slow
 def test_auto_uses_a_numeric_id_at_no_site_whether_or_not_it_repeats(tmp_path):
     network = p2pfl.LocalNetwork()
     network.add("alice", "auto", sales(0, repeats=1), target="price", out=tmp_path)

@@ -296,6 +296,7 @@ def test_sweep_file_prints_table_and_writes_results(run: Run) -> None:
     assert "4/4 runs (4 finished earlier)" in run("sweep", "grid.toml", *SMALL, "--at-once", "1")[1]
 
 
+@pytest.mark.slow
 def test_grid_and_setting_flags_override_sweep_file(run: Run) -> None:
     Path("grid.toml").write_text("seed = [0, 1]\nrounds = 1\n")
     grid = ("--grid", "topology=ring star", "--grid", "batched=true", "--seed", "5")

@@ -164,6 +164,7 @@ def test_new_project_finds_both_files_from_its_own_folder(monkeypatch, capsys):
     assert load_data(read_sweep(Path("recipe.toml")).base["data"]).test.inputs.tolist() == [[0, 3, 0, 0]]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("has_bias", [False, pytest.param(True, marks=pytest.mark.slow)])
 def test_peers_reach_the_optimum_of_scikit_learn(has_bias):
     from sklearn.datasets import load_svmlight_file

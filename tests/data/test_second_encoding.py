@@ -56,6 +56,7 @@ def agree(*datasets):
     return agreement.remarks, table, converted
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("name", "cell", "use"),
     [
@@ -113,6 +114,7 @@ def test_measurement_with_a_unit_is_no_code(load):
     assert not columns_of(load({"engine": [f"{size} CC" for size in sizes]} | target))["engine"].is_code
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("rows", [15, 70])
 def test_small_site_treats_each_column_as_a_large_one_does(load, rows):
     columns = {"review": REVIEWS, "part": [f"p{row % 100}x" for row in range(ROWS)]}
@@ -173,6 +175,7 @@ def train(folder, table, **settings):
     return p2pfl.load_model(folder / "run/models/mean.safetensors")
 
 
+@pytest.mark.slow
 def test_model_learns_from_words_alone(tmp_path):
     table = pd.DataFrame({"review": REVIEWS, "y": LIKES.astype(int)})
     model = train(tmp_path, table[:300], rounds=4)

@@ -106,7 +106,7 @@ def test_spent_budget_toward_another_owner_denies_proposal(owner):
     assert mentions(owner.receive().reason, "another owner")
 
 
-@pytest.mark.fast
+@pytest.mark.slow
 def test_unfinished_request_counts_toward_the_budget_of_its_recipients(owner):
     first, second = owner.receive(), owner.receive(noise=3.0)
     history = load_release_history(second, [], Ledger(), [first])

@@ -149,6 +149,7 @@ def test_resumed_simulation_keeps_a_best_round_from_before_the_stop(algorithm, t
     assert torch.equal(resumed.vectors, whole.vectors)
 
 
+@pytest.mark.slow
 def test_resumed_peer_keeps_a_best_round_from_before_the_stop(tmp_path) -> None:
     def run(out, stop_at=None, resume=False):
         def stop(event):

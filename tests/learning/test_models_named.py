@@ -146,6 +146,7 @@ def test_invalid_custom_function_is_rejected(custom_module: str) -> None:
         build_model("no_such_module:f", (4,), 3, 0)
 
 
+@pytest.mark.slow
 @pytest.mark.sampled(5)
 @pytest.mark.parametrize(
     ("spec", "shape", "outputs", "facts"),

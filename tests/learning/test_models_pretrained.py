@@ -133,6 +133,7 @@ def test_invalid_spec_is_rejected_before_download(spec: str, problem: str) -> No
         build_model(spec, SHAPE, 2)
 
 
+@pytest.mark.slow
 def test_weights_of_other_publishers_are_rejected(monkeypatch: pytest.MonkeyPatch) -> None:
     import timm
 

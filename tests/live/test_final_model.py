@@ -54,12 +54,14 @@ def test_outcome_has_the_round_and_the_score_of_the_saved_model(tmp_path):
     assert (summary["outcome"], summary["converged"]) == (outcome.to_dict(), True)
 
 
+@pytest.mark.slow
 def test_fine_tuned_model_is_saved_and_scored(tmp_path):
     result, _ = run(tmp_path, lr=0.25, rounds=1, tune=2)  # each step halves the error
     assert (result.outcome.model.kind, saved_weight(result.file)) == ("fine-tuned", pytest.approx(7 / 8))
     assert result.outcome.mean("loss") == pytest.approx((3 - 7 / 8) ** 2)
 
 
+@pytest.mark.slow
 def test_stop_request_is_the_reason_in_the_result_and_in_the_summary(tmp_path):
     result, summary = run(tmp_path, rounds=1000, stop=(1, "the night shift"))
     outcome = result.outcome
@@ -67,6 +69,7 @@ def test_stop_request_is_the_reason_in_the_result_and_in_the_summary(tmp_path):
     assert (summary["outcome"], summary["stopped_by"]) == (outcome.to_dict(), "the night shift")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("error", "end", "code"),
     [
@@ -100,6 +103,7 @@ def test_spent_budget_stops_the_run_without_an_error(tmp_path):
     assert (result.outcome.end, result.outcome.reason_code, summary["error"]) == ("stopped", "budget spent", None)
 
 
+@pytest.mark.slow
 def test_resumed_peer_without_a_new_round_keeps_its_scores(tmp_path):
     first, before = run(tmp_path, lr=0.25, rounds=2, common_model=False)
     resumed, after = run(tmp_path, lr=0.25, rounds=4, resume=True, stop=(0, "SIGTERM"))

@@ -55,6 +55,7 @@ def test_ring_equals_gossip_by_hand_and_saves_the_scored_models(tmp_path):
         assert sum(event.bytes_sent for event in result.history) >= (ROUNDS - 1) * round_bytes
 
 
+@pytest.mark.slow
 def test_star_with_momentum_and_schedule_equals_gossip_by_hand():
     results = train_network(
         topology=nx.star_graph(3), optimizer="sgd:momentum=.5,weight_decay=.1", lr_schedule="steps:every=1,factor=.5"

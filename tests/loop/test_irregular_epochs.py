@@ -97,7 +97,7 @@ def test_sites_have_equal_averages_and_weights_after_each_epoch(train, lengths, 
     assert not caplog.messages
 
 
-@pytest.mark.fast
+@pytest.mark.slow
 def test_step_after_an_epoch_counts_in_the_next_epoch():
     sites = distinct_sites(2)
     for site in sites:

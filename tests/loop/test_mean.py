@@ -183,6 +183,7 @@ def test_long_wait_names_the_site_and_ends_with_ctrl_c(monkeypatch):
     assert results(other) == [True]
 
 
+@pytest.mark.slow
 def test_mean_raises_at_once_if_another_site_waits_in_prepare():
     scaling, preparing = start_blocks(lambda peer, site: peer.mean(1), lambda peer, site: peer.prepare(range(2)))
     error = scaling.exception(TIMEOUT_S)

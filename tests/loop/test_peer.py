@@ -114,7 +114,7 @@ def test_overlap_includes_the_last_steps():
     torch.testing.assert_close(sites[0].weights, expected, rtol=0, atol=1e-12)
 
 
-@pytest.mark.fast
+@pytest.mark.slow
 def test_loop_without_optimizer_averages_a_list_of_modules_and_its_last_changes():
     loops, parts = Loops(), [[nn.Linear(1, 1, bias=False), nn.Linear(1, 1, bias=False)] for _ in range(2)]
 

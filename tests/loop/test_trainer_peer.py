@@ -90,6 +90,7 @@ def fit_with_means(epochs, stops_after=0):
     return sites, [start(fit, 0), start(fit, 1)]
 
 
+@pytest.mark.slow
 def test_last_validation_can_take_a_mean_and_scores_all_steps():
     sites, futures = fit_with_means(epochs=3)
     expected = torch.tensor([[(1 - (1 - LR) ** steps) / 2] * 2 for steps in (4, 10, 15)])

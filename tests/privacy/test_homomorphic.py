@@ -141,6 +141,7 @@ def test_adding_ciphertexts_of_different_sizes_fails() -> None:
         add_ciphertexts(bytes(CIPHERTEXT_BYTES), bytes(2 * CIPHERTEXT_BYTES))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("value", "weight", "facts"),
     [

@@ -7,6 +7,7 @@ import p2pfl
 from p2pfl.simulation.training.vectorized import VectorizedTrainer
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("model", "expected"), [("logistic", {1}), ("mlp:hidden=4096", {1, 2})])
 def test_only_large_blocks_train_with_several_threads(monkeypatch, model, expected):
     counts = set()

@@ -116,6 +116,7 @@ def test_what_only_a_simulation_can_do_is_refused_before_connecting(tmp_path, se
     assert not (tmp_path / "plan.json").exists()
 
 
+@pytest.mark.slow
 def test_machines_that_do_not_fit_are_named_before_the_first_run(lab, tmp_path):
     own, changed = _project(tmp_path / "own"), _project(tmp_path / "changed")
     for project, width in ((own, 64), (changed, 32)):
@@ -169,6 +170,7 @@ def test_run_that_one_machine_refuses_is_stopped_on_a_machine_that_starts_it_lat
     assert [child.process.is_alive() for child in lab.children] == [False]
 
 
+@pytest.mark.slow
 def test_machine_that_cannot_start_a_process_fails_the_run_and_stays_available(lab, monkeypatch):
     def fail(function, *, environment):
         raise OSError(errno.ENOMEM, "Cannot allocate memory")
@@ -201,6 +203,7 @@ _BAD_RECORDS = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.sampled(2)
 @pytest.mark.parametrize("name", _BAD_RECORDS)
 def test_bad_record_fails_the_run_and_leaves_no_file(lab, name, monkeypatch):
