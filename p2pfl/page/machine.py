@@ -97,6 +97,7 @@ class MachineSite:
             }
 
     def run(self, id: str) -> RunView | None:
+        """Return the view of a run, or None. Of the views that nobody watches, only the latest ones stay cached."""
         with self._lock:
             feed = self._feeds.pop(id, None)
             if feed is None:

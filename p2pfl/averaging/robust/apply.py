@@ -164,14 +164,16 @@ def aggregate_rows(
     counts = is_present.sum(dim=1)
     for count in sorted(set(counts.tolist())):
         group = (counts == count).nonzero().squeeze(1)
-        indices = neighbor_indices[group][is_present[group]].view(-1, count)
-        group_weights = weights[group][is_present[group]].view(-1, count).double()
-        if not rule.has_enough_shares(count - 1, count - 1):
+        is_entry = is_present[group]
+        indices = neighbor_indices[group][is_entry].view(-1, count)
+        group_weights = weights[group][is_entry].view(-1, count).double()
+        neighbors = count - 1
+        if not rule.has_enough_shares(neighbors, neighbors):  # the share of every listed neighbor has arrived
             out[group] = vectors[indices[:, 0]]
             continue
         if vectors.shape[1] >= _MIN_UNBATCHED_SIZE and vectors.device.type == "cpu":
             for peer, row, peer_indices in zip(group.tolist(), group_weights.tolist(), indices, strict=True):
-                local, *others = vectors[peer_indices[0]], *(vectors[index] for index in peer_indices[1:])
+                local, *others = [vectors[index] for index in peer_indices]
                 loss = None if losses is None else partial(_single_peer_loss, losses, peer)
                 aggregate_vectors(rule, local, row[0], list(zip(row[1:], others, strict=True)), out[peer], round, loss)
             continue

@@ -115,7 +115,10 @@ def _module_weights(prepared: Prepared, *, may_send: bool) -> InitialWeights:
 
 
 def _with_substitute(prepared: Prepared, learner: Learner, module: nn.Module, seed: int) -> Prepared:
-    """Return the model with newly drawn weights. The module changes only if the run starts without its own."""
+    """Return the model with newly drawn weights, because the module's weights may have learned private rows.
+
+    The module gets the new weights only if the members do not agree to start from its present ones.
+    """
     initial, averaging = prepared.initial, prepared.averaging
     assert initial is not None
     assert averaging is not None

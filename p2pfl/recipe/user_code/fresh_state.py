@@ -222,18 +222,25 @@ def _global_rng_states() -> object:
 
 
 def _close(session: _Session) -> None:
-    """Show the user what the runs have left, and remember how to undo it."""
+    """Leave the user's variables as the runs have changed them, and remember how to undo that before the next run."""
     for key, history in session.histories.items():
         history.update()
-        for name, logs in history.logs.items():
-            if history.shown.get(name) is logs[-1] and all(type(log) is list for log in logs):
-                history.shown = {**history.shown, name: [item for log in logs for item in log]}
+        _join_logs(history)
         history.restore(history.shown)
         if not history.variable.access.is_same(history.fresh, history.shown):
             _left_behind[key] = history
     for key, history in list(_left_behind.items()):
         if sys.getrefcount(history.variable.target) <= 2:  # only this record and the call refer to it
             _left_behind.pop(key, None)
+
+
+def _join_logs(history: _History) -> None:
+    """Give each key of a `defaultdict(list)` the entries of all runs, and not only those of the last."""
+    for name, logs in history.logs.items():
+        is_last_log_shown = history.shown.get(name) is logs[-1]
+        if is_last_log_shown and all(type(log) is list for log in logs):
+            entries = [item for log in logs for item in log]
+            history.shown = {**history.shown, name: entries}
 
 
 def _without_changes(earlier: _History, current: Any) -> Any:
