@@ -26,7 +26,8 @@ LOCAL_MODEL_DIVERGED = "own model exploded"
 INCOMPATIBLE = "incompatible"  # waiting peers cannot train together
 GPU_UNUSABLE = "gpu unusable"  # the peer trains on the CPU instead
 FELL_SHORT = "fell short"  # a member has taken part much less than planned
-CHECK_DATA = "check data"  # a note about the data, or a suspicious difference from that of other peers
+CHECK_DATA = "check data"  # a suspicious difference from the data of other peers, or an unused option of a DataLoader
+DATA_NOTE = "data note"  # a note about the peer's own data, which may quote a cell and is therefore never logged
 
 
 class _Event(msgspec.Struct, frozen=True, tag=True, tag_field="event", kw_only=True):
@@ -339,8 +340,9 @@ class Warned(_Event, frozen=True):
             "checkpoint lost" (a checkpoint could not be written), "checkpoints again" (checkpointing has recovered),
             "own model exploded" (the local model has diverged), "incompatible" (waiting peers cannot train together),
             "gpu unusable" (the GPU cannot run, so the peer trains on the CPU),
-            "fell short" (a member has taken part much less than planned) or
-            "check data" (a note about the data, or a suspicious difference between peers). Empty for other warnings.
+            "fell short" (a member has taken part much less than planned),
+            "check data" (a suspicious difference between peers) or
+            "data note" (a note that may quote a cell, and is never written to a file). Empty for other warnings.
         member: The name of the member whose data is "incompatible". Empty for other warnings.
     """
 

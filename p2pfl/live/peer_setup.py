@@ -9,7 +9,7 @@ from typing import Any, Protocol
 from p2pfl.averaging.method import CustomComponent
 from p2pfl.budget.source import random_id
 from p2pfl.data.examples import Data
-from p2pfl.events import CHECK_DATA, GPU_UNUSABLE, Sink
+from p2pfl.events import DATA_NOTE, GPU_UNUSABLE, Sink
 from p2pfl.learning.devices import DeviceChoice
 from p2pfl.learning.training.custom_metrics import (
     SINGLE_PEER_HINT,
@@ -80,7 +80,7 @@ def set_up_peer(given: PeerArguments, warn: _WarningCallback) -> PeerSetup:
     connection = _connection_config(given.connection)
     requested = _requested_settings(given)
     for note in local.data_notes:
-        warn(note, CHECK_DATA)
+        warn(note, DATA_NOTE)
     if local.device.warning:
         warn(local.device.warning, GPU_UNUSABLE)
 

@@ -5,7 +5,7 @@ from dataclasses import replace
 
 from p2pfl.budget.gate import ReleasePolicy
 from p2pfl.errors import SchemaMismatch, UsageError
-from p2pfl.events import CHECK_DATA, Told
+from p2pfl.events import CHECK_DATA, DATA_NOTE, Told
 from p2pfl.learning.learner import Learner
 from p2pfl.learning.training.learner_builder import LearnerBuilder
 from p2pfl.live.driver.data_messages import DataMessageLogger
@@ -102,7 +102,7 @@ class RunBuilder:
         undecided = () if has_agreed_schema else getattr(model, "schema_notes", ())
         for note in model.notes if isinstance(model, HasSchema) else ():
             if note not in undecided:
-                self._run.warn(note, CHECK_DATA)
+                self._run.warn(note, DATA_NOTE)
         for note in getattr(learner, "notes", ()):
             self._run.warn(note, CHECK_DATA)
 
@@ -151,7 +151,7 @@ class RunBuilder:
         if run.recipe is None:
             return
         for note in getattr(self._config.training.model, "schema_notes", ()):
-            run.warn(note, CHECK_DATA)
+            run.warn(note, DATA_NOTE)
         for warning in self._config.training.unused_setting_warnings(
             run.recipe, run.required_settings, run.driver.learner
         ):

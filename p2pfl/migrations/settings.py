@@ -97,6 +97,7 @@ _LATER_SIMULATION_SETTINGS: Mapping[str, Setting] = {
     "if_present": False,
     "auto_encoding": False,
     "encoding_version": 0,
+    "reading_version": 4,
     "image_size": "",
     "preparation": "",
     "fold": "",
@@ -150,5 +151,12 @@ def recipe_of_requests(requested: Mapping[str, Setting]) -> dict[str, Setting]:
 
 
 def without_implied_settings(settings: Mapping[str, Setting]) -> dict[str, Setting]:
-    """Drop the settings that `complete_settings` would restore, so that a new setting changes no stored hash."""
-    return {name: value for name, value in settings.items() if _LATER_SETTINGS.get(name) != value}
+    """Drop the settings that `complete_settings` would restore, so that a new setting changes no stored hash.
+
+    `reading_version` is always dropped, because a run or sweep that is continued keeps its own.
+    """
+    return {
+        name: value
+        for name, value in settings.items()
+        if name != "reading_version" and _LATER_SETTINGS.get(name) != value
+    }

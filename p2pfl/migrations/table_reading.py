@@ -17,7 +17,8 @@ class ReadingVersion(IntEnum):
     RAW_CELLS = 1  # up to release 0.2.0
     CLEAN_CELLS = 2  # release 0.2.1
     CLIENT_COLUMN = 3
-    CODE_SYSTEMS = 4
+    CODE_SYSTEMS = 4  # up to release 0.4.0
+    CORRECTIONS = 5
 
     @property
     def cleans_cells(self) -> bool:
@@ -44,6 +45,16 @@ class ReadingVersion(IntEnum):
         """Whether `auto` recognizes clinical codes. Nothing was encoded by `auto` before `CLEAN_CELLS`."""
         return self not in (ReadingVersion.CLEAN_CELLS, ReadingVersion.CLIENT_COLUMN)
 
+    @property
+    def applies_corrections(self) -> bool:
+        """Whether faults such as outlying codes or repeated subjects are corrected, and not only reported."""
+        return self >= ReadingVersion.CORRECTIONS
+
+    @property
+    def for_new_files(self) -> "ReadingVersion":
+        """The rules for a table of image labels or of rows to predict. Version 4 has replaced all earlier ones."""
+        return max(self, ReadingVersion.CODE_SYSTEMS)
+
     def split_columns(self, names: Sequence[str], ignored: Container[str]) -> list[int]:
         """Return the positions of the columns whose cells decide whether a row is a test row."""
         if self == ReadingVersion.RAW_CELLS:
@@ -64,7 +75,9 @@ class ReadingVersion(IntEnum):
     @property
     def model_split(self) -> str:
         """The value of `split` that stores this version in a model file. See `model_reading_version`."""
-        return "legacy" if self == ReadingVersion.RAW_CELLS else "current"
+        if self == ReadingVersion.RAW_CELLS:
+            return "legacy"
+        return "corrected" if self.applies_corrections else "current"
 
     def run_digests(self) -> dict[str, str]:
         """Return the entries that store this version in a simulation's digests. See `run_reading_version`."""
@@ -73,10 +86,12 @@ class ReadingVersion(IntEnum):
             digests["split"] = "current"
         if self >= ReadingVersion.CODE_SYSTEMS:
             digests["codes"] = "current"
+        if self >= ReadingVersion.CORRECTIONS:
+            digests["corrections"] = "current"
         return digests
 
 
-CURRENT_READING = ReadingVersion.CODE_SYSTEMS
+CURRENT_READING = ReadingVersion.CORRECTIONS
 
 
 def run_reading_version(digests: Container[str]) -> ReadingVersion:
@@ -87,14 +102,16 @@ def run_reading_version(digests: Container[str]) -> ReadingVersion:
         return ReadingVersion.CLEAN_CELLS
     if "codes" not in digests:
         return ReadingVersion.CLIENT_COLUMN
-    return ReadingVersion.CODE_SYSTEMS
+    if "corrections" not in digests:
+        return ReadingVersion.CODE_SYSTEMS
+    return ReadingVersion.CORRECTIONS
 
 
 def model_reading_version(split: object) -> ReadingVersion:
     """Return the version of a model, given the field `split` of its file, which is unset up to release 0.2.0."""
-    if isinstance(split, str) and split != "legacy":
-        return CURRENT_READING
-    return ReadingVersion.RAW_CELLS
+    if not isinstance(split, str) or split == "legacy":
+        return ReadingVersion.RAW_CELLS
+    return ReadingVersion.CODE_SYSTEMS if split == "current" else ReadingVersion.CORRECTIONS
 
 
 def model_keeps_test_set(split: object) -> bool:
@@ -102,6 +119,10 @@ def model_keeps_test_set(split: object) -> bool:
     return not isinstance(split, str)
 
 
-def published_reading_version(reading: Mapping[str, object] | None) -> ReadingVersion:
-    """Return the version of a published dataset, given its field `reading`, which is None up to release 0.2.0."""
-    return ReadingVersion.RAW_CELLS if reading is None else CURRENT_READING
+def published_reading_version(
+    reading: Mapping[str, object] | None, detected: Mapping[str, object] | None
+) -> ReadingVersion:
+    """Return the version of a published dataset. `reading` is None up to release 0.2.0, and `detected` up to 0.4.0."""
+    if reading is None:
+        return ReadingVersion.RAW_CELLS
+    return ReadingVersion.CODE_SYSTEMS if detected is None else ReadingVersion.CORRECTIONS

@@ -16,6 +16,7 @@ import msgspec
 from p2pfl.errors import UsageError
 from p2pfl.migrations.sweeps.corrected_runs import set_aside_wrong_runs
 from p2pfl.migrations.sweeps.earlier_runs import find_earlier_runs
+from p2pfl.migrations.sweeps.reading_version import with_stored_reading_version
 from p2pfl.migrations.sweeps.released_keys import update_released_keys
 from p2pfl.migrations.sweeps.unobserved_runs import adopt_unobserved_runs
 from p2pfl.recipe.folds import expand_folds
@@ -244,7 +245,7 @@ def _prepare(
     for plan, grid_cells in planned:
         known = {cell.job.folder for cell in cells}  # grids may overlap
         cells += [cell for cell in update_released_keys(plan, grid_cells, folder) if cell.job.folder not in known]
-    cells = find_earlier_runs(cells, folder, note)
+    cells = with_stored_reading_version(find_earlier_runs(cells, folder, note), folder)
     all_jobs = [*(cell.job for cell in cells), *(job for cell in cells for job in cell.baselines.values())]
     jobs = dict(list({job.folder: job for job in all_jobs}.items())[share])
     mark_outdated_runs(cells, folder, note)

@@ -7,7 +7,7 @@ from ipaddress import ip_address, ip_network
 
 import msgspec
 
-from p2pfl.events import Refusal, RoundFinished, RunEvent, ShareRejected, Warned
+from p2pfl.events import DATA_NOTE, Refusal, RoundFinished, RunEvent, ShareRejected, Warned
 from p2pfl.types import PeerId
 
 _MAX_KEYS = 4096  # maximum number of distinct events to count
@@ -66,7 +66,7 @@ class RefusalSampler:
 
 
 class LogSampler:
-    """A filter for event logs that drops most repeats of the events that remote machines can trigger."""
+    """A filter for event logs that drops notes on the data, and most repeats of what remote machines can trigger."""
 
     def __init__(self) -> None:
         self._refusals = RefusalSampler()
@@ -85,6 +85,8 @@ class LogSampler:
             case ShareRejected():  # keyed by the local round, because a sender could claim a new round for each share
                 round = self._rounds.get(event.peer)
                 times = self._repeats.count(("share", event.peer, round, event.other, event.reason))
+            case Warned() if event.reason == DATA_NOTE:
+                times = None
             case Warned():
                 times = self._repeats.count(("warned", event.peer, event.text))
             case RoundFinished():

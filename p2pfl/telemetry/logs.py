@@ -17,7 +17,7 @@ from typing import Any, BinaryIO, TextIO
 import msgspec
 
 from p2pfl.errors import UsageError
-from p2pfl.events import PeerGone, Refusal, RunEvent, ShareRejected, Sink, Warned
+from p2pfl.events import DATA_NOTE, PeerGone, Refusal, RunEvent, ShareRejected, Sink, Warned
 from p2pfl.printable import escape_control_characters, printable, printable_lines
 from p2pfl.reasons import explain_reason
 from p2pfl.storage.files.permissions import open_private
@@ -84,7 +84,7 @@ def _format_log_line(event: RunEvent) -> str | None:
             return f"model rejected or lost: {event.reason} ({source}). {explain_reason(event.reason)}"
         case PeerGone(reason="dead"):
             return f"peer {event.other[:8]} ({event.name}) stopped responding and is presumed dead"
-        case Warned():
+        case Warned() if event.reason != DATA_NOTE:
             return event.text
         case _:
             return None

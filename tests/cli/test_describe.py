@@ -27,7 +27,7 @@ def run(monkeypatch, capfd, tmp_path):
 def test_columns_are_listed_with_the_flags_that_load_them(run):
     status, out, _ = run("a.csv", "--target", "ill")
     assert status == 0
-    assert mentions(out, "90 rows", "20 to 56", "M (60)", "--time seen", "--missing category")
+    assert mentions(out, "90 rows", "20 to 56", "M (60)", "--time none", "--missing category")
     assert "\x1b[2J" not in out
     roles = [column["role"] for column in json.loads(run("a.csv", "--json")[1])["files"][0]["columns"]]
     assert roles == ["group", "input", "input", "input", "input"]

@@ -12,7 +12,7 @@ from p2pfl.data.schema.compare import compare_datasets
 from p2pfl.errors import DataError, ModelError, SuspectData
 from p2pfl.recipe.user_code.model_definitions import name_only_model
 from tests.support.commands import run_command
-from tests.support.messages import line_mentions, mentions, naming
+from tests.support.messages import line_mentions, naming
 from tests.support.shell import split_command
 
 NET = "class Net(nn.Module):\n    def __init__(self):\n        self.block = Block()\n"
@@ -60,7 +60,7 @@ def test_auto_ignores_texts_that_seldom_repeat_only_if_they_are_called_names(tmp
     table.to_csv(file := tmp_path / "rows.csv", index=False)
     data = p2pfl.load_data(file, target="ill", auto_encoding=True)
     assert data.train.rows.schema.names("ignored") == ("Name",)
-    assert line_mentions("\n".join(data.notes), "ignored", "--group Name")
+    assert line_mentions("\n".join(data.notes), "ignored", "Name")
     for heading in ("speaker", "occupation"):  # groups, or an input that a larger site hashes
         table.rename(columns={"Name": heading}).to_csv(file, index=False)
         with pytest.raises(DataError, match=heading):
@@ -255,8 +255,14 @@ def test_auto_uses_a_numeric_id_at_no_site_whether_or_not_it_repeats(tmp_path):
 
 @pytest.mark.parametrize(("version", "inputs"), [(1, ["id", "area"]), (2, ["area"])])
 def test_only_the_first_encoding_of_auto_keeps_a_numeric_id(version, inputs):
-    data = p2pfl.load_data(sales(1), target="price", encoding_version=version, auto_encoding=True)
+    data = p2pfl.load_data(sales(1), target="price", encoding_version=version, auto_encoding=True, reading_version=4)
     assert [column["name"] for column in data.preparation["columns"]] == inputs
+
+
+@pytest.mark.parametrize(("name", "cells"), [("row", range(100)), ("seen", ["2024-01-31", "2024-02-29"] * 50)])
+def test_no_model_gets_ids_or_dates_as_categories(name, cells):
+    data = p2pfl.load_data(sales(1).assign(**{name: cells}), target="price")
+    assert [column["name"] for column in data.preparation["columns"]] == ["area"]
 
 
 def cars():
@@ -267,9 +273,9 @@ def cars():
     return pd.DataFrame({**columns, "km": np.arange(240) + 0.5, "price": prices})
 
 
-def test_table_is_advised_to_group_by_only_one_column():
-    assert mentions(" ".join(p2pfl.load_data(cars(), target="price").notes), "--group name", "input", "all sites")
-    assert "--group" not in " ".join(p2pfl.load_data(cars(), target="price", group="name").notes)
+def test_table_is_grouped_by_only_one_column():
+    assert p2pfl.load_data(cars(), target="price").train.rows.schema.split_column("group") == "name"
+    assert p2pfl.load_data(cars(), target="price", group="engine").train.rows.schema.split_column("group") == "engine"
 
 
 @pytest.mark.parametrize(("group", "is_error"), [("engine", True), ("none", False)])

@@ -139,34 +139,69 @@ def test_column_that_gives_away_the_target_is_named(load, columns):
     assert mentions(notes[0], "--ignore leak")
 
 
-def suggested_groups(data):
-    return [name for name in data.train.rows.table if f"add --group {name}" in " ".join(data.notes)]
+def shared_values(data, name):
+    train, test = ({*part.rows.table[name].iloc[part.rows.positions]} for part in (data.train, data.test))
+    return train & test
 
 
-@pytest.mark.sampled(1)
-@pytest.mark.parametrize("has_classes", [True, False])
-@pytest.mark.parametrize(("visits", "spell"), [(5, int), (2, "K{}".format), (20, int)])
-def test_repeated_id_under_any_name_gets_a_warning_but_is_not_grouped(load, visits, spell, has_classes):
+def subjects(visits, spell=int, has_classes=True):
     person = np.arange(600) // visits
     outcome = NOISE[person] > 0 if has_classes else NOISE[person] + X / 10
-    data = load({"akte": [spell(7 * number) for number in person], "y": outcome})
-    assert suggested_groups(data) == ["akte"]
+    return {"akte": [spell(7 * number) for number in person], "y": outcome}
+
+
+@pytest.mark.sampled(2)
+@pytest.mark.parametrize("has_classes", [True, False])
+@pytest.mark.parametrize(("visits", "spell"), [(5, int), (2, "K{}".format), (20, int), (40, int)])
+def test_repeated_id_under_any_name_is_held_out_whole_and_stays_an_input(load, visits, spell, has_classes):
+    data = load(subjects(visits, spell, has_classes))
+    assert not shared_values(data, "akte")
+    assert data.train.rows.schema.names("input") == ("x", "akte")
+    assert mentions(" ".join(data.notes), "akte", "--group none")
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("options", [{"group": "none"}, {"private": True}, {"reading_version": 4}])
+def test_repeated_id_is_not_held_out_if_chosen_private_or_stored(load, options):
+    data = load(subjects(5), **options)
     assert data.train.rows.groups is None
+    assert ("--group akte" in " ".join(data.notes)) == ("group" not in options)
+
+
+@pytest.mark.slow
+def test_subjects_that_are_numbered_by_class_are_recognized_by_their_inputs(load):
+    device = np.arange(600) // 30
+    assert not shared_values(load({"recording": device, "x": NOISE[device] + X / 10, "y": device < 10}), "recording")
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("has_classes", [True, False])
-def test_measurements_and_unrelated_ids_get_no_warning(load, has_classes):
+def test_measurements_and_unrelated_ids_are_no_groups(load, has_classes):
     columns = {f"shop {size}": np.arange(600) // size for size in range(2, 30)} | {"area": (40 * X).round().astype(int)}
     outcome = X + NOISE / 5
-    assert suggested_groups(load(columns | {"y": outcome > 1 if has_classes else outcome})) == []
+    assert load(columns | {"y": outcome > 1 if has_classes else outcome}).train.rows.groups is None
 
 
 @pytest.mark.slow
-def test_further_id_is_named_unless_it_lies_within_the_group(load):
+def test_no_class_is_held_out_entirely(load):
+    kind = np.arange(600) % 15
+    assert load({"product": [f"p{each}" for each in kind], "y": [f"c{each}" for each in kind]}).test.rows.groups is None
+
+
+@pytest.mark.slow
+def test_families_of_patients_are_held_out_whole(load):
     rows = np.arange(600)
     data = load({"patient": rows // 4, "stay_id": rows // 2, "family": rows // 12, "y": NOISE[rows // 12]})
-    assert suggested_groups(data) == ["family"]
+    assert not shared_values(data, "family")
+    assert "patient" not in data.train.rows.schema.names("input")
+
+
+def test_sites_agree_on_all_inputs_and_codes_whatever_each_has_detected(load):
+    plain = load({"akte": np.arange(600) * 7 % 41, "y": NOISE > 0})
+    coded = load(subjects(5) | {"x": np.where(np.arange(600) % 9, X, -99)})
+    assert (plain.train.rows.groups is None, coded.train.rows.groups is None) == (True, False)
+    columns = decode_agreed_schema(agree(plain, coded)).columns
+    assert {column.name: column.gap_codes for column in columns} == {"x": (-99,), "akte": ()}
 
 
 @pytest.mark.slow

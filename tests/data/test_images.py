@@ -133,7 +133,7 @@ def test_advice_on_range_works_as_printed(tmp_path: Path, low: int, high: int, e
         values = np.array([[low, high], [high, 65535 if index == 0 else high]], np.int32)
         file = save(tmp_path / "scans" / "ab"[index % 2] / f"{index}.tif", values)
     try:
-        advice = " ".join(load_data(tmp_path / "scans", **options).notes)
+        advice = " ".join(load_data(tmp_path / "scans", reading_version=4, **options).notes)
     except DataError as error:
         advice = str(error)
     assert mentions(advice, "negative" if low else "nearly black")
@@ -364,3 +364,21 @@ def test_slow_loop_shows_progress(monkeypatch: pytest.MonkeyPatch, capsys: pytes
     monkeypatch.setattr(loop_progress, "_LOG_INTERVAL_S", -1)
     assert list(loop_progress.track("ab", "reading")) == ["a", "b"]
     assert mentions(capsys.readouterr().err, "reading", "1/2")
+
+
+def test_one_bright_file_does_not_darken_the_others(tmp_path: Path) -> None:
+    for index in range(6):
+        save(tmp_path / "ab"[index % 2] / f"{index}.tif", np.full((2, 2), 819 if index else 65535, np.int32))
+    data = load_data(tmp_path)
+    assert data.train.followed_by(data.test).inputs.unique().tolist() == [round(255 * 819 / 1023), 255]
+
+
+@pytest.mark.parametrize(("version", "count"), [(4, 6), (5, 8)])
+def test_images_in_the_subfolders_of_a_class_are_used(tmp_path: Path, version: int, count: int) -> None:
+    for index, folder in enumerate([*"ababab", "a/march", "b/march/1", "a/masks"]):
+        save(tmp_path / folder / f"{index}.png", np.full((2, 2), index, np.uint8))
+    data = load_data(tmp_path, reading_version=version)
+    images = data.train.followed_by(data.test)
+    assert sorted(zip(images.inputs[:, 0, 0, 0].tolist(), images.targets.tolist(), strict=True)) == [
+        (index, index % 2) for index in range(count)
+    ]

@@ -103,28 +103,6 @@ def test_missing_target_is_not_a_class(tmp_path: Path, classes: str, is_missing:
     assert values(read_column(tmp_path, cells, target="x", classes=cells)) == cells
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize(
-    ("code", "others", "is_reported"),
-    [
-        *((code, AGES, True) for code in ("-999", "-1", "99", "9999", "99999.9", "-666", "5555", "-997")),
-        ("9", ["0", "1"] * 10, True),
-        ("-1", ["0", "1"] * 10, False),
-        ("9", [*"12345678"] * 3, False),
-        ("999", [str(rent) for rent in range(500, 990, 10)], False),
-    ],
-)
-def test_far_missing_code_is_reported(tmp_path: Path, code: str, others: list[str], is_reported: bool) -> None:
-    notes = read_column(tmp_path, [*others, code, code, code]).column_notes.get("x", ())
-    assert [mentions(note, "3 cells", f"--missing-code x={code}") for note in notes] == [True] * is_reported
-
-
-@pytest.mark.parametrize("second", ["-888", "-997", "-998"])
-def test_each_missing_code_is_reported(tmp_path: Path, second: str) -> None:
-    notes = read_column(tmp_path, [*AGES, "-999", second]).column_notes["x"]
-    assert mentions(" ".join(notes), "x=-999", f"x={second}")
-
-
 @pytest.mark.parametrize(
     ("cells", "numbers"),
     [

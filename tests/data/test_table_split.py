@@ -10,7 +10,7 @@ from p2pfl.data.folds import Fold
 from p2pfl.data.sources.load import load_data, to_data
 from p2pfl.data.validation import split_train_validation
 from p2pfl.errors import DataError
-from tests.support.messages import mentions, naming
+from tests.support.messages import line_mentions, mentions, naming
 
 DAYS = [datetime.date(2024, 1, 1) + datetime.timedelta(days=7 * week) for week in range(50)]
 
@@ -93,9 +93,7 @@ def test_repeated_id_becomes_the_group(table, name):
     assert cells(single_rows.train, name) & cells(single_rows.test, name)
 
 
-@pytest.mark.parametrize(
-    ("name", "count"), [("ward_id", 6), ("patient_age", 40), ("patient_id", 200), ("code", 40), ("store_id", 30)]
-)
+@pytest.mark.parametrize(("name", "count"), [("ward_id", 7), ("patient_age", 41), ("patient_id", 200), ("code", 41)])
 def test_other_columns_are_not_groups(table, name, count):
     assert load_data(table(**{name: [row % count for row in range(200)]}), target="y").train.rows.groups is None
 
@@ -167,10 +165,51 @@ def test_groups_that_begin_last_are_held_out(table):
     assert cells(data.test, "who") == {"P8", "P9"}
 
 
+@pytest.mark.parametrize("days", [DAYS, DAYS[::-1]])
+def test_sorted_rows_are_tested_on_the_latest(table, days):
+    data = load_data(table(day=days), target="y", auto_encoding=True)
+    assert cells(data.test) == {days.index(day) + 0.5 for day in DAYS[40:]}
+    assert cells(split_train_validation(data.train, 0.1, 0)[1]) == {days.index(day) + 0.5 for day in DAYS[36:40]}
+    assert [column["name"] for column in data.preparation["columns"]] == ["x", "day"]
+    assert line_mentions("\n".join(data.notes), str(DAYS[40]), "--time none")
+
+
 @pytest.mark.slow
-@pytest.mark.parametrize(("days", "warns"), [(DAYS, True), (DAYS[::-1], True), (DAYS[1::2] + DAYS[::2], False)])
-def test_sorted_dates_prompt_a_warning(table, days, warns):
-    assert ("--time day" in " ".join(load_data(table(day=days), target="y", ignore=["day"]).notes)) == warns
+@pytest.mark.parametrize(
+    ("days", "options", "warns"),
+    [
+        (DAYS[1::2] + DAYS[::2], {}, False),
+        (DAYS, {"time": "none"}, False),
+        (DAYS, {"private": True}, True),
+        (DAYS, {"reading_version": 4}, True),
+    ],
+)
+def test_random_test_rows_stay_if_unsorted_chosen_private_or_stored(table, days, options, warns):
+    data = load_data(table(day=days), target="y", ignore=["day"], **options)
+    _, test = hold_back(f"{row + 0.5}\x1f{row % 2}".encode() for row in range(50))
+    assert data.test.rows.positions.tolist() == test.tolist()
+    assert ("--time day" in " ".join(data.notes)) == warns
+
+
+@pytest.mark.slow
+def test_sorted_visits_are_tested_on_the_patients_that_begin_last(table):
+    data = load_data(table(patient=sorted(visits(10, 5)), day=DAYS), target="y")
+    assert cells(data.test, "patient") == {"P8", "P9"}
+    assert data.input_shape == (1,)
+
+
+@pytest.mark.slow
+def test_panel_in_which_all_begin_together_is_split_by_subject(table):
+    data = load_data(table(store_id=visits(20, 10), day=sorted(DAYS[:10] * 20)), target="y")
+    assert not cells(data.train, "store_id") & cells(data.test, "store_id")
+    assert data.train.rows.schema.names("input") == ("x", "store_id")
+
+
+@pytest.mark.parametrize(("option", "column"), [("group", visits(10, 5)), ("time", [row % 10 for row in range(50)])])
+def test_named_column_can_stay_an_input(table, option, column):
+    data = load_data(table(z=column), target="y", **{option: "z:keep"})
+    assert not cells(data.train, "z") & cells(data.test, "z")
+    assert data.train.rows.schema.names("input") == ("x", "z")
 
 
 @pytest.mark.slow

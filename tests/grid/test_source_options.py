@@ -48,7 +48,7 @@ def split_cells(dataset: PublishedDataset, column: str) -> list[set[Any]]:
 def test_detected_group_is_stored_and_not_published(visits: Path) -> None:
     notes: list[str] = []
     dataset = publish_dataset("visits", make_dataset_source(str(visits), target="ill"), on_note=notes.append)
-    assert mentions(" ".join(notes), "patient_id", "group", "--missing-code lb=-999")
+    assert mentions(" ".join(notes), "patient_id", "group", "-999", "--missing-code off")
     assert dataset.source.reading == {"group": "patient_id"}
     assert [column.name for column in dataset.schema.columns] == ["date", "lb"]
     train, test = split_cells(dataset, "patient_id")
@@ -58,7 +58,7 @@ def test_detected_group_is_stored_and_not_published(visits: Path) -> None:
 @pytest.mark.slow
 def test_declared_id_column_stays_an_input(visits: Path) -> None:
     dataset = publish(visits, columns={"patient_id": (0, 50)})
-    assert (dataset.source.reading, dataset.schema.shape) == ({"group": "none"}, (2,))
+    assert (dataset.source.reading, dataset.schema.shape) == ({"group": "patient_id:keep"}, (2,))
 
 
 @pytest.mark.slow
@@ -73,6 +73,25 @@ def test_start_of_test_period_is_fixed_at_publication(visits: Path) -> None:
         encoding="utf-8",
     )
     assert split_cells(update_dataset("visits"), "date") == [train, test | {"2025-01-01"}]
+
+
+@pytest.mark.slow
+def test_detected_codes_and_test_period_are_fixed_at_publication(visits: Path) -> None:
+    header, *rows = visits.read_text(encoding="utf-8").splitlines(keepends=True)
+    visits.write_text(header + "".join(sorted(rows, key=lambda row: row.split(",")[1])), encoding="utf-8")
+    dataset = publish(visits, group="none", ignore=["patient_id"])
+    train, test = split_cells(dataset, "date")
+    assert max(train) < min(test)
+    weights = load_column_values(dataset, [ColumnQuery(column="lb")])["lb"]
+    assert (len(weights), weights.min()) == (117, 100)
+    visits.write_text(header + "".join(rows), encoding="utf-8")
+    assert split_cells(update_dataset("visits"), "date") == [train, test]
+
+
+@pytest.mark.slow
+def test_dataset_of_release_0_4_keeps_its_codes_as_numbers(visits: Path) -> None:
+    publish_dataset("visits", msgspec.structs.replace(make_dataset_source(str(visits), target="ill"), detected=None))
+    assert load_column_values(update_dataset("visits"), [ColumnQuery(column="lb")])["lb"].min() == -999
 
 
 @pytest.mark.slow

@@ -99,6 +99,7 @@ CHANGES = {
     "if_present": Change(True, {"ignore": "absent"}, ALL),  # an absent column
     "auto_encoding": Change(True, {"data": "gaps.csv", "missing": "mean"}, ALL),  # dates, codes or empty cells
     "encoding_version": Change(2, {"data": "gaps.csv", "missing": "mean"}, ALL),
+    "reading_version": Change(4, {"data": "coded.csv"}, ALL),  # an outlying code
     "image_size": Change("4", {"data": "images", "target": ""}),
     "preparation": Change("columns.toml"),
     "fold": Change("1/3"),
@@ -157,6 +158,7 @@ def write_files(folder: Path) -> Path:
     rows.to_csv(folder / "rows.csv", index=False)
     rows[:100].to_csv(folder / "other.csv", index=False)
     rows.assign(b=rows["b"].mask(rows["a"] < 4)).to_csv(folder / "gaps.csv", index=False)
+    rows.assign(b=rows["b"].mask(rows["a"] < 4, -999)).to_csv(folder / "coded.csv", index=False)
     with pd.ExcelWriter(folder / "book.xlsx") as book:
         rows.to_excel(book, sheet_name="first", index=False)
         rows[:100].to_excel(book, sheet_name="second", index=False)

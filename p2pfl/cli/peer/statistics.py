@@ -177,7 +177,7 @@ def _read_columns(
                 f"{path.name} has no column {name!r} ({available}){did_you_mean_suffix(name, frame.columns)}"
             )
         table.check_numbers([found], required=not is_fit)
-        empty_count = int(frame[found].isna().sum())
+        empty_count = table.count_empty(found)
         if empty_count and missing == "refuse":
             raise UsageError(
                 f"{path.name}, column {name!r}: {empty_count} {'cell is' if empty_count == 1 else 'cells are'} empty. "

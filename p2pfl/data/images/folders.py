@@ -12,9 +12,12 @@ import numpy.typing as npt
 
 from p2pfl.data.source_rows import SourceRows
 from p2pfl.errors import DataError
+from p2pfl.migrations.table_reading import CURRENT_READING, ReadingVersion
 from p2pfl.printable import printable
 
 MAX_FILES_LISTED = 5  # maximum number of files listed in a message
+MAX_DEPTH = 3  # the number of subfolder levels that are searched for images
+IMAGE_EXTENSION = re.compile(r"\.(jpe?g|jfif|png|tiff?|bmp|gif|webp|avif|heic|jp2|p[bgp]m)\b", re.IGNORECASE)
 _PART_NAME = r"((seg|ima?ge?s?|labels?)[ _-]?)?({})[ _-]?(set|data|ima?ge?s?|photos|labels?|\d+)?"
 TRAIN_NAME = re.compile(_PART_NAME.format("train|training"), re.IGNORECASE)
 TEST_NAME = re.compile(_PART_NAME.format("test|testing|val|valid|validation"), re.IGNORECASE)
@@ -56,7 +59,7 @@ class LabeledImages:
     rows: SourceRows | None = None
 
 
-def list_class_folders(folder: Path) -> LabeledImages:
+def list_class_folders(folder: Path, version: ReadingVersion = CURRENT_READING) -> LabeledImages:
     """List the files in the class subfolders of a folder, which may be inside train/ and test/.
 
     Raises:
@@ -78,8 +81,18 @@ def list_class_folders(folder: Path) -> LabeledImages:
             "not like classes. Load the pairs with a function (--data data.py:function), and pass a model for them. "
             "If they are classes, rename the folders."
         )
+
+    # The images in the subfolders of a class belong to it, unless they are annotations.
+    skipped = []
+    for part, labeled in zip(split_folders, parts, strict=True):
+        for class_folder in list_children(part, True):
+            for nested in list_children(class_folder, True):
+                if version.applies_corrections and not _has_word(nested.name, MASKS_NAME):
+                    labeled.extend((file, classes.index(class_folder.name)) for file in list_images(nested, MAX_DEPTH))
+                else:
+                    skipped.append(nested)
     files, targets = zip(*(pair for part in parts for pair in part), strict=True)
-    notes = (*_folder_layout_notes(folder, split_folders), *_paired_file_notes(files))
+    notes = (*_folder_layout_notes(folder, split_folders, skipped), *_paired_file_notes(files))
     return LabeledImages(files, np.array(targets), classes, len(parts[1]) if len(parts) > 1 else 0, notes)
 
 
@@ -121,7 +134,7 @@ def _no_classes_message(folder: Path) -> str:
     return f"{folder} {problem}. Put the images into one subfolder per class, such as {folder}/cat/1.png, {_TABLE_FIX}"
 
 
-def _folder_layout_notes(folder: Path, split_folders: Sequence[Path]) -> Iterator[str]:
+def _folder_layout_notes(folder: Path, split_folders: Sequence[Path], nested: Sequence[Path]) -> Iterator[str]:
     """Yield notes about subfolders that were skipped and about classes that occur only in the test folder."""
     if split_folders != [folder]:
         unused = [child for child in list_children(folder, True) if child not in split_folders]
@@ -130,12 +143,6 @@ def _folder_layout_notes(folder: Path, split_folders: Sequence[Path]) -> Iterato
                 f"skipped these folders next to {split_folders[0].name}: "
                 f"{', '.join(child.name for child in unused[:MAX_FILES_LISTED])}"
             )
-    nested = [
-        grandchild
-        for part in split_folders
-        for child in list_children(part, True)
-        for grandchild in list_children(child, True)
-    ]
     if nested:
         listing = ", ".join(path.relative_to(folder).as_posix() for path in nested[:MAX_FILES_LISTED])
         yield f"skipped these folders because they are nested inside a class folder: {listing}"
@@ -172,6 +179,13 @@ def list_children(folder: Path, folders: bool) -> list[Path]:
         and child.name.strip().lower() not in _SYSTEM_FILE_NAMES
     )
     return sorted(children, key=path_order)
+
+
+def list_images(folder: Path, depth: int) -> Iterator[Path]:
+    """Yield the files with the extension of an image in a folder, and in `depth` levels of subfolders."""
+    yield from (file for file in list_children(folder, False) if IMAGE_EXTENSION.fullmatch(file.suffix))
+    for child in list_children(folder, True) if depth else ():
+        yield from list_images(child, depth - 1)
 
 
 def path_order(path: Path) -> tuple[str, ...]:

@@ -3,7 +3,7 @@
 import os
 import re
 from collections import defaultdict
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from itertools import compress, islice
@@ -15,14 +15,17 @@ import numpy.typing as npt
 from msgspec.structs import replace
 
 from p2pfl.data.images.folders import (
+    IMAGE_EXTENSION,
     IMAGES_NAME,
     MASKS_NAME,
+    MAX_DEPTH,
     MAX_FILES_LISTED,
     TEST_NAME,
     TRAIN_NAME,
     LabeledImages,
     list_children,
     list_class_folders,
+    list_images,
     path_order,
 )
 from p2pfl.data.source_rows import SourceRows
@@ -33,16 +36,15 @@ from p2pfl.data.tables.parsing.decoding import is_table
 from p2pfl.data.tables.parsing.files import is_string_column
 from p2pfl.data.tables.splitting.split import group_keys, is_test_group
 from p2pfl.errors import DataError
+from p2pfl.migrations.table_reading import CURRENT_READING, ReadingVersion
 from p2pfl.printable import format_names, pluralize, printable, shell_quote
 from p2pfl.recipe.read_options import ReadOptions
 from p2pfl.runtime.input_paths import find_copy
 from p2pfl.specs.matching import find_name, match_key
 from p2pfl.storage.files.memory_files import read_content
 
-_EXTENSION = re.compile(r"\.(jpe?g|jfif|png|tiff?|bmp|gif|webp|avif|heic|jp2|p[bgp]m)\b", re.IGNORECASE)
-_EXTENSION_BYTES = re.compile(_EXTENSION.pattern.encode(), re.IGNORECASE)
+_EXTENSION_BYTES = re.compile(IMAGE_EXTENSION.pattern.encode(), re.IGNORECASE)
 _IMAGE_FOLDER_NAME = re.compile(r"image|img|photo|pic|scan|jpe?g|png|train|test|val", re.IGNORECASE)
-_MAX_DEPTH = 3  # the number of subfolder levels that are searched for a file name
 _MIN_IMAGES = 5
 _PROBED_ROWS = 1000  # a column is not about images if none of this many cells names one
 
@@ -62,7 +64,9 @@ class LabelTable:
     matches: list[tuple[str, list[Path]]]
 
 
-def find_images(path: Path, options: ReadOptions, private: bool = False) -> LabeledImages | None:
+def find_images(
+    path: Path, options: ReadOptions, private: bool = False, version: ReadingVersion = CURRENT_READING
+) -> LabeledImages | None:
     """List the images of a folder or a label table, without opening them. Return None for any other file.
 
     The subfolders of a folder are its classes, unless a target is named or they cannot be classes.
@@ -71,38 +75,43 @@ def find_images(path: Path, options: ReadOptions, private: bool = False) -> Labe
         DataError: If the images have no usable labels.
     """
     if not path.is_dir():
-        if not (is_table(path) and (table := read_label_table(path, options, private))):
+        if not (is_table(path) and (table := read_label_table(path, options, private, version))):
             return None
         folder, tables = path.parent, [table]
     else:
         images = None
         with suppress(DataError):  # raised again below unless a table has the labels
-            images = None if "target" in options else list_class_folders(path)
+            images = None if "target" in options else list_class_folders(path, version)
         if images and not all(IMAGES_NAME.fullmatch(name) or TRAIN_NAME.fullmatch(name) for name in images.classes):
             return images
-        folder, tables = path, _find_label_tables(path, options, private, not images or len(images.classes) < 2)
+        folder = path
+        tables = _find_label_tables(path, options, private, version, is_required=not images or len(images.classes) < 2)
         if not tables:
-            return list_class_folders(path)
+            return list_class_folders(path, version)
     labeled, target = _with_target(tables)
     if "target" not in options and not tables[0].table.schema.target:  # the target has its own rules for missing cells
-        return find_images(path, {**options, "target": target}, private)
+        return find_images(path, {**options, "target": target}, private, version)
     return _label_images(folder, labeled, target, private, drops_missing=options.get("missing") == "drop")
 
 
-def read_label_table(path: Path, options: ReadOptions, private: bool = False) -> LabelTable | None:
+def read_label_table(
+    path: Path, options: ReadOptions, private: bool = False, version: ReadingVersion = CURRENT_READING
+) -> LabelTable | None:
     """Read a table as the labels of images, or return None if its rows are the samples themselves."""
     try:
         has_file_names = _EXTENSION_BYTES.search(read_content(path, 1 << 16).replace(b"\0", b""))
         folders = filter(lambda child: _IMAGE_FOLDER_NAME.search(child.name), list_children(path.parent, True))
-        nearby = (file for folder in (path.parent, *folders) for file in _find_images(folder, 0))
+        nearby = (file for folder in (path.parent, *folders) for file in list_images(folder, 0))
         if not has_file_names and next(islice(nearby, _MIN_IMAGES - 1, None), None) is None:
             return None  # most tables are ruled out without parsing them
-        return _match_files(path, options, private, is_expected=False)
+        return _match_files(path, options, private, version, is_expected=False)
     except OSError, DataError:  # reported when the file is loaded as a table
         return None
 
 
-def _find_label_tables(folder: Path, options: ReadOptions, private: bool, is_required: bool) -> list[LabelTable]:
+def _find_label_tables(
+    folder: Path, options: ReadOptions, private: bool, version: ReadingVersion, *, is_required: bool
+) -> list[LabelTable]:
     """Return the tables in a folder or its subfolders that name images, with those of test images last."""
     paths = [path for part in (folder, *list_children(folder, True)) for path in list_children(part, False)]
     paths = [path for path in paths if is_table(path) and "submission" not in path.name.lower()]
@@ -111,7 +120,7 @@ def _find_label_tables(folder: Path, options: ReadOptions, private: bool, is_req
     for path in sorted(paths, key=lambda path: _is_test(path, folder)):
         try:
             own: ReadOptions = {**options, "if_present": True} if tables else options
-            tables += filter(None, [_match_files(path, own, private, is_expected=True)])
+            tables += filter(None, [_match_files(path, own, private, version, is_expected=True)])
         except DataError as error:  # matters only if this may be the table of the training images
             errors.append(error)
     if errors and is_required and all(_is_test(table.path, folder) for table in tables):
@@ -127,19 +136,19 @@ def _label_images(
 
     first = tables[0]
     schema = first.table.schema
-    if schema.names("time"):
+    if schema.split_column("time"):
         raise DataError("--time does not apply to images. Move the latest images into a folder test/ instead.")
     labels, test = _read_labels(folder, tables, target, drops_missing)
     notes = []
     for source in tables:
         notes.append(f"the images in column {source.column!r} of {source.path.name} are labeled by column {target!r}")
         notes += source.table.notes
-    unlabeled = sum(file not in labels for file in _find_images(folder, _MAX_DEPTH))
+    unlabeled = sum(file not in labels for file in list_images(folder, MAX_DEPTH))
     if unlabeled:
         notes.append(f"skipped {pluralize(unlabeled, 'image')} without a label")
 
     # The images of a group, such as a patient, should all be on the same side of the split.
-    group = next(iter(schema.names("group")), "")
+    group = schema.split_column("group")
     groups = _read_groups(tables)
     if group and not test:
         is_test = is_test_group(group, np.array([groups[file] for file in labels]))
@@ -209,7 +218,7 @@ def _read_labels(
 def _read_groups(tables: Sequence[LabelTable]) -> dict[Path, int]:
     groups: dict[Path, int] = {}
     for source in tables:
-        for group in source.table.schema.names("group"):
+        if group := source.table.schema.split_column("group"):
             keys = group_keys(source.table.frame[group], (name.encode() for name, _ in source.matches)).tolist()
             groups |= {files[0]: key for (_, files), key in zip(source.matches, keys, strict=True) if files}
     return groups
@@ -242,23 +251,25 @@ def _convert_labels(column: str, labels: Sequence[str], task: str | None) -> npt
     return numbers if task == "regression" else np.array(labels)
 
 
-def _match_files(path: Path, options: ReadOptions, private: bool, *, is_expected: bool) -> LabelTable | None:
+def _match_files(
+    path: Path, options: ReadOptions, private: bool, version: ReadingVersion, *, is_expected: bool
+) -> LabelTable | None:
     """Find the column that names the most images, with or without their folders and extensions.
 
     Args:
         is_expected: Whether the table is known to be about images. If not, a match must not be a coincidence.
     """
-    table = read_with_schema(path, options, detect_group=not private)
+    table = read_with_schema(path, options, detect_group=not private, private=private, version=version.for_new_files)
     text = next(table.file.chunks(max(1, len(table.frame)))).fillna("")  # keeps the zeros of "007"
     images_by_name = defaultdict(list)
-    for file in _find_images(path.parent, _MAX_DEPTH):
+    for file in list_images(path.parent, MAX_DEPTH):
         for key in {match_key(file.name), match_key(file.stem)}:
             images_by_name[key].append(file)
 
     def find(cell: str) -> list[Path]:
         """Return the file at the cell's path, or else the most likely images of that name."""
         cell = cell.replace("\\", "/")
-        if _EXTENSION.search(cell):
+        if IMAGE_EXTENSION.search(cell):
             named = find_copy(path.parent / cell)
             if os.path.isfile(named):  # noqa: PTH113  # false if too long
                 return [Path(os.path.normpath(named))]
@@ -283,17 +294,11 @@ def _match_files(path: Path, options: ReadOptions, private: bool, *, is_expected
         if not is_plausible or not any(map(find, probed_cells)):
             continue
         matches = {cell: find(cell) for cell in set(cells)}
-        score = sum(bool(files or _EXTENSION.search(cell)) for cell, files in matches.items())
+        score = sum(bool(files or IMAGE_EXTENSION.search(cell)) for cell, files in matches.items())
         if score > best_score:
             best = LabelTable(path, table, column.name, [(cell, matches[cell]) for cell in cells])
             best_score = score
     return best
-
-
-def _find_images(folder: Path, depth: int) -> Iterator[Path]:
-    yield from (file for file in list_children(folder, False) if _EXTENSION.fullmatch(file.suffix))
-    for child in list_children(folder, True) if depth else ():
-        yield from _find_images(child, depth - 1)
 
 
 def _is_test(path: Path, folder: Path) -> bool:

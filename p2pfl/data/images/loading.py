@@ -40,6 +40,7 @@ from p2pfl.data.images.specification import (
 from p2pfl.data.lazy_examples import LazyExamples
 from p2pfl.data.partition import Indices
 from p2pfl.errors import DataError
+from p2pfl.migrations.table_reading import CURRENT_READING, ReadingVersion
 from p2pfl.printable import format_names, printable
 from p2pfl.recipe.size_limits import MAX_IMAGE_BYTES
 from p2pfl.runtime.resources import machine_memory_bytes
@@ -92,7 +93,12 @@ def stack_images(name: str, n: int, get_image: Callable[[int], "Image"], shape: 
 
 
 def load_images(
-    name: str, images: LabeledImages, settings: Mapping[str, JSON], size: tuple[int, int] | None, whole: bool
+    name: str,
+    images: LabeledImages,
+    settings: Mapping[str, JSON],
+    size: tuple[int, int] | None,
+    whole: bool,
+    version: ReadingVersion = CURRENT_READING,
 ) -> Data:
     """Load images as a dataset. If they include no test set, about 20% are held out.
 
@@ -117,7 +123,7 @@ def load_images(
         shape = _infer_shape(files, file_shapes, size, notes)
         if not decoding.white:
             gray = [file for file, (channels, _, _) in zip(files, file_shapes, strict=True) if channels == 1]
-            decoding = msgspec.structs.replace(decoding, white=_infer_white(gray, notes))
+            decoding = msgspec.structs.replace(decoding, white=_infer_white(gray, notes, version))
 
     train_rows, test_rows, checksums = _split_files(files, images.test_count, whole)
     # The positions stand in for the pixels, which may not fit into memory.
@@ -198,17 +204,29 @@ def _read_examples(samples: "_ImageFiles", train_count: int, notes: list[str]) -
     return lazy.subset(train_rows), lazy.subset(test_rows)
 
 
-def _infer_white(files: Sequence[Path], notes: list[str]) -> int:
-    """Return the smallest usual maximum that covers the images with more than 8 bits, or 0 if there are none."""
+def _infer_white(files: Sequence[Path], notes: list[str], version: ReadingVersion) -> int:
+    """Return the smallest usual maximum that covers the images with more than 8 bits, or 0 if there are none.
+
+    If a few bright files would make most images nearly black, the result covers only the typical image.
+    """
     results = _read_each(files, "measuring brightness", lambda index: measure_brightness(files[index]))
     deep = [(*result, file) for result, file in zip(results, files, strict=True) if result]
     if not deep:
         return 0
     high, _, file = max(deep)
-    white = next((level for level in WHITE_LEVELS if high <= level), math.ceil(high))
-    if np.median([bright for _, bright, _ in deep]) * 255 < white * NEARLY_BLACK:
+    white = _covering_level(high)
+    black_from_white = np.median([bright for _, bright, _ in deep]) * 255 / NEARLY_BLACK
+    if white > black_from_white and version.applies_corrections:
+        typical = _covering_level(float(np.median([highest for highest, _, _ in deep])))
+        if typical <= black_from_white:
+            return typical  # a remark names the files that are clipped
+    if white > black_from_white:
         notes.append(f"most images are nearly black, because {printable(str(file))} reaches {high:,g}; {WHITE_FIX}")
     return white
+
+
+def _covering_level(value: float) -> int:
+    return next((level for level in WHITE_LEVELS if value <= level), math.ceil(value))
 
 
 @dataclass(frozen=True)

@@ -201,7 +201,9 @@ def _build_table_preprocessing(
         own = [column_map[name] for column_map in column_maps if name in column_map]
         traits = {trait: True for column in own for trait in column.traits if trait in AUTO_TRAITS}
         if name in scales:
-            columns.append(NumericColumn(name, *scales[name], **_fields_of(NumericColumn, traits)))
+            numeric = NumericColumn(name, *scales[name], **_fields_of(NumericColumn, traits))
+            gap_codes = sorted({code for column in own for code in column.gap_codes})
+            columns.append(replace(numeric, gap_codes=tuple(gap_codes)))
             continue
         versions = [column.to_column() for column in own]
         if len(own) < len(column_maps):  # a member without the column has only missing values

@@ -46,12 +46,15 @@ class InputColumnSchema(msgspec.Struct, frozen=True, array_like=True):
     categories: tuple[str, ...] | None = None  # None for a numeric column
     constant: bool = False  # whether all rows have the same value, so that the scale is unknown
     traits: tuple[str, ...] = ()  # `SCARCE`, and the names of the `AUTO_TRAITS` that apply
+    gap_codes: tuple[float, ...] = ()  # see `NumericColumn`
 
     @classmethod
     def of(cls, column: InputColumn) -> "InputColumnSchema":
         """Return the schema of an encoded column, with all of its categories."""
         traits = tuple(trait for trait in AUTO_TRAITS if getattr(column, trait, False))
-        return cls(column.name, getattr(column, "categories", None), traits=traits)
+        if isinstance(column, NumericColumn):
+            return cls(column.name, traits=traits, gap_codes=column.gap_codes)
+        return cls(column.name, column.categories, traits=traits)
 
     @property
     def contents(self) -> Literal["numbers", "dates", "text"]:
@@ -228,7 +231,9 @@ def have_same_meaning(first: AgreedSchema, second: AgreedSchema) -> bool:
 
 def _columns_without_scales(table: TablePreprocessing) -> tuple[NumericColumn | CategoricalColumn, ...]:
     return tuple(
-        msgspec.structs.replace(column, mean=0.0, std=1.0) if isinstance(column, NumericColumn) else column
+        msgspec.structs.replace(column, mean=0.0, std=1.0, gap_codes=())
+        if isinstance(column, NumericColumn)
+        else column
         for column in table.columns
     )
 

@@ -112,10 +112,10 @@ def load_data(
         missing: For tables, how to handle empty cells: "refuse", "drop", "mean" or "category". See the manual page
             "Data formats".
         ignore: For tables, the columns to exclude.
-        group: For tables, the column whose rows with equal values stay on one side of the split. By default, this is
-            an ID column with repeated values, if there is one. "none" splits single rows.
+        group: For tables, the column whose rows with equal values stay on one side of the split. By default, repeated
+            subjects are detected. "none" splits single rows.
         time: For tables, the column by which the latest rows become the test set, such as "date" or
-            "date:from=2025-01-01".
+            "date:from=2025-01-01". By default, a sorted one is detected. "none" prevents that.
         sheet: For Excel workbooks, the name or number of the sheet.
         header_row: For tables, the row of the column names, 0 if there is none, or -1 to detect it.
         missing_code: For tables, the values that stand for an empty cell, such as [-999] or {"weight": 0}.
@@ -143,7 +143,7 @@ def load_data(
             formats".
         other_classes: For tables, whether to append the classes that `encoding` lacks, instead of rejecting them.
         encoding_version: The version of the encoding of `auto`, which is 2 today. `auto_encoding` alone selects 1.
-        reading_version: The version of the rules for reading and splitting a table, from 1 to 4. A stored run or model
+        reading_version: The version of the rules for reading and splitting a table, from 1 to 5. A stored run or model
             keeps its version.
 
     Raises:
@@ -178,7 +178,7 @@ def _load(name: str | Path, request: LoadRequest) -> Data:
     images = None
     if not texts and not (is_tabular and _excludes_label_tables(request)):
         by_group: ReadOptions = {"group": request.fold_group} if request.fold_group else {}
-        images = image_source(name, by_group | options, request.private)
+        images = image_source(name, by_group | options, request.private, request.reading_version)
     if options.get("image_size") and images is None:
         raise DataError(f"{name} is not a folder of images, so its inputs cannot be resized. Remove --image-size.")
 
@@ -251,7 +251,8 @@ def _load_images(name: str | Path, images: "LabeledImages", request: LoadRequest
         raise DataError("--image-size and --image-shape (or --preparation) name different sizes. Remove one.")
     if request.private and not has_shape(settings):
         settings = {**settings, **image_preprocessing((DEFAULT_SHAPE[0], *(size or DEFAULT_SHAPE[1:])))}
-    return _with_classes(_with_origin(path, load_images(path.name, images, settings, size, request.whole)), declared)
+    data = load_images(path.name, images, settings, size, request.whole, request.reading_version)
+    return _with_classes(_with_origin(path, data), declared)
 
 
 def _load_arrays(name: str | Path, request: LoadRequest, declared: _Declared) -> Data:
@@ -301,7 +302,9 @@ def _libsvm_file(name: str | Path) -> tuple[Path, str] | None:
     return find_libsvm_file(name)
 
 
-def image_source(name: str | Path, options: ReadOptions, private: bool = False) -> "LabeledImages | None":
+def image_source(
+    name: str | Path, options: ReadOptions, private: bool = False, version: ReadingVersion = CURRENT_READING
+) -> "LabeledImages | None":
     """List the images of a dataset without opening them, or return None if it does not consist of image files."""
     if isinstance(name, str) and (is_builtin_name(name) or is_function_reference(name)):
         return None
@@ -311,7 +314,7 @@ def image_source(name: str | Path, options: ReadOptions, private: bool = False) 
 
     if (resolve_preparation(options.get("preparation")) or {}).get("kind", "table") != "table":
         options = {**options, "preparation": None}  # it describes the images, not their table
-    return None if _text_source(name) else find_images(path, options, private)
+    return None if _text_source(name) else find_images(path, options, private, version)
 
 
 def check_default_model(settings: Mapping[str, Any], recipe: Path | None = None) -> None:

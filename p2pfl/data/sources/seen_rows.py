@@ -148,7 +148,7 @@ def keep_sides(
     if (groups := _groups(examples)) is not None and not per_row:
         is_trained = np.isin(groups, groups[is_trained])
     after = before & ~is_trained
-    is_by_time = examples.rows is not None and bool(examples.rows.schema.names("time"))
+    is_by_time = examples.rows is not None and bool(examples.rows.schema.split_column("time"))
     if not is_by_time and not (after | matches.held_out).all():  # with --time, the held-out period moves on
         after |= matches.held_out & ~is_trained
 
@@ -198,7 +198,7 @@ def _hash_split(stages: tuple[str, ...], parts: list[Examples], identity: int, h
     if rows and len(parts) > 1:
         rows = rows.followed_by(parts[1].rows)
     targets = b"".join(_hash_targets(part, hasher).tobytes() for part in parts)
-    groups = _hash_integers(None if rows is None else rows.groups, hasher).tobytes()
+    groups = _hash_id_groups(rows, hasher).tobytes()
     if identity != _CELLS:
         samples = b"".join(_hash_samples(part, identity, hasher).tobytes() for part in parts)
         return HashedSplit(stages, len(trained), {identity: {_EXACT: samples}}, targets, groups)
@@ -233,7 +233,20 @@ def _hash_groups(split: HashedSplit, examples: Examples, hasher: CellHasher) -> 
     """Hash each sample's group, which may be in the split's group column. The result is empty without groups."""
     if examples.rows and _lacks_groups(examples) and (name := _find_column(examples, split.group_column, hasher)):
         return _hash_ids(examples.rows, name, hasher)
-    return _hash_integers(_groups(examples), hasher)
+    return _hash_id_groups(examples.rows, hasher)
+
+
+def _hash_id_groups(rows: SourceRows | None, hasher: CellHasher) -> Words:
+    """Hash each row's value in the column with the role of the group. The result is empty without that column.
+
+    A column that only splits the rows may be a product's name, whose other rows are new to the model.
+    """
+    names = () if rows is None else rows.schema.names("group")
+    if rows is None or not names:
+        return _hash_integers(None, hasher)
+    if rows.schema.split_column("group") == names[0]:
+        return _hash_integers(rows.groups, hasher)
+    return _hash_ids(rows, names[0], hasher)
 
 
 def _match_split(

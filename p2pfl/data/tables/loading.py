@@ -10,9 +10,15 @@ import torch
 from p2pfl.data.examples import Data, Examples
 from p2pfl.data.load_request import LoadRequest
 from p2pfl.data.source_rows import SourceRows
+from p2pfl.data.tables.declarations.schema_file import KEEP_INPUT
 from p2pfl.data.tables.declarations.specification import TablePreprocessing, decode_table_preprocessing
 from p2pfl.data.tables.encoding.auto import extend_encoding, find_text_codes, guess_notes, without_rare_codes
-from p2pfl.data.tables.encoding.obvious_choices import text_uses, with_obvious_choices, without_numeric_ids
+from p2pfl.data.tables.encoding.obvious_choices import (
+    text_uses,
+    with_obvious_choices,
+    without_numeric_ids,
+    without_useless_inputs,
+)
 from p2pfl.data.tables.encoding.preprocessing import (
     category_indices,
     encode_inputs,
@@ -23,6 +29,7 @@ from p2pfl.data.tables.encoding.preprocessing import (
 from p2pfl.data.tables.encoding.second_version import extend_to_second_version
 from p2pfl.data.tables.encoding.text_columns import TextUse
 from p2pfl.data.tables.interpreting.column_types import id_or_date_warning
+from p2pfl.data.tables.interpreting.missing_codes import CodeCounts
 from p2pfl.data.tables.interpreting.missing_values import (
     check_no_empty_columns,
     check_rows_have_target,
@@ -33,9 +40,11 @@ from p2pfl.data.tables.interpreting.personal import person_names_warning
 from p2pfl.data.tables.interpreting.reading import Table, read_with_schema
 from p2pfl.data.tables.parsing.notes import OptionHint, plain_notes
 from p2pfl.data.tables.parsing.rows import MAX_COLUMNS_LISTED
-from p2pfl.data.tables.splitting.leakage import giveaway_warnings, repeated_id_warnings
+from p2pfl.data.tables.splitting.leakage import giveaway_warnings
 from p2pfl.data.tables.splitting.rows import split_rows
 from p2pfl.errors import DataError
+from p2pfl.limits import MIN_ROWS
+from p2pfl.migrations.table_reading import CURRENT_READING, ReadingVersion
 from p2pfl.printable import format_names, pluralize
 from p2pfl.recipe.read_options import encoding_version
 from p2pfl.specs import did_you_mean_suffix
@@ -52,7 +61,9 @@ def load_table(path: Path, request: LoadRequest) -> Data:
         DataError: If the file, a column, a cell or the schema is invalid.
     """
     table, uses = _read(path, request)
-    frame, notes = select_rows(table, one_class=request.one_class, skip_other_classes=request.private)
+    frame, notes = select_rows(
+        table, one_class=request.one_class, skip_other_classes=request.private, version=request.reading_version
+    )
     train, test = split_rows(
         table,
         frame,
@@ -67,7 +78,6 @@ def load_table(path: Path, request: LoadRequest) -> Data:
     if request.other_classes:
         encoding = with_other_classes(encoding, frame)
     if not request.whole and encoding.target in frame:
-        notes += repeated_id_warnings(train, test, table.noted_id, has_classes=bool(encoding.labels))
         notes += giveaway_warnings(frame.iloc[train.positions], encoding.target, has_classes=bool(encoding.labels))
 
     parts = []
@@ -99,13 +109,18 @@ def _read(path: Path, request: LoadRequest) -> tuple[Table, Mapping[str, TextUse
     """Read a table and make the choices of `auto`. Also return how `auto` uses each text column."""
     options, group = request.options, request.fold_group
     if group and request.reading_version.detects_groups:
-        if match_key(options.get("group", group)) != match_key(group):
+        if match_key(options.get("group", group).removesuffix(KEEP_INPUT)) != match_key(group):
             raise DataError(f"--group and --fold use different columns. Remove by={group} from --fold.")
-        options = {**options, "group": group}
+        options = {**options, "group": options.get("group", group)}
     encoding = None if request.encoding is None else decode_table_preprocessing(request.encoding)
-    table = read_with_schema(path, options, encoding, detect_group=not request.private, version=request.reading_version)
+    version = request.reading_version
+    table = read_with_schema(
+        path, options, encoding, detect_group=not request.private, private=request.private, version=version
+    )
     uses: Mapping[str, TextUse] = {}
-    may_guess = table.encoding is None and not request.private and request.reading_version.cleans_cells
+    may_guess = table.encoding is None and not request.private and version.cleans_cells
+    if may_guess and version.applies_corrections:
+        table = without_useless_inputs(table)
     if may_guess and encoding_version(options):
         if encoding_version(options) > 1:
             table = without_numeric_ids(table)
@@ -136,11 +151,25 @@ def _fit_encoding(
     if version > 1:
         encoding = extend_to_second_version(encoding, table, frame.iloc[train.positions], uses, codes)
     notes += guess_notes(basic, encoding)
+    encoding = _with_gap_codes(encoding, table.missing_codes)
     return without_rare_codes(encoding, train) if knows_systems else encoding
 
 
+def _with_gap_codes(encoding: TablePreprocessing, codes: CodeCounts) -> TablePreprocessing:
+    """Return an encoding that lists the missing-value codes of its inputs, if they are frequent enough to disclose."""
+    columns = []
+    for column in encoding.columns:
+        frequent = tuple(code for code, count in codes.get(column.name, {}).items() if count >= MIN_ROWS)
+        columns.append(msgspec.structs.replace(column, gap_codes=frequent) if frequent else column)
+    return msgspec.structs.replace(encoding, columns=tuple(columns))
+
+
 def select_rows(
-    table: Table, *, one_class: bool = False, skip_other_classes: bool = False
+    table: Table,
+    *,
+    one_class: bool = False,
+    skip_other_classes: bool = False,
+    version: ReadingVersion = CURRENT_READING,
 ) -> tuple["pd.DataFrame", list[str]]:
     """Return the input and target columns without the rows that cannot be used, and notes for the user.
 
@@ -157,13 +186,14 @@ def select_rows(
         table.check_numbers([name for name in encoding.numeric_columns if name in frame], required=True)
     else:
         check_target(table)
-        if one_class:
-            frame = frame[[name for name in frame.columns if name == target or frame[name].notna().any()]]
+        optional = [name for name in frame.columns if name != target and (one_class or name in table.missing_codes)]
+        frame = frame.drop(columns=[name for name in optional if frame[name].isna().all()])
         table.check_numbers([name for name in frame.columns if (name, schema.task) != (target, "classification")])
         check_no_empty_columns(frame, table)
-        notes += check_rows_have_target(frame, table)
-    complete = handle_missing_values(frame, target, schema.missing, table)
-    notes += missing_value_notes(len(frame), complete, schema.missing, encoding)
+        notes += check_rows_have_target(frame, table, version)
+    missing = table.missing_policy(frame.columns)
+    complete = handle_missing_values(frame, target, missing, table)
+    notes += missing_value_notes(len(frame), complete, missing, encoding)
     if skip_other_classes and encoding is not None and encoding.labels and target in complete:
         known = category_indices(complete[target], encoding.labels) >= 0
         if known.any() and not known.all():

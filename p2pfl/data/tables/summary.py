@@ -105,9 +105,12 @@ def _summarize_column(column: Column, cells: "pd.Series[Any]") -> ColumnSummary:
 
 def _split_lines(test: SourceRows | None) -> Iterator[tuple[str, str]]:
     if test is not None and test.groups is not None:
-        yield "group", f"{test.schema.names('group')[0]} ({pluralize(len({*test.groups}), 'group')} in the test set)"
+        yield (
+            "group",
+            f"{test.schema.split_column('group')} ({pluralize(len({*test.groups}), 'group')} in the test set)",
+        )
     if test is not None:
-        yield "time", "".join(test.schema.names("time"))
+        yield "time", test.schema.split_column("time")
 
 
 def summarize_table(data: Data) -> tuple[tuple[str, str], ...]:

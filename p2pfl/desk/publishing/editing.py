@@ -62,7 +62,12 @@ def with_settings_outside_form(source: DatasetSource, previous: DatasetSource) -
     if reading is not None and find_name(reading.get("group", ""), [*source.ranges, *source.values]):
         reading = {}  # the owner now publishes the column that identified the patients
     return replace(
-        source, folder=previous.folder, reading=reading, seed=previous.seed, declared_shape=previous.declared_shape
+        source,
+        folder=previous.folder,
+        reading=reading,
+        detected=previous.detected,
+        seed=previous.seed,
+        declared_shape=previous.declared_shape,
     )
 
 

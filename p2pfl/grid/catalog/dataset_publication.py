@@ -16,7 +16,7 @@ from p2pfl.data.examples import Data, Examples
 from p2pfl.data.sources.builtin import NAMES
 from p2pfl.data.sources.load import load_data
 from p2pfl.data.tables.declarations.column import ColumnDeclaration
-from p2pfl.data.tables.declarations.schema_file import NO_GROUP
+from p2pfl.data.tables.declarations.schema_file import NO_GROUP, NO_TIME
 from p2pfl.data.tables.encoding.preprocessing import decode_table_preprocessing, encode_inputs
 from p2pfl.data.tables.parsing.decoding import is_table
 from p2pfl.errors import DataError, UsageError
@@ -70,7 +70,9 @@ def make_dataset_source(
     path = Path(data).expanduser()
     is_path = path.exists() and (len(path.parts) > 1 or path.suffix or data.partition(":")[0] not in NAMES)
     location = str(path.resolve()) if is_path else data
-    source = DatasetSource(data=location, folder=str(Path.cwd()), reading={}, part=part, alpha=alpha, seed=seed)
+    source = DatasetSource(
+        data=location, folder=str(Path.cwd()), reading={}, detected={}, part=part, alpha=alpha, seed=seed
+    )
     return with_options(source, options, columns or {}, classes or None, image_shape)
 
 
@@ -286,7 +288,7 @@ def _choose_mock(
 def _load_mock(mock_name: str, source: DatasetSource, data: Data) -> Examples:
     """Load mock data with the dataset's preprocessing, and check that it matches but contains no real rows."""
     encoding = source.preparation or (source.image_preprocessing if Path(mock_name).expanduser().is_dir() else None)
-    unsplit: ReadOptions = {"group": NO_GROUP, "time": "", "task": None, "if_present": True}  # a mock needs no IDs
+    unsplit: ReadOptions = {"group": NO_GROUP, "time": NO_TIME, "task": None, "if_present": True}  # a mock needs no IDs
     options = source.options | unsplit if source.preparation else ReadOptions()
     mock = load_data(mock_name, encoding=encoding, reading_version=source.reading_version, **options)
     examples = _all_samples(mock)

@@ -19,9 +19,10 @@ from msgspec.structs import replace
 
 from p2pfl.data.examples import Data, Task
 from p2pfl.data.images.loading import majority_shape
+from p2pfl.data.source_rows import SourceRows
 from p2pfl.data.sources.load import image_source
 from p2pfl.data.tables.declarations.column import Column, ColumnDeclaration
-from p2pfl.data.tables.declarations.schema_file import NO_GROUP, TableSchema
+from p2pfl.data.tables.declarations.schema_file import KEEP_INPUT, NO_GROUP, NO_TIME, TableSchema
 from p2pfl.data.tables.encoding.preprocessing import (
     MISSING,
     NumericColumn,
@@ -31,6 +32,7 @@ from p2pfl.data.tables.encoding.preprocessing import (
     is_continuous,
 )
 from p2pfl.data.tables.interpreting.column_types import column_kind, is_boolean_column
+from p2pfl.data.tables.interpreting.missing_codes import code_entries
 from p2pfl.data.tables.interpreting.reading import Table, read_with_schema
 from p2pfl.data.tables.interpreting.times import format_time, parse_days
 from p2pfl.data.tables.loading import check_target, select_rows
@@ -50,8 +52,6 @@ from p2pfl.specs.matching import find_name, respell
 from p2pfl.types import Missing
 
 if TYPE_CHECKING:
-    import numpy as np
-    import numpy.typing as npt
     import pandas as pd
 
 Moments: TypeAlias = tuple[float, float]  # mean and standard deviation
@@ -159,6 +159,7 @@ def _infer_table_schema(source: DatasetSource) -> tuple[DatasetSource, Schema, l
     Returns:
         The source with its preprocessing and train/test split stored, the public schema, and notes for the owner.
     """
+    source = _without_detected_codes(source)
     table = _read_declared_table(source)
     target_name = table.schema.target
     check_target(table)
@@ -174,7 +175,7 @@ def _infer_table_schema(source: DatasetSource) -> tuple[DatasetSource, Schema, l
 
     inputs, public_columns = _describe_inputs(table)
     table = _with_inputs_and_task(table, inputs, task)
-    frame, notes = select_rows(table)
+    frame, notes = select_rows(table, version=source.reading_version)
     train, test = split_rows(table, frame, notes, version=source.reading_version)
 
     # Only the numeric inputs and the target are fitted, because the categories of the inputs are declared.
@@ -200,10 +201,9 @@ def _infer_table_schema(source: DatasetSource) -> tuple[DatasetSource, Schema, l
 
     # Store the encoding and the split in the source, so that later reads do not infer them again.
     encoding = build_preprocessing(schema, _fitted_moments(fitted, target_name))
-    read_options = source.reading
-    if read_options is not None:
-        read_options = read_options | _fixed_split(source, table, test.times)
-    return replace(source, preparation=msgspec.to_builtins(encoding), reading=read_options), schema, notes
+    if source.reading is not None:
+        source = _with_fixed_split(_with_detected_codes(source, table), table, test)
+    return replace(source, preparation=msgspec.to_builtins(encoding)), schema, notes
 
 
 def _with_inputs_and_task(table: Table, inputs: Mapping[str, Column], task: Task | None) -> Table:
@@ -236,10 +236,11 @@ def _check_declared_classes(target: str, found: Sequence[str], declared: Sequenc
 
 def infer_schema_without_target(source: DatasetSource) -> tuple[DatasetSource, Schema, Table]:
     """Read a table that is published only for statistics and fits, and return (source, schema, table)."""
+    source = _without_detected_codes(source)
     table = _read_declared_table(source)
     _, public = _describe_inputs(table)
     schema = Schema(task="regression", shape=(sum(column.width for column in public),), columns=public)
-    return replace(source, reading=(source.reading or {}) | _fixed_split(source, table, None)), schema, table
+    return _with_fixed_split(_with_detected_codes(source, table), table, None), schema, table
 
 
 def _describe_inputs(table: Table) -> tuple[dict[str, Column], tuple[ColumnSchema, ...]]:
@@ -288,7 +289,7 @@ def _read_declared_table(source: DatasetSource) -> Table:
     declarations: dict[str, ColumnDeclaration] = {**source.ranges, **source.values}
     table = read_with_schema(path, source.options, detect_group=True, version=source.reading_version)
     if any(find_name(name, declarations) for name in table.schema.names("group")):  # a declared column is an input
-        table = read_with_schema(path, source.options)
+        table = read_with_schema(path, source.options, version=source.reading_version.for_new_files)
 
     # A declaration may use the name that a column has in the file, or its name after renaming.
     columns = {column.name: column for column in table.schema.columns}
@@ -307,13 +308,43 @@ def _read_declared_table(source: DatasetSource) -> Table:
     return dataclasses.replace(table, schema=replace(table.schema, columns=tuple(columns.values())))
 
 
-def _fixed_split(source: DatasetSource, table: Table, test_times: "npt.NDArray[np.float64] | None") -> dict[str, str]:
-    """Return the options that repeat the split of a table without inferring anything from its rows."""
-    options = {"group": next(iter(table.schema.names("group")), NO_GROUP)}
-    if test_times is not None and not str(table.schema.test_from):
-        start = format_time(float(test_times.min()), table.frame[table.schema.names("time")[0]])
-        options["time"] = f"{source.options['time']},from={start}"
-    return options
+def _without_detected_codes(source: DatasetSource) -> DatasetSource:
+    """Return a source whose missing-value codes are to be detected anew. Its test period stays fixed."""
+    if source.detected is None:
+        return source
+    return replace(source, detected={key: value for key, value in source.detected.items() if key == "time"})
+
+
+def _with_detected_codes(source: DatasetSource, table: Table) -> DatasetSource:
+    """Return a source that declares the outlying codes of its table, so that later reads need not detect them."""
+    if source.detected is None or not table.missing_codes:
+        return source
+    missing = table.missing_policy([*table.schema.names("input"), *table.schema.names("target")])
+    codes = {"missing_code": code_entries(table.missing_codes), "missing": missing}
+    return replace(source, detected=source.detected | codes)
+
+
+def _with_fixed_split(source: DatasetSource, table: Table, test: SourceRows | None) -> DatasetSource:
+    """Return a source whose options repeat the split of a table without inferring anything from its rows."""
+    schema = table.schema if test is None else test.schema
+    group = schema.split_column("group")
+    if group and group not in schema.names("group"):
+        group += KEEP_INPUT
+    reading = (source.reading or {}) | {"group": group or NO_GROUP}
+    if test is None:
+        return replace(source, reading=reading)
+
+    detected_time = (source.detected or {}).get("time", NO_TIME)
+    if test.times is not None and not str(schema.test_from):
+        name = schema.split_column("time")
+        start = format_time(float(test.times.min()), table.time_cells(name))
+        if table.schema.split_column("time"):
+            reading["time"] = f"{source.options.get('time', name + KEEP_INPUT)},from={start}"
+        else:
+            order = f",order={schema.date_order}" if schema.date_order else ""
+            detected_time = f"{name}{KEEP_INPUT},from={start}{order}"
+    detected = None if source.detected is None else source.detected | {"time": detected_time}
+    return replace(source, reading=reading, detected=detected)
 
 
 def _check_task(target: str, cells: "pd.Series[Any]") -> None:

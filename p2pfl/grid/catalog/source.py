@@ -13,7 +13,7 @@ from p2pfl.data.tables.declarations.column import Range
 from p2pfl.errors import DataError
 from p2pfl.grid.catalog.schemas import sort_labels
 from p2pfl.migrations.table_reading import ReadingVersion, published_reading_version
-from p2pfl.recipe.read_options import ReadOptions, read_options
+from p2pfl.recipe.read_options import ReadOptions, option_entries, read_options
 from p2pfl.specs import is_file_function_reference, is_function_reference
 from p2pfl.specs.matching import respell
 from p2pfl.types import Missing
@@ -32,6 +32,7 @@ class DatasetSource(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=Tru
         folder: The folder in which to look for data functions and torchvision files.
         reading: The other `ReadOptions`, with the content of the preparation file. A table's group and the start of its
             test period are fixed here at publication. See `reading_version` for None.
+        detected: The `time` and `missing_code` that were found at publication, and the `missing` that they need.
         part: The partition of a random split to use, for experiments. `alpha` and `seed` control the split.
         ranges: The declared ranges of numeric columns.
         values: The declared categories of text columns.
@@ -48,6 +49,7 @@ class DatasetSource(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=Tru
     task: Literal["classification", "regression"] | None = None
     ignore: tuple[str, ...] = ()
     reading: dict[str, Any] | None = None
+    detected: dict[str, Any] | None = None
     part: tuple[int, int] | None = None
     alpha: float | None = None
     seed: int = 0
@@ -61,13 +63,21 @@ class DatasetSource(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=Tru
     @property
     def options(self) -> ReadOptions:
         """All options with which the data is read."""
+        chosen = self.chosen_options
+        detected = read_options(self.detected or {})
+        codes = (*option_entries(chosen.get("missing_code", ())), *option_entries(detected.get("missing_code", ())))
+        return read_options({**detected, **chosen, "missing_code": codes})
+
+    @property
+    def chosen_options(self) -> ReadOptions:
+        """The options without `detected`."""
         fields = {"target": self.target, "task": self.task, "missing": self.missing, "ignore": self.ignore}
         return read_options({**fields, **(self.reading or {})})
 
     @property
     def reading_version(self) -> ReadingVersion:
         """The rules by which the data was read and split when it was published."""
-        return published_reading_version(self.reading)
+        return published_reading_version(self.reading, self.detected)
 
     @property
     def image_preprocessing(self) -> "Mapping[str, JSON] | None":

@@ -40,14 +40,14 @@ def with_options(
         source, given["preparation"] = _with_preparation(source, preparation)
 
     # Four options are fields of the record. The others are stored together in `reading`.
-    merged: dict[str, Any] = {**read_options({**source.options, **given})}
+    merged: dict[str, Any] = {**read_options({**source.chosen_options, **given})}
     defaults = {"target": None, "task": None, "missing": "refuse", "ignore": ()}
     fields = {name: merged.pop(name, default) for name, default in defaults.items()}
 
     # Collect the columns that stop being inputs: they are now ignored, or define the groups or the time.
     changed = read_options(given)
     dropped = [name for text in changed.get("ignore", ()) for name in (text, *split_names(text))]
-    dropped += [option.column for option in column_options(changed) if option.flag in ("--group", "--time")]
+    dropped += [option.column for option in column_options(changed) if option.changes.get("role") in ("group", "time")]
 
     reading: dict[str, Any] | None = None
     if source.reading is not None or merged:

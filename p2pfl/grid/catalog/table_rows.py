@@ -63,7 +63,8 @@ def read_table_rows(published: PublishedDataset) -> TableRows:
     schema = published.schema
     version = published.source.reading_version
     encoding = decode_table_preprocessing(source.preparation) if source.preparation else None
-    table = read_with_schema(Path(source.data), source.options | {"task": None}, encoding, version=version)
+    options = source.options | {"task": None}
+    table = read_with_schema(Path(source.data), options, encoding, private=True, version=version)
     names = [column.name for column in schema.columns if column.width or column.is_date]
     if schema.target:
         names.append(schema.target)

@@ -135,6 +135,8 @@ def _encode_features(columns: list[torch.Tensor], table: TablePreprocessing) -> 
 def _to_numbers(values: torch.Tensor, column: InputColumn, uses_keys: bool) -> torch.Tensor:
     """Trace the conversion of a raw column to the cells of a `Feature`."""
     if isinstance(column, NumericColumn):
+        for code in column.gap_codes:
+            values = values.masked_fill(values == values.new_tensor(code), torch.nan)
         return values
     if uses_keys and column.has_words:
         return _word_keys(values, column.word_slots).double().sum(1)

@@ -92,7 +92,7 @@ def predict_table(
     notes: list[str] = []
     completed = with_training_rules(settings, source, Path(model.name), model.facts, notes.append)
     missing = completed.get("missing", "mean")
-    read = read_with_schema(source, read_options(completed), table)
+    read = read_with_schema(source, read_options(completed), table, version=model.facts.reading_version.for_new_files)
     place = source if isinstance(source, Path) else read.file.name
     read.check_numbers([name for name in table.numeric_columns if name != table.target], required=True)
     frame = read.frame[[*read.schema.names("input")]]

@@ -271,7 +271,9 @@ class PeerData:
         if saved.get("kind") == "image":
             applies = (earlier.is_init or DRAFT in saved) and bool(image_source(self.data, self.options, has_noise))
         else:  # a run that adopted its encoding keeps it when it is resumed
-            has_encoding = saved.get("kind") == "table" and (earlier.is_init or earlier.metadata.split == "current")
+            has_encoding = saved.get("kind") == "table" and (
+                earlier.is_init or earlier.metadata.reading_version.cleans_cells
+            )
             applies = has_encoding and has_noise and is_table_source(self.data, self.options)
         return saved if applies and is_public else None
 

@@ -33,7 +33,7 @@ export function Notices({ run }) {
 
 /** The warnings about the peers' data, for the top of the page. Conflicts are shown until training starts. */
 export function DataWarnings({ run }) {
-  const reasons = run.lastRound < 0 ? ["incompatible", "check data"] : ["check data"];
+  const reasons = ["check data", "data note", ...(run.lastRound < 0 ? ["incompatible"] : [])];
   const texts = new Set(run.notices.filter(({ reason }) => reasons.includes(reason)).map(({ text }) => text));
   if (texts.size === 0) return null;
   const lines = [...texts].flatMap((text) => text.split(/ (?=It also )/));

@@ -4,6 +4,7 @@ from typing import Annotated, Literal
 
 from msgspec import Meta
 
+from p2pfl.migrations.table_reading import CURRENT_READING
 from p2pfl.recipe.settings.conditions import (
     ALL_PEERS_DRAWN,
     NEVER_BATCHED,
@@ -99,7 +100,7 @@ class RunSettings(NetworkSettings, frozen=True, kw_only=True, forbid_unknown_fie
         str,
         _reading(
             "Column whose rows with equal values stay on one side of the test and validation splits, such as "
-            "patient_id. Defaults to an ID column with repeated values. Use none to split single rows.",
+            "patient_id. By default, repeated subjects are detected. Use none to split single rows.",
             "COLUMN",
         ),
     ] = ""
@@ -107,7 +108,7 @@ class RunSettings(NetworkSettings, frozen=True, kw_only=True, forbid_unknown_fie
         str,
         _reading(
             "Column of dates or numbers by which the latest rows become the test set. With date:from=2025-01-01, "
-            "the test set starts on that day.",
+            "the test set starts on that day. By default, a sorted column is detected. Use none to prevent that.",
             "COLUMN",
         ),
     ] = ""
@@ -119,7 +120,12 @@ class RunSettings(NetworkSettings, frozen=True, kw_only=True, forbid_unknown_fie
     ] = -1
     missing_code: Annotated[
         str,
-        _reading("Value that stands for an empty cell, such as -999, or weight=0 for one column.", "CODE", listed=True),
+        _reading(
+            "Value that stands for an empty cell, such as -1, or weight=0 for one column. Use off to keep outlying "
+            "codes as numbers.",
+            "CODE",
+            listed=True,
+        ),
     ] = ""
     rename: Annotated[
         str, _reading("Name that a column has in the network, such as Alter=age.", "OLD=NEW", listed=True)
@@ -161,6 +167,15 @@ class RunSettings(NetworkSettings, frozen=True, kw_only=True, forbid_unknown_fie
             unused_if=(NO_TABLE_OR_TEXT,),
         ),
     ] = 0
+    reading_version: Annotated[
+        int,
+        Meta(ge=1, le=CURRENT_READING.value),
+        SettingInfo(
+            "Version of the rules for reading and splitting data. A stored run or sweep keeps its version.",
+            DATA,
+            SIMULATION_COMMANDS,
+        ),
+    ] = CURRENT_READING.value
     image_size: Annotated[
         str,
         _reading(

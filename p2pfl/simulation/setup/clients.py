@@ -22,6 +22,7 @@ from p2pfl.data.examples import Data
 from p2pfl.data.from_python import loaded_paths
 from p2pfl.data.model_call import TARGET_NAMES
 from p2pfl.data.sources.fields import check_read_options, select_fields
+from p2pfl.data.tables.declarations.schema_file import NO_TIME
 from p2pfl.errors import DataError, RecipeError
 from p2pfl.migrations.table_reading import (
     CURRENT_READING,
@@ -267,7 +268,7 @@ def _load_file(recipe: Recipe, client: Client, reading_version: ReadingVersion) 
     try:
         if client.test is None:
             return load(client.train)
-        if recipe.fold or recipe.time:
+        if recipe.fold or recipe.time not in ("", NO_TIME):
             setting = "fold" if recipe.fold else "time"
             raise DataError(f"its test file and the {setting} setting both choose the test samples. Remove one.")
         train = load(client.train, whole=True)

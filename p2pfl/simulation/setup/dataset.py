@@ -110,10 +110,12 @@ def data_in(
 
     settings = msgspec.structs.asdict(recipe)
     options = AUTO_OPTIONS | read_options(settings) if implies_encoding(settings) else read_options(settings)
+    is_declared_table = bool(recipe.preparation) and is_table(recipe.data, recipe.target)
     data = load_data(
         recipe.data,
         **options,
         fold=fold_of(recipe),
+        private=is_declared_table and recipe.privacy is not None and reading_version.applies_corrections,
         reading_version=reading_version,
         one_class=one_class,
         whole=whole,
@@ -125,8 +127,8 @@ def data_in(
 
         data = with_task(data, "classification")
 
-    detected_groups = () if data.train.rows is None or recipe.group else data.train.rows.schema.names("group")
-    if find_name(client_key(recipe), detected_groups) and ":" not in recipe.fold:
+    detected_group = "" if data.train.rows is None or recipe.group else data.train.rows.schema.split_column("group")
+    if detected_group and find_name(client_key(recipe), [detected_group]) and ":" not in recipe.fold:
         # Each peer gets the rows of one ID, so no ID can be held out entirely.
         return reload(msgspec.structs.replace(recipe, group=NO_GROUP))
     return data

@@ -114,7 +114,7 @@ def resolve(
         RecipeError: Settings conflict, or the algorithm does not support the topology.
         DataError, ModelError, TopologyError: The dataset, model or topology is invalid.
     """
-    reading_version = ReadingVersion(reading_version)
+    reading_version = ReadingVersion(min(reading_version, recipe.reading_version))
     has_clients = clients is not None or bool(recipe.clients)
     _check_arguments(recipe, model, train, test, has_clients=has_clients)
     loss = _resolve_loss(recipe, loss)

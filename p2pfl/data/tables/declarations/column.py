@@ -9,9 +9,13 @@ from msgspec.structs import replace
 Role: TypeAlias = Literal[
     "input", "target", "ignored", "group", "time", "auto"
 ]  # "auto" is an input only for --model auto
+SplitRole: TypeAlias = Literal["group", "time"]
+DateOrder: TypeAlias = Literal["", "dmy", "mdy"]
 Cell: TypeAlias = str | int | float
 Range: TypeAlias = tuple[float, float]
 ColumnDeclaration: TypeAlias = Range | tuple[str, ...]  # a numeric range, or a list of categories
+
+KEEP_CODES = "off"  # the missing-value code that turns off the detection of others
 
 
 class Column(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
@@ -20,6 +24,7 @@ class Column(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     Attributes:
         name: The name in the network and in the model.
         source: The name in this site's file, if it differs.
+        split: "group" or "time" if the column decides the test rows in that way, but keeps its `role`.
         kind: The type of the values, or None to infer it.
         unit: The unit after multiplying by `factor`. Peers compare their units.
         factor: The number that every value is multiplied by, such as 0.4536 from lb to kg.
@@ -36,6 +41,7 @@ class Column(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     name: str
     source: str = ""
     role: Role = "input"
+    split: SplitRole | None = None
     kind: Literal["number", "bool", "category"] | None = None
     unit: Annotated[str, msgspec.Meta(max_length=32)] = ""
     factor: float = 1.0

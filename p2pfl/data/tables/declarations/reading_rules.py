@@ -1,11 +1,10 @@
 """Defines the rules that a training table was read with, which also apply to the tables that its model is used on."""
 
 from collections.abc import Iterable
-from typing import Literal
 
 import msgspec
 
-from p2pfl.data.tables.declarations.column import Cell, Column
+from p2pfl.data.tables.declarations.column import KEEP_CODES, Cell, Column, DateOrder
 from p2pfl.data.tables.declarations.specification import try_parse_float
 from p2pfl.types import Missing
 
@@ -14,7 +13,7 @@ class ReadingRules(msgspec.Struct, frozen=True, omit_defaults=True):
     """The fields of a `TableSchema` that decide what a cell means."""
 
     missing: Missing = "refuse"
-    date_order: Literal["", "dmy", "mdy"] = ""
+    date_order: DateOrder = ""
     missing_codes: tuple[Cell, ...] = ()
     columns: tuple[Column, ...] = ()
 
@@ -38,4 +37,4 @@ def column_rules(columns: Iterable[Column]) -> tuple[Column, ...]:
 
 
 def _numbers(codes: Iterable[Cell]) -> tuple[Cell, ...]:
-    return tuple(code for code in codes if try_parse_float(str(code)) is not None)
+    return tuple(code for code in codes if code == KEEP_CODES or try_parse_float(str(code)) is not None)

@@ -10,7 +10,7 @@ from typing import Annotated, Any, Literal, NamedTuple
 import msgspec
 from msgspec.structs import replace
 
-from p2pfl.data.tables.declarations.column import Cell, Column, Role
+from p2pfl.data.tables.declarations.column import KEEP_CODES, Cell, Column, DateOrder, Role, SplitRole
 from p2pfl.data.tables.declarations.specification import TablePreprocessing, decode_table_preprocessing
 from p2pfl.errors import DataError
 from p2pfl.printable import printable
@@ -20,6 +20,8 @@ from p2pfl.specs.matching import find_name, match_key
 from p2pfl.types import Missing
 
 NO_GROUP = "none"  # the value of --group that turns off the detection of a group column
+NO_TIME = "none"  # the same for --time
+KEEP_INPUT = ":keep"  # after the column of --group or --time, which then remains an input
 
 _TIME_OPTION = re.compile(r"[:,](from|order)=([^,]*)")
 _PAIR = re.compile(r"(.*[^<>])=(.*)", re.DOTALL)  # <= and >= are part of a value
@@ -33,7 +35,8 @@ class TableSchema(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True,
         header_row: The row number of the header, 0 if there is none, or None to detect it.
         missing_codes: The values that stand for an empty cell in all columns.
         other_columns: The role of the columns that are not listed.
-        detect_group: Whether an ID column with repeated values becomes the group.
+        detect_group: Whether the rows of repeated subjects are kept together.
+        detect_time: Whether rows in the order of a time column are split by it.
         test_from: The first time that belongs to the test set, or "" for the latest fifth of the rows.
         date_order: The order of day, month and year in the time column, or "" to detect it.
     """
@@ -49,13 +52,29 @@ class TableSchema(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True,
     missing_codes: tuple[Cell, ...] = ()
     other_columns: Literal["input", "ignored"] = "input"
     detect_group: bool = True
+    detect_time: bool = True
     test_from: Cell = ""
-    date_order: Literal["", "dmy", "mdy"] = ""
+    date_order: DateOrder = ""
     columns: tuple[Column, ...] = ()
 
     def names(self, role: Role) -> tuple[str, ...]:
         """Return the names of the columns that have a role."""
         return tuple(column.name for column in self.columns if column.role == role)
+
+    def split_column(self, role: SplitRole) -> str:
+        """Return the name of the column by whose groups or times the rows are split, or "" if there is none."""
+        kept = [column.name for column in self.columns if column.split == role]
+        return next(iter([*kept, *self.names(role)]), "")
+
+    def with_split(self, role: SplitRole, name: str) -> "TableSchema":
+        """Return the schema in which the rows are split by the column `name`. All columns keep their roles."""
+        columns = []
+        for column in self.columns:
+            if column.name == name:
+                columns.append(replace(column, split=role))
+            else:
+                columns.append(replace(column, split=None) if column.split == role else column)
+        return replace(self, columns=tuple(columns))
 
     def with_role(self, old: Role, new: Role) -> "TableSchema":
         """Return the schema in which the columns with one role have another."""
@@ -148,6 +167,7 @@ def with_file_options(schema: TableSchema, options: ReadOptions) -> TableSchema:
         **{name: value for name, value in changes.items() if value is not None},
         missing_codes=(*schema.missing_codes, *codes),
         detect_group=schema.detect_group and options.get("group") != NO_GROUP,
+        detect_time=schema.detect_time and options.get("time") != NO_TIME,
     )
 
 
@@ -182,12 +202,18 @@ def column_options(options: ReadOptions, column_names: Callable[[], list[str]] =
             yield ColumnOption("--missing-code", name, {"missing_codes": _split_codes(codes)})
 
     # The remaining options give a column its role.
-    if time := _TIME_OPTION.sub("", options.get("time", "")):
-        yield ColumnOption("--time", time, {"role": "time"})
+    time = _TIME_OPTION.sub("", options.get("time", ""))
+    if time not in ("", NO_TIME):
+        yield _split_option("time", time)
     if options.get("group", NO_GROUP) != NO_GROUP:
-        yield ColumnOption("--group", options["group"], {"role": "group"})
+        yield _split_option("group", options["group"])
     if target := options.get("target"):
         yield ColumnOption("--target", target, {"role": "target"})
+
+
+def _split_option(role: SplitRole, value: str) -> ColumnOption:
+    field = "split" if value.endswith(KEEP_INPUT) else "role"
+    return ColumnOption(f"--{role}", value.removesuffix(KEEP_INPUT), {field: role})
 
 
 def with_column_option(schema: TableSchema, option: ColumnOption) -> TableSchema:
@@ -213,6 +239,8 @@ def with_column_option(schema: TableSchema, option: ColumnOption) -> TableSchema
             columns.append(new)
         elif column.role == role:  # the changed column takes over this role
             columns.append(replace(column, role="ignored"))
+        elif column.split and column.split in (role, changes.get("split")):
+            columns.append(replace(column, split=None))
         else:
             columns.append(column)
     if new not in columns:
@@ -223,16 +251,20 @@ def with_column_option(schema: TableSchema, option: ColumnOption) -> TableSchema
 
 def cell_replacements(schema: TableSchema) -> Callable[[str], Mapping[str, str]] | None:
     """Return the `replacements` argument of `read_table` for recoded values and missing-value codes, if any."""
-    common = dict.fromkeys(map(str, schema.missing_codes), "")
+    common = _emptied(schema.missing_codes)
     by_column = {
         match_key(column.file_name): {
-            **dict.fromkeys(map(str, column.missing_codes), ""),
+            **_emptied(column.missing_codes),
             **{old: str(new) for old, new in column.recode.items()},
         }
         for column in schema.columns
         if column.recode or column.missing_codes
     }
     return (lambda name: common | by_column.get(match_key(name), {})) if common or by_column else None
+
+
+def _emptied(codes: tuple[Cell, ...]) -> dict[str, str]:
+    return {str(code): "" for code in codes if code != KEEP_CODES}
 
 
 def schema_to_toml(schema: TableSchema, comments: Mapping[str, str]) -> str:

@@ -29,6 +29,7 @@ class NumericColumn(msgspec.Struct, frozen=True, omit_defaults=True, tag_field="
         is_code: Whether each value is also a category of its own. See `TablePreprocessing.code_width`.
         has_time: Whether seven further inputs hold the time of day and the exact day of the year.
         from_text: Whether dates stay text until they are encoded, because version 1 of the encoding hashes them.
+        gap_codes: The outlying codes, such as -999, that a member's table has in place of empty cells.
     """
 
     name: str
@@ -39,6 +40,7 @@ class NumericColumn(msgspec.Struct, frozen=True, omit_defaults=True, tag_field="
     is_code: bool = False
     has_time: bool = False
     from_text: bool = False
+    gap_codes: tuple[float, ...] = ()
 
     @property
     def width(self) -> int:

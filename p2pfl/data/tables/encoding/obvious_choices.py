@@ -1,4 +1,4 @@
-"""Makes a table usable for `--model auto` where `--missing`, `--ignore` and `--task` have only one sensible value."""
+"""Makes a table usable, mostly for `auto`, where `--missing`, `--ignore` and `--task` have only one sensible value."""
 
 from collections.abc import Mapping
 from dataclasses import replace
@@ -18,11 +18,12 @@ from p2pfl.data.tables.interpreting.column_types import (
     is_free_text,
     is_id_name,
     is_measurement_text,
+    is_row_number,
 )
-from p2pfl.data.tables.interpreting.personal import find_id_columns, is_name_heading
+from p2pfl.data.tables.interpreting.personal import find_id_columns, is_name_heading, is_person_id
 from p2pfl.data.tables.interpreting.reading import Table
 from p2pfl.data.tables.parsing.rows import MAX_COLUMNS_LISTED
-from p2pfl.printable import format_names, shell_quote
+from p2pfl.printable import format_names
 
 if TYPE_CHECKING:
     import pandas as pd
@@ -50,6 +51,24 @@ def without_numeric_ids(table: Table) -> Table:
     named = {*find_id_columns(frame, numbers), *find_id_columns(frame, numbers, repeated=False)}
     ids = [name for name in names if name in named and frame[name].nunique() >= _MIN_UNIQUE * frame[name].count()]
     return _ignoring(table, dict.fromkeys(ids, "IDs")) if len(ids) < len(table.schema.names("input")) else table
+
+
+def without_useless_inputs(table: Table) -> Table:
+    """Return a table that ignores the inputs whose values no new row has: IDs, and dates that would be categories."""
+    table = without_numeric_ids(table)
+    has_groups = bool(table.schema.split_column("group"))
+    reasons = {}
+    for column in table.schema.columns:
+        if not _is_open(table, column) or column.split:
+            continue
+        cells = table.frame[column.name]
+        if is_id_name(column.name) and is_row_number(cells):
+            reasons[column.name] = "row numbers"
+        elif has_groups and is_person_id(column.name) and find_id_columns(table.frame, [column.name]):
+            reasons[column.name] = "IDs"
+        elif column_kind(cells) == "category" and is_date_column(cells.dropna()):
+            reasons[column.name] = "dates"
+    return _ignoring(table, reasons) if len(reasons) < len(table.schema.names("input")) else table
 
 
 def with_obvious_choices(table: Table, uses: Mapping[str, TextUse], *, keeps_empty: bool) -> Table:
@@ -80,7 +99,7 @@ def with_obvious_choices(table: Table, uses: Mapping[str, TextUse], *, keeps_emp
     used = table.frame[[*table.schema.names("input"), *table.schema.names("target")]].dropna(axis=1, how="all")
     if table.schema.missing != "refuse" or not used.isna().any(axis=None):
         return table
-    if any(table.frame[name].isna().mean() > _MAX_EMPTY_TARGETS for name in table.schema.names("target")):
+    if any(table.count_empty(name) > _MAX_EMPTY_TARGETS * len(used) for name in table.schema.names("target")):
         return table  # an empty target may mean "no"
     rules = table.rules and structs.replace(table.rules, missing="category")
     return replace(table, schema=structs.replace(table.schema, missing="category"), rules=rules)
@@ -96,10 +115,8 @@ def _reason_to_ignore(cells: "pd.Series[Any]", name: str, uses: Mapping[str, Tex
     """Return what an input holds if no model can use it and no correction would change that, or else ""."""
     if cells.empty:
         return "" if keeps_empty else "empty"
-    grouping = f"names; if rows with equal names belong together, add --group {shell_quote(name)}"
-    is_grouping = is_name_heading(name) and cells.nunique() < _MIN_UNIQUE * len(cells)
     if name in uses:
-        return grouping if is_grouping and uses[name] in _REASONS else _REASONS.get(uses[name], "")
+        return _REASONS.get(uses[name], "")
     if column_kind(cells) != "text" or is_text_code(name, cells):
         return ""
     if is_free_text(cells):
@@ -109,7 +126,7 @@ def _reason_to_ignore(cells: "pd.Series[Any]", name: str, uses: Mapping[str, Tex
     if cells.nunique() >= _MIN_UNIQUE * len(cells):
         return "names or IDs"
     # Other repeated texts may be groups, or codes that a larger site uses as an input.
-    return grouping if is_grouping else ""
+    return "names" if is_name_heading(name) else ""
 
 
 def _has_text_classes(table: Table) -> bool:

@@ -146,7 +146,8 @@ def encode_inputs(
         column = table.columns[position]
         cells = cells_of(column.name)
         if isinstance(column, NumericColumn):
-            return to_float_array(column.name, to_days(column.name, cells) if column.is_date else cells)
+            values = to_float_array(column.name, to_days(column.name, cells) if column.is_date else cells)
+            return np.where(np.isin(values, column.gap_codes), np.nan, values) if column.gap_codes else values
         if uses_keys and column.has_words:  # spacing and punctuation then matter neither here nor in ONNX
             return word_keys(cells, column.word_slots).sum(1, dtype=np.float64)
         return _text_keys(cells) if uses_keys else category_indices(cells, column.categories)

@@ -65,6 +65,13 @@ def is_id_name(name: str) -> bool:
     return bool(_ID.fullmatch(name) or _ID.fullmatch(name.lower()))
 
 
+def is_row_number(column: "pd.Series[Any]") -> bool:
+    """Return whether a column has enough distinct, consecutive integers to be a counter of its rows."""
+    if column.dtype.kind not in "iu" or len(column) < _MIN_ROWS_FOR_ID:
+        return False
+    return column.is_unique and int(column.max()) - int(column.min()) == len(column) - 1
+
+
 def id_or_date_warning(name: str, column: "pd.Series[Any]") -> str:
     """Return a warning if an input column looks like an ID or a date, or an empty string otherwise."""
     import pandas as pd
@@ -72,7 +79,7 @@ def id_or_date_warning(name: str, column: "pd.Series[Any]") -> str:
     if pd.api.types.is_integer_dtype(column):
         if len(column) < _MIN_ROWS_FOR_ID or not column.is_unique:
             return ""
-        if int(column.max()) - int(column.min()) != len(column) - 1 and not _ID.fullmatch(name):
+        if not is_row_number(column) and not _ID.fullmatch(name):
             return ""
         problem = "looks like an ID because every row has a different value, but it is used as a numeric input"
     elif column_kind(column) == "category" and is_date_column(column.dropna()):

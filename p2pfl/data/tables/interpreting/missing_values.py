@@ -12,6 +12,7 @@ from p2pfl.data.tables.parsing.files import ignore_column_hint
 from p2pfl.data.tables.parsing.notes import OptionHint
 from p2pfl.data.tables.parsing.rows import MAX_COLUMNS_LISTED
 from p2pfl.errors import DataError
+from p2pfl.migrations.table_reading import ReadingVersion
 from p2pfl.printable import format_names, pluralize
 from p2pfl.types import Missing
 
@@ -25,10 +26,10 @@ def check_no_empty_columns(frame: "pd.DataFrame", table: Table) -> None:
         raise DataError(f"column {name!r} is empty.{table.marker_hint([name])} You can {ignore_column_hint(name)}.")
 
 
-def check_rows_have_target(frame: "pd.DataFrame", table: Table) -> list[str]:
+def check_rows_have_target(frame: "pd.DataFrame", table: Table, version: ReadingVersion) -> list[str]:
     """Raise `DataError` if input columns have values only in the rows without a target.
 
-    Returns a note instead if these columns can be used as categories, although they carry no information.
+    A run of an earlier release gets a note instead if it uses these columns as categories.
     """
     target = table.schema.target
     has_target = frame[target].notna()
@@ -45,7 +46,8 @@ def check_rows_have_target(frame: "pd.DataFrame", table: Table) -> list[str]:
     else:
         text += "You can "
     text += f"{ignore_column_hint(names[0])}."
-    if table.schema.missing == "category" and all(is_categorical(frame[name]) for name in names):
+    are_categories = table.schema.missing == "category" and all(is_categorical(frame[name]) for name in names)
+    if are_categories and not version.applies_corrections:
         return [OptionHint(text)]
     raise DataError(text)
 

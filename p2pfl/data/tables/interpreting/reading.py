@@ -1,8 +1,8 @@
 """Reads a table file according to its schema: renames, recodes and converts the columns, and assigns their roles."""
 
 from collections import Counter
-from collections.abc import Collection, Iterator, Mapping, Sequence
-from dataclasses import dataclass
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from dataclasses import dataclass, field
 from functools import cache
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Literal
@@ -31,6 +31,12 @@ from p2pfl.data.tables.interpreting.column_types import (
     is_id_name,
     merge_spellings,
 )
+from p2pfl.data.tables.interpreting.missing_codes import (
+    CodeCounts,
+    describe_kept_codes,
+    describe_read_codes,
+    find_missing_codes,
+)
 from p2pfl.data.tables.interpreting.personal import find_group_column, is_person_id
 from p2pfl.data.tables.interpreting.times import date_orders, parse_days
 from p2pfl.data.tables.parsing.cleaning import MAX_CATEGORIES
@@ -48,6 +54,7 @@ from p2pfl.printable import format_names, shell_quote
 from p2pfl.recipe.read_options import ReadOptions
 from p2pfl.specs import did_you_mean_suffix, split_names
 from p2pfl.specs.matching import find_name, match_key, unused_name
+from p2pfl.types import Missing
 
 if TYPE_CHECKING:
     import pandas as pd
@@ -71,6 +78,7 @@ class Table:
         rules: The rules for reading further tables in the same way.
         noted_id: The ID column with repeated values that `notes` reports, if any.
         spare_texts: The columns that `auto` ignores unless another member uses them.
+        missing_codes: The outlying codes that were read as empty cells, although the user has not declared them.
     """
 
     file: TableFile
@@ -84,11 +92,26 @@ class Table:
     rules: ReadingRules | None = None
     noted_id: str | None = None
     spare_texts: tuple[str, ...] = ()
+    missing_codes: CodeCounts = field(default_factory=dict)
 
     @property
     def notes(self) -> tuple[str, ...]:
         """The messages of `typed_notes` as plain strings."""
         return plain_notes(self.typed_notes)
+
+    def count_empty(self, name: str) -> int:
+        """Return the number of empty cells in a column, without those that held one of `missing_codes`."""
+        return int(self.frame[name].isna().sum()) - sum(self.missing_codes.get(name, {}).values())
+
+    def missing_policy(self, names: Iterable[str]) -> Missing:
+        """Return the policy for the empty cells of some columns. `missing_codes` alone are never refused."""
+        if self.schema.missing == "refuse" and self.missing_codes and not any(map(self.count_empty, names)):
+            return "mean"
+        return self.schema.missing
+
+    def time_cells(self, name: str) -> "pd.Series[Any]":
+        """Return the cells of a column as they were parsed, before dates or units were converted."""
+        return self.file.frame[next(column.file_name for column in self.schema.columns if column.name == name)]
 
     def marker_hint(self, names: Sequence[str]) -> str:
         """Return a sentence that names the texts, such as "NA", that were read as missing in some columns, if any."""
@@ -146,6 +169,7 @@ def read_with_schema(
     encoding: TablePreprocessing | None = None,
     *,
     detect_group: bool = False,
+    private: bool = False,
     version: ReadingVersion = CURRENT_READING,
 ) -> Table:
     """Read a table file with the schema that results from its `preparation` and the other options.
@@ -153,6 +177,7 @@ def read_with_schema(
     Args:
         encoding: The preprocessing of a saved model. It replaces any that `preparation` declares.
         detect_group: Whether an ID column with repeated values may become the group.
+        private: Whether the reading of a row must not depend on other rows, as differential privacy requires.
         version: The rules that a stored run, model or dataset was read by.
 
     Raises:
@@ -164,6 +189,7 @@ def read_with_schema(
     uses_all = encoding is not None or (is_auto and schema.encoding() is None)
     schema = schema.with_role("auto", "input" if uses_all else "ignored")
     required = [] if encoding else _required_columns(schema)  # a saved model checks for its own inputs
+    is_saved = encoding is not None
     encoding = encoding or schema.encoding()
     schema, flags = _with_options(path, schema, options, version)
     if encoding is not None:
@@ -195,7 +221,13 @@ def read_with_schema(
     if detect_group and version.detects_groups and schema.detect_group:
         noted_id = _find_group(frame, columns, code_names, encoding)
     if noted_id is not None:
-        columns = _with_detected_group(frame, columns, noted_id, notes)
+        columns = _with_detected_group(frame, columns, noted_id, notes, version)
+    schema = replace(schema, columns=tuple(columns))
+
+    missing_codes: CodeCounts = {}
+    if version.cleans_cells:
+        by_encoding, by_column = find_missing_codes(frame, schema, encoding, is_saved=is_saved)
+        missing_codes = _empty_missing_codes(frame, by_encoding, by_column, notes, private=private, version=version)
 
     # Convert the cells of the dates, the other inputs and the target.
     dates = _date_columns(frame, columns, encoding, guesses=is_auto)
@@ -212,8 +244,45 @@ def read_with_schema(
             is_hashed = uses_all and column.role == "input" and note and column_kind(frame[column.name]) == "text"
             if note and not is_hashed:  # hashing always ignores letter case
                 notes.append(note)
-    schema = replace(schema, columns=tuple(columns))
-    return Table(file, frame, schema, encoding, frozenset(ignored), tuple(notes), dates, (*numerals,), rules, noted_id)
+    return Table(
+        file,
+        frame,
+        schema,
+        encoding,
+        frozenset(ignored),
+        tuple(notes),
+        dates=dates,
+        numeral_codes=tuple(numerals),
+        rules=rules,
+        noted_id=noted_id,
+        missing_codes=missing_codes,
+    )
+
+
+def _empty_missing_codes(
+    frame: "pd.DataFrame",
+    by_encoding: CodeCounts,
+    by_column: CodeCounts,
+    notes: list[str],
+    *,
+    private: bool,
+    version: ReadingVersion,
+) -> CodeCounts:
+    """Empty the cells of the codes that may be corrected, in place, and return these codes. Others get a warning."""
+    found = {name: {**by_encoding.get(name, {}), **by_column.get(name, {})} for name in (*by_encoding, *by_column)}
+    corrected: CodeCounts = found
+    kept: CodeCounts = {}
+    if not version.applies_corrections:
+        corrected, kept = {}, found
+    elif private:
+        corrected, kept = by_encoding, by_column
+    for name, counts in corrected.items():
+        frame[name] = frame[name].mask(frame[name].isin(counts))
+    if corrected:
+        notes.append(describe_read_codes(corrected))
+    if kept:
+        notes.append(describe_kept_codes(kept))
+    return corrected
 
 
 def _required_columns(schema: TableSchema) -> list[ColumnOption]:
@@ -425,7 +494,7 @@ def _find_group(
     """
     candidates = []
     for column in columns:
-        if column.role == "group":
+        if "group" in (column.role, column.split):
             return None
         is_free_input = column.role == "input" and encoding is None and column.kind is None
         if column.name not in codes and (column.role == "ignored" or is_free_input):
@@ -433,21 +502,27 @@ def _find_group(
     return find_group_column(frame, candidates)
 
 
-def _with_detected_group(frame: "pd.DataFrame", columns: list[Column], name: str, notes: list[str]) -> list[Column]:
-    """Make the ID column `name` the group, unless it may be a category or the rows are split by time."""
+def _with_detected_group(
+    frame: "pd.DataFrame", columns: list[Column], name: str, notes: list[str], version: ReadingVersion
+) -> list[Column]:
+    """Group the rows by the ID column `name`, unless the user splits them by time. A likely category stays an input."""
     finding = f"column {name!r} is an ID with repeated values ({frame[name].nunique():,} IDs in {len(frame):,} rows)"
     is_input = any(column.name == name and column.role == "input" for column in columns)
     may_be_category = is_input and not is_person_id(name) and frame[name].nunique() <= MAX_CATEGORIES
-    if may_be_category or any(column.role == "time" for column in columns):
+    has_time = any("time" in (column.role, column.split) for column in columns)
+    if has_time or (may_be_category and not version.applies_corrections):
         notes.append(OptionHint(f"{finding}. If the model is to work for new IDs, add --group {shell_quote(name)}."))
         return columns
+
+    use = "" if may_be_category else "it is used as the group and not as an input: "
     notes.append(
         OptionHint(
-            f"{finding}, so it is used as the group and not as an input: rows with the same ID stay together in the "
-            "training or the test set. To split single rows instead, add --group none."
+            f"{finding}, so {use}rows with the same ID stay together in the training or the test set. To split single "
+            "rows instead, add --group none."
         )
     )
-    return [replace(column, role="group") if column.name == name else column for column in columns]
+    changes: dict[str, Any] = {"split" if may_be_category else "role": "group"}
+    return [replace(column, **changes) if column.name == name else column for column in columns]
 
 
 def _unused_recoding_notes(file: TableFile, column: Column) -> list[str]:

@@ -1,17 +1,16 @@
 """Parses a column of dates or times, and detects tables whose rows are in time order."""
 
 import re
-from collections.abc import Collection
 from contextlib import suppress
 from datetime import UTC, datetime
-from typing import TYPE_CHECKING, Any, Literal
+from typing import TYPE_CHECKING, Any, Literal, NamedTuple
 
 import numpy as np
 import numpy.typing as npt
 
+from p2pfl.data.tables.declarations.column import DateOrder
 from p2pfl.data.tables.interpreting.column_types import column_kind, is_date_column
 from p2pfl.data.tables.interpreting.personal import split_column_name
-from p2pfl.data.tables.parsing.notes import OptionHint
 from p2pfl.data.tables.parsing.numbers import is_number
 from p2pfl.errors import DataError, suppress_warnings
 from p2pfl.printable import shell_quote
@@ -26,8 +25,18 @@ _ENGLISH_MONTHS = {"mär": "mar", "mai": "may", "okt": "oct", "dez": "dec"}
 _NAMED_OFFSET = re.compile(r"(?i)(?<![a-z])(?:GMT|UTC) *([-+]\d[\d:]*)(?: *\(.*\))?")
 _SECONDS_PER_DAY = 86_400
 _TIME_KEYWORDS = frozenset(("date", "datum", "datetime", "timestamp", "year", "jahr"))
+# Beside other words, as in "reaction_time", these usually name a duration.
+_TIME_UNITS = frozenset(("time", "zeit", "stamp", "ts", "t", "s", "ms", "step", "month", "week", "day", "hour", "utc"))
 _SAMPLE_ROWS = 200  # number of evenly spaced rows that are inspected for their order
 _MIN_DISTINCT_TIMES = 5
+
+
+class TimeColumn(NamedTuple):
+    """A column with its result of `parse_times`, and the order of day and month if its dates need one."""
+
+    name: str
+    times: npt.NDArray[np.float64]
+    order: DateOrder
 
 
 def parse_times(
@@ -111,31 +120,26 @@ def format_time(time: float, cells: "pd.Series[Any]") -> str:
     return str(pd.Timestamp(round(time * 1e6), unit="us").isoformat()).removesuffix("T00:00:00")
 
 
-def time_order_warnings(frame: "pd.DataFrame", dates: Collection[str] = ()) -> list[str]:
-    """Return a warning if the rows are sorted by a column of dates. `dates` are those that are now numbers."""
+def find_sorted_times(frame: "pd.DataFrame", order: DateOrder = "") -> TimeColumn | None:
+    """Return the first column of dates or times by which the rows are sorted, if there is one."""
     sample = frame.iloc[:: max(1, len(frame) // _SAMPLE_ROWS)]
+    orders: tuple[DateOrder, ...] = (order,) if order else ("dmy", "mdy")
     for name, dtype in zip(frame.columns, frame.dtypes, strict=True):
-        is_time = split_column_name(name) & _TIME_KEYWORDS or (
-            dtype.kind == "O" and is_date_column(sample[name].dropna())
-        )
-        if (is_time or name in dates) and _is_sorted(name, sample[name].dropna()):
-            return [
-                OptionHint(
-                    f"the rows are sorted by {name!r}, but the test rows are chosen at random. If the model is to "
-                    "predict later events, the test score may be too high. To test on the latest rows, add --time "
-                    f"{shell_quote(name)}."
-                )
-            ]
-    return []
+        if not _has_time_name(name) and not (dtype.kind == "O" and is_date_column(sample[name].dropna())):
+            continue
+        cells = sample[name].dropna()
+        for candidate in orders if cells.nunique() >= _MIN_DISTINCT_TIMES else ():
+            with suppress(DataError):
+                steps = np.diff(parse_times(name, cells, candidate))
+                if (steps >= 0).all() or (steps <= 0).all():
+                    needed_order = candidate if date_orders(frame[name]) else ""
+                    return TimeColumn(name, parse_times(name, frame[name], candidate), needed_order)
+    return None
 
 
-def _is_sorted(name: str, cells: "pd.Series[Any]") -> bool:
-    for order in ("dmy", "mdy") if cells.nunique() >= _MIN_DISTINCT_TIMES else ():
-        with suppress(DataError):
-            steps = np.diff(parse_times(name, cells, order))
-            if (steps >= 0).all() or (steps <= 0).all():
-                return True
-    return False
+def _has_time_name(name: str) -> bool:
+    words = split_column_name(name)
+    return bool(words & _TIME_KEYWORDS) or (bool(words) and words <= _TIME_UNITS)
 
 
 def _possible_orders(name: str, texts: list[str], order: str, per_row: bool) -> list[bool]:

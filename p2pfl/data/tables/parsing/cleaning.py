@@ -1,12 +1,10 @@
-"""Finds the cells that hide the numbers or classes of a column, such as #DIV/0!, <5, 12%, "unknown" and -999."""
+"""Finds the cells that hide the numbers or classes of a column, such as #DIV/0!, <5, 12% and "unknown"."""
 
 import re
 from collections import Counter
-from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
-
-import numpy as np
 
 from p2pfl.data.tables.parsing.notes import OptionHint
 from p2pfl.data.tables.parsing.numbers import MISSING_MARKERS, is_number, parse_number
@@ -33,11 +31,7 @@ _AMOUNT, _QUANTITY = (
     for unit in (f"%|{_CURRENCY}", r"%|(?:°|[^\W\d_])(?:[^\W\d_]|/\w+)*")  # a quantity has a unit such as kg or mg/dL
 )
 _ONE_GROUP = re.compile(r"[-+−]?[1-9]\d{0,2}[.,]\d{3}")
-_NINES = [float("9" * digits + tail) for digits in range(1, 10) for tail in ("", ".9", ".99") if digits > 1 or not tail]
 _PREFIXED_NUMBER = re.compile(r"[A-Z][^a-z]*\d\d")  # such as PC 17599 among ticket numbers
-_REPEATED = [int(digit * count) for digit in "12345678" for count in range(2 if digit > "5" else 3, 10)]
-_LARGE_CODES = [*_NINES, *_REPEATED, *(10**digits - below for digits in range(2, 10) for below in range(2, 6))]
-_CODES = [*_LARGE_CODES, *(-code for code in _LARGE_CODES), -1, -7, -8]
 
 
 class ColumnRoles(NamedTuple):
@@ -316,33 +310,6 @@ def _keep_stored_text(name: str, counts: Mapping[str, int], extension: str) -> C
         f"{'categories' if is_text else 'numbers'}. To change that, set the kind of the column with --preparation."
     )
     return Cleaning({}, (note,), is_text=is_text)
-
-
-def missing_code_notes(frame: "pd.DataFrame") -> Iterator[tuple[str, str]]:
-    """Yield a column name and a note for each typical missing-value code, such as -999, far from the other values."""
-    numbers = frame.select_dtypes("number")
-    values = numbers.to_numpy(np.float64)
-    extremes = [extreme.reduce(values, initial=np.nan) for extreme in (np.fmin, np.fmax)]
-    for name in numbers.columns[np.flatnonzero(np.isin(extremes, _CODES).any(axis=0))]:
-        counts = numbers[name].value_counts().sort_index()
-        others = counts[~counts.index.isin(_CODES)]
-        if len(others) < 2 or others.sum() < _MAX_LEVELS:
-            continue
-        low = float(others.index[0])
-        high = float(others.index[-1])
-        step = np.median(np.diff(others.index))
-        for code in map(float, counts.index.intersection(_CODES)):
-            gap = max(low - code, code - high)
-            count = int(counts.loc[code])
-            is_far = gap >= max(3, abs(code) / 10, high - low) and (code != 9 or count > 2)
-            is_only_negative = code < 0 <= low and len(others) > _MAX_LEVELS
-            if is_far or (is_only_negative and (gap > 5 * step or count > 2 * others.iloc[0])):
-                note = OptionHint(
-                    f"column {name!r} contains {code:.12g} in {pluralize(count, 'cell')}, but its other values range "
-                    f"from {low:g} to {high:g}. If that means 'missing', add --missing-code "
-                    f"{shell_quote(f'{name}={code:.12g}')}."
-                )
-                yield name, note
 
 
 def _list_cells(cells: Collection[str], counts: Mapping[str, int]) -> str:

@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 import numpy.typing as npt
 
-from p2pfl.data.tables.parsing.cleaning import ColumnRoles, clean_column, match_replacements, missing_code_notes
+from p2pfl.data.tables.parsing.cleaning import ColumnRoles, clean_column, match_replacements
 from p2pfl.data.tables.parsing.decoding import (
     CELL_SEPARATOR,
     NA_MARKER,
@@ -170,7 +170,7 @@ def read_table(
 
     notes = (*cleaned.notes, *_row_notes(rows, skipped, labels))
     column_notes = dict(cleaned.column_notes)
-    for name, note in (*missing_code_notes(cleaned.frame), *_header_notes(rows, names)):
+    for name, note in _header_notes(rows, names):
         column_notes[name] = (*column_notes.get(name, ()), note)
     return replace(cleaned, rows=table.rows, notes=notes, column_notes=column_notes)
 

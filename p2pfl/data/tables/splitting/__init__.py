@@ -1,1 +1,1 @@
-"""Stage 3: divides the rows into training and test rows, and warns about what would inflate the test score."""
+"""Stage 3: divides the rows into training and test rows, so that the test score holds for new data."""

@@ -1,28 +1,23 @@
-"""Warns about columns that may inflate a test score: repeated identifiers, and inputs that give away the target."""
+"""Measures how closely one column determines another, and warns about inputs that give away the target."""
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator
 from typing import TYPE_CHECKING, Any
 
 import numpy as np
 import numpy.typing as npt
 
-from p2pfl.data.source_rows import SourceRows
-from p2pfl.data.tables.interpreting.codes import has_code_name
-from p2pfl.data.tables.interpreting.personal import has_id_word, is_person_id
 from p2pfl.data.tables.parsing.notes import OptionHint
 from p2pfl.printable import shell_quote
 
 if TYPE_CHECKING:
     import pandas as pd
 
-_MIN_ROWS_PER_ID, _MAX_ROWS_PER_ID = 1.25, 30  # on average
-_MAX_VARIATION = 0.5  # see `_variation_within_values`
 _MIN_ROWS, _MAX_ROWS = 40, 2000
 _MIN_CHANCE_MISMATCHES = 15  # with fewer, sorting by one of many unrelated columns could separate the classes
-_MAX_MISMATCH = {False: 0.02, True: 0.1}  # by whether the target has classes; see `_neighbor_mismatch`
+_MAX_MISMATCH = {False: 0.02, True: 0.1}  # by whether the target has classes; see `neighbor_mismatch`
 
 
-def _neighbor_mismatch(cells: "pd.Series[Any]", target: "pd.Series[Any]", has_classes: bool) -> float:
+def neighbor_mismatch(cells: "pd.Series[Any]", target: "pd.Series[Any]", has_classes: bool) -> float:
     """Sort shuffled rows by a column, and return how much adjacent targets differ.
 
     The result is 1 for an unrelated column, and near 0 for one that determines the target.
@@ -52,56 +47,14 @@ def giveaway_warnings(train: "pd.DataFrame", target: str, *, has_classes: bool) 
     rows = train.iloc[:_MAX_ROWS]
     others = len(rows) - rows[target].value_counts().max()
     for name in rows.columns.drop(target) if len(rows) >= _MIN_ROWS and others >= _MIN_CHANCE_MISMATCHES else ():
-        if _neighbor_mismatch(rows[name], rows[target], has_classes) < _MAX_MISMATCH[has_classes]:
+        if neighbor_mismatch(rows[name], rows[target], has_classes) < _MAX_MISMATCH[has_classes]:
             yield OptionHint(
                 f"column {name!r} alone predicts {target!r} almost perfectly. If it is derived from the target or "
                 f"recorded after it, the test score is too high. To exclude it, add --ignore {shell_quote(name)}."
             )
 
 
-def repeated_id_warnings(train: SourceRows, test: SourceRows, noted: str | None, *, has_classes: bool) -> Iterator[str]:
-    """Yield a warning for the column that behaves most like a repeated ID, and for inputs that are named like one.
-
-    Args:
-        noted: An ID column that has been reported already.
-    """
-    schema, table = train.schema, train.table
-    inputs = schema.names("input")
-    names = [name for name in (*inputs, *schema.names("ignored")) if name != noted]
-    has_chosen_group = not schema.detect_group or any(name != noted for name in schema.names("group"))
-    suspect = None if has_chosen_group else _find_repeated_id(train, test, names, has_classes)
-    if suspect is not None:
-        yield OptionHint(
-            f"column {suspect!r} has few rows per value, within which the target hardly varies. If these values are "
-            "IDs and the model is to work for new ones, the test score is too high. To test on new values, add "
-            f"--group {shell_quote(suspect)}. The column is then no longer an input, so all sites need the same "
-            "--group."
-        )
-    for name in (name for name in inputs if name not in (noted, suspect)):
-        is_named_id = (has_id_word(name) or is_person_id(name)) and not has_code_name(name)
-        if is_named_id and 2 < table[name].nunique() < table[name].count():
-            yield OptionHint(
-                f"column {name!r} is an ID with repeated values. The model uses it as an input. To exclude it, add "
-                f"--ignore {shell_quote(name)}."
-            )
-
-
-def _find_repeated_id(train: SourceRows, test: SourceRows, names: Sequence[str], has_classes: bool) -> str | None:
-    """Return the column with few rows per value within which the target varies least, if the test rows repeat them."""
-    target = train.table[train.schema.names("target")[0]].iloc[train.positions]
-    variation = {}
-    for name in names:
-        if train.table[name].dtype.kind == "f" and (train.table[name] % 1 > 0).any():
-            continue
-        cells = train.table[name].iloc[train.positions]
-        has_few_rows = _MIN_ROWS_PER_ID <= cells.count() / max(1, cells.nunique()) <= _MAX_ROWS_PER_ID
-        if has_few_rows and test.table[name].iloc[test.positions].isin(cells.dropna()).any():
-            variation[name] = _variation_within_values(cells, target, has_classes)
-    suspects = [name for name, ratio in variation.items() if ratio < _MAX_VARIATION]
-    return min(suspects, key=variation.__getitem__, default=None)
-
-
-def _variation_within_values(cells: "pd.Series[Any]", target: "pd.Series[Any]", has_classes: bool) -> float:
+def variation_within_values(cells: "pd.Series[Any]", target: "pd.Series[Any]", has_classes: bool) -> float:
     """Return how much the targets of rows with one value differ, relative to rows with neighboring values.
 
     The result is about 1 for a measurement, however well it predicts, and 0 for an ID. It includes a margin for chance.
@@ -112,7 +65,7 @@ def _variation_within_values(cells: "pd.Series[Any]", target: "pd.Series[Any]", 
     differences = _adjacent_differences(target[is_filled], order, has_classes)
     is_same_value = np.diff(codes[order]) == 0
     within, between = differences[is_same_value], differences[~is_same_value]
-    if not between.any():
+    if not between.any() or not len(within):
         return 1.0
     rate = between.mean() if has_classes else 1.0  # of the pairs that differ
     # The root of a count has a standard error of 0.5, so these margins are three standard errors.

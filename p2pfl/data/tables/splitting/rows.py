@@ -1,19 +1,23 @@
 """Chooses the training and test rows of a table, according to its group, its time column or a fold."""
 
+from collections.abc import Iterator
 from dataclasses import replace
 from typing import TYPE_CHECKING
 
 import numpy as np
+from msgspec import structs
 
 from p2pfl.data.examples import hold_back
 from p2pfl.data.folds import Fold
 from p2pfl.data.partition import Indices
 from p2pfl.data.source_rows import SourceRows
+from p2pfl.data.tables.declarations.schema_file import NO_GROUP, NO_TIME, TableSchema
 from p2pfl.data.tables.interpreting.personal import find_group_column
 from p2pfl.data.tables.interpreting.reading import Table
-from p2pfl.data.tables.interpreting.times import parse_start, parse_times, time_order_warnings
+from p2pfl.data.tables.interpreting.times import parse_start, parse_times
 from p2pfl.data.tables.parsing.notes import OptionHint
 from p2pfl.data.tables.splitting import split
+from p2pfl.data.tables.splitting.detection import DetectedSplit, detect_split
 from p2pfl.errors import DataError
 from p2pfl.migrations.table_reading import (
     CURRENT_READING,
@@ -46,17 +50,23 @@ def split_rows(
     """
     cells = table.frame.loc[frame.index]
     index = frame.index.tolist()
-    group = next(iter(table.schema.names("group")), "")
-    time = next(iter(table.schema.names("time")), "")
 
     # By default, a hash of each row's contents decides its side.
     used = version.split_columns([*cells.columns], table.ignored)
     train, test = hold_back(split.row_contents(table.file, index, used), whole=whole)
     order = np.concatenate([test, train])
+
+    # Repeated subjects and rows in time order need another split. The rows for a saved model are only scored.
+    schema = table.schema
+    found = DetectedSplit() if whole and table.encoding else detect_split(table, cells, order)
+    if version.applies_corrections and not private:
+        schema, found = _apply_detected_split(schema, found, cells, fold, notes, whole=whole)
+    group = schema.split_column("group")
+    time = schema.split_column("time")
     groups = split.group_keys(cells[group], split.row_contents(table.file, index, used)) if group else None
     rows = SourceRows(
         cells,
-        table.schema,
+        schema,
         order,
         groups,
         rules=table.rules,
@@ -70,31 +80,68 @@ def split_rows(
     if time and fold is not None:
         raise DataError("--time and --fold both choose the test rows. Remove one of them.")
     if time:
-        rows, (train, test) = _split_by_time(rows, time, notes, private)
+        rows, (train, test) = _split_by_time(table, rows, notes, private)
     elif fold is not None:
         train, test = _split_fold(table.file.name, rows, fold, group)
     elif groups is not None:
         train, test = split.split_by_mask(order, split.is_test_group(group, groups))
 
-    if not time:
-        notes += time_order_warnings(cells, table.dates)
-    may_have_group = (private or not version.detects_groups) and not group and table.schema.detect_group
+    may_have_group = (private or not version.detects_groups) and not group and schema.detect_group
     if may_have_group and (name := find_group_column(cells, cells.columns)):
-        notes.append(
-            OptionHint(
-                f"column {name!r} is an ID with repeated values, so the test score may be too high. To keep the rows "
-                f"of each ID together, start a new run with --group {shell_quote(name)}."
-            )
-        )
+        found = replace(found, group=name)
+    notes += _unapplied_split_warnings(found)
     notes += version.split_warnings(table.ignored)
     return replace(rows, positions=train), replace(rows, positions=test)
 
 
+def _apply_detected_split(
+    schema: TableSchema,
+    found: DetectedSplit,
+    cells: "pd.DataFrame",
+    fold: Fold | None,
+    notes: list[str],
+    *,
+    whole: bool,
+) -> tuple[TableSchema, DetectedSplit]:
+    """Return the schema with the detected split, and the part of that split which a fold has overruled."""
+    group_count = cells[found.group].nunique() if found.group else 0
+    if found.group and (fold is None or (not fold.column and fold.count <= group_count)):
+        schema = schema.with_split("group", found.group)
+        notes.append(
+            OptionHint(
+                f"column {found.group!r} behaves like an ID ({group_count:,} values in {len(cells):,} rows), so rows "
+                "with the same value stay together in the training or the test set. To split single rows instead, add "
+                f"--group {NO_GROUP}."
+            )
+        )
+        found = replace(found, group="")
+    if found.time and fold is None and not whole:
+        schema = schema.with_split("time", found.time)
+        schema = structs.replace(schema, date_order=schema.date_order or found.date_order)
+        found = replace(found, time="")
+    return schema, found
+
+
+def _unapplied_split_warnings(found: DetectedSplit) -> Iterator[str]:
+    """Yield warnings for a private run, a fold, or a run of an earlier release, whose split must not change."""
+    if found.group:
+        yield OptionHint(
+            f"column {found.group!r} is an ID with repeated values, so the test score may be too high. To keep the "
+            f"rows of each ID together, start a new run with --group {shell_quote(found.group)}."
+        )
+    if found.time:
+        yield OptionHint(
+            f"the rows are sorted by {found.time!r}, so the score on random test rows may be too high. To test on the "
+            f"latest rows, start a new run with --time {shell_quote(found.time)}."
+        )
+
+
 def _split_by_time(
-    rows: SourceRows, name: str, notes: list[str], private: bool
+    table: Table, rows: SourceRows, notes: list[str], private: bool
 ) -> tuple[SourceRows, tuple[Indices, Indices]]:
     """Hold out the latest rows or, if the rows are grouped, the groups that begin last."""
-    cells = rows.table[name]
+    name = rows.schema.split_column("time")
+    cells = table.time_cells(name).loc[rows.table.index]
     test_from = str(rows.schema.test_from)  # the start of the test period, or "" to compute it from the rows
     if private and not test_from:
         raise DataError(
@@ -117,7 +164,10 @@ def _split_by_time(
 
     times_with_undated_last = np.where(np.isinf(row_times), np.inf, row_times)
     earliest = cells[is_test].iloc[int(times_with_undated_last[is_test].argmin())]
-    notes.append(f"the test set consists of the {subject} from {name} {earliest} on")
+    note = f"the test set consists of the {subject} from {name} {earliest} on"
+    if not table.schema.split_column("time"):
+        note = OptionHint(f"the rows are in time order, so {note}. To test on random rows, add --time {NO_TIME}.")
+    notes.append(note)
     train, test = split.split_by_mask(rows.positions, is_test)
     if private and start is not None and rows.table_groups is not None:
         # Otherwise, one early row would move its whole group into the training set.

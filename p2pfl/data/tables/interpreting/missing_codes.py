@@ -1,0 +1,156 @@
+"""Reads outlying codes such as -999 as empty cells."""
+
+from collections.abc import Mapping, Sequence
+from typing import TYPE_CHECKING, Any, TypeAlias
+
+import numpy as np
+
+from p2pfl.data.tables.declarations.column import KEEP_CODES, Column
+from p2pfl.data.tables.declarations.schema_file import TableSchema
+from p2pfl.data.tables.declarations.specification import NumericColumn, TablePreprocessing, try_parse_float
+from p2pfl.data.tables.parsing.notes import OptionHint
+from p2pfl.data.tables.parsing.rows import MAX_COLUMNS_LISTED
+from p2pfl.printable import format_names, pluralize, shell_quote
+
+if TYPE_CHECKING:
+    import pandas as pd
+
+CodeCounts: TypeAlias = Mapping[str, Mapping[float, int]]  # the number of cells with each code, by column
+
+_NINES = [float("9" * digits + tail) for digits in range(1, 10) for tail in ("", ".9", ".99") if digits > 1 or not tail]
+_REPEATED = [int(digit * count) for digit in "12345678" for count in range(2 if digit > "5" else 3, 10)]
+_LARGE_CODES = [*_NINES, *_REPEATED, *(10**digits - below for digits in range(2, 10) for below in range(2, 6))]
+_CODES = [*_LARGE_CODES, *(-code for code in _LARGE_CODES), -1, -7, -8]
+# These are rarely a real value, so a single cell counts.
+_CLEAR_CODES = frozenset(code for code in _CODES if code <= -99 or (code >= 999 and code in _NINES))
+_CLASS_CODES = _CLEAR_CODES | {99, -9}  # 9 or -1 may be a class
+_MIN_CELLS = 3  # of a code that is not clear
+_MIN_OTHER_CELLS = 10
+_MAX_LEVELS = 10  # a column with more distinct numbers is a measurement rather than an ordinal scale
+_MAX_CLASSES = 20
+_MIN_DEVIATIONS = 10  # the distance of a clear code from the mean of a known scale
+
+
+def find_missing_codes(
+    frame: "pd.DataFrame",
+    schema: TableSchema,
+    encoding: TablePreprocessing | None,
+    *,
+    is_saved: bool,
+) -> tuple[CodeCounts, CodeCounts]:
+    """Return the codes that the encoding shows, and those that only the other cells of their column show.
+
+    The first result depends on no other row, as differential privacy requires.
+
+    Args:
+        is_saved: Whether the encoding is that of a model, whose inputs are read alike in every file.
+    """
+    if KEEP_CODES in schema.missing_codes:
+        return {}, {}
+    used = {column.name: column for column in schema.columns if _may_have_codes(column)}
+    numbers = frame[[*used]].select_dtypes("number")
+    values = numbers.to_numpy(np.float64)
+    lowest = np.fmin.reduce(values, initial=np.nan)
+    highest = np.fmax.reduce(values, initial=np.nan)
+    ends_in_code = np.isin([lowest, highest], _CODES).any(axis=0)
+    scales = {} if encoding is None else _encoded_numbers(encoding)
+
+    by_encoding = {}
+    by_column = {}
+    for name, low, high, is_suspect in zip(numbers.columns, lowest, highest, ends_in_code, strict=True):
+        column = used[name]
+        is_target = column.role == "target"
+        if encoding is not None and name not in scales and not is_target:
+            continue
+        known = [code for code in _codes_outside(scales.get(name), column.factor) if low <= code <= high]
+        if counts := _count_codes(numbers[name], known, column):
+            by_encoding[name] = counts
+        if is_suspect and (is_target or not is_saved):
+            classes = {*map(try_parse_float, encoding.labels)} if encoding and is_target else set()
+            outliers = [code for code in _outlying_codes(numbers[name], is_target) if code not in {*known, *classes}]
+            if counts := _count_codes(numbers[name], outliers, column):
+                by_column[name] = counts
+    return by_encoding, by_column
+
+
+def describe_read_codes(codes: CodeCounts) -> str:
+    """Return the note on codes that were read as empty cells."""
+    return OptionHint(
+        f"read outlying codes as missing: {_list_codes(codes)}. To keep them as numbers, add --missing-code "
+        f"{KEEP_CODES}."
+    )
+
+
+def describe_kept_codes(codes: CodeCounts) -> str:
+    """Return the warning about codes that a private run, or a run of an earlier release, uses as numbers."""
+    flags = " ".join(f"--missing-code {shell_quote(entry)}" for entry in code_entries(codes)[:MAX_COLUMNS_LISTED])
+    return OptionHint(f"outlying codes are used as numbers: {_list_codes(codes)}. If they mean 'missing', add {flags}.")
+
+
+def code_entries(codes: CodeCounts) -> list[str]:
+    """Return the values of --missing-code that declare the codes."""
+    return [f"{name}={code:.12g}" for name, counts in codes.items() for code in counts]
+
+
+def _list_codes(codes: CodeCounts) -> str:
+    entries = []
+    for name, counts in codes.items():
+        entries += [f"{code:.12g} in {name!r} ({pluralize(count, 'cell')})" for code, count in counts.items()]
+    return format_names(entries, MAX_COLUMNS_LISTED)
+
+
+def _may_have_codes(column: Column) -> bool:
+    is_used = column.role in ("input", "target") and not column.split
+    return is_used and column.kind != "category" and KEEP_CODES not in column.missing_codes
+
+
+def _encoded_numbers(encoding: TablePreprocessing) -> dict[str, NumericColumn]:
+    """Return the numeric inputs of an encoding and its regression target, by name."""
+    columns = {each.name: each for each in encoding.columns if isinstance(each, NumericColumn) and not each.is_date}
+    if encoding.task == "regression":
+        columns[encoding.target] = NumericColumn(encoding.target, encoding.target_mean, encoding.target_std)
+    return columns
+
+
+def _codes_outside(scale: NumericColumn | None, factor: float) -> list[float]:
+    """Return the codes that an encoded column lists, and the clear ones that lie far outside its scale."""
+    if scale is None:
+        return []
+    far = [code for code in _CLEAR_CODES if abs(code * factor - scale.mean) > _MIN_DEVIATIONS * scale.std]
+    return [*scale.gap_codes, *far]
+
+
+def _count_codes(cells: "pd.Series[Any]", codes: Sequence[float], column: Column) -> dict[float, int]:
+    """Count the cells with each of the codes, except for a number that the user has chosen with --recode."""
+    if not codes:
+        return {}
+    chosen = {try_parse_float(str(value)) for value in column.recode.values()}
+    found = cells[cells.isin([code for code in codes if code not in chosen])]
+    return {float(code): int(found.eq(code).sum()) for code in sorted(found.unique())}
+
+
+def _outlying_codes(cells: "pd.Series[Any]", is_target: bool) -> list[float]:
+    """Return the typical missing-value codes that are far from a column's other values."""
+    counts = cells.value_counts().sort_index()
+    is_code = counts.index.isin(_CODES)
+    others = counts[~is_code]
+    if others.empty:  # a site may not measure a column at all
+        return [code for code in counts.index if code <= -999 and not is_target]
+    if len(others) < 2 or others.sum() < _MIN_OTHER_CELLS:
+        return []
+
+    low = float(others.index[0])
+    high = float(others.index[-1])
+    step = np.median(np.diff(others.index))
+    has_classes = is_target and len(others) <= _MAX_CLASSES and not (others.index % 1).any()
+    codes = []
+    for code, count in zip(counts.index[is_code], counts[is_code], strict=True):
+        if (count < _MIN_CELLS and code not in _CLEAR_CODES) or (has_classes and code not in _CLASS_CODES):
+            continue
+        gap = max(low - code, code - high)
+        is_far = gap >= max(3, abs(code) / 10, high - low)
+        is_only_negative = code < 0 <= low and len(others) > _MAX_LEVELS
+        is_spike = count >= 2 * others.iloc[0] + _MIN_OTHER_CELLS
+        if is_far or (is_only_negative and (gap > 5 * step or is_spike)):
+            codes.append(float(code))
+    return codes

@@ -1,0 +1,118 @@
+"""Tests that outlying codes such as -999 are read as empty cells, in training and by a saved model."""
+
+import json
+
+import numpy as np
+import pandas as pd
+import pytest
+import torch
+
+import p2pfl
+from p2pfl.errors import DataError
+from tests.support.messages import line_mentions
+
+AGES = [*range(30, 60)]
+
+
+def load(cells, **options):
+    frame = pd.DataFrame({"x": cells, "z": np.arange(len(cells)) / 7, "y": np.arange(len(cells)) % 2})
+    return p2pfl.load_data(frame, **{"target": "y", **options})
+
+
+def read_cells(data):
+    return data.train.rows.table["x"].dropna().tolist()
+
+
+@pytest.mark.sampled(4)
+@pytest.mark.parametrize(
+    ("codes", "others", "is_missing"),
+    [
+        *(([code] * 3, AGES, True) for code in (-999, -1, 99, 9999, 99999.9, -666, 5555, -997)),
+        ([-999, -888], AGES, True),
+        ([9] * 3, [0, 1] * 10, True),
+        ([99], AGES, False),
+        ([-1] * 3, [0, 1] * 10, False),
+        ([-1] * 3, [*range(30)], False),
+        ([9] * 3, [*range(1, 9)] * 3, False),
+        ([999] * 3, [*range(500, 990, 10)], False),
+    ],
+)
+def test_only_outlying_codes_are_missing(codes, others, is_missing):
+    data = load([*others, *codes])
+    assert read_cells(data) == (others if is_missing else others + codes)
+    assert line_mentions("\n".join(data.notes), "'x'", "--missing-code off") == is_missing
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    "options", [{"missing_code": "off"}, {"missing_code": "x=off"}, {"recode": "x:7=-999"}, {"reading_version": 4}]
+)
+def test_code_stays_a_number_on_request_and_in_a_stored_run(options):
+    assert read_cells(load([*AGES, -999], **options)) == [*AGES, -999]
+
+
+@pytest.mark.slow
+def test_other_empty_cells_are_still_refused():
+    with pytest.raises(DataError, match="empty"):
+        load([*AGES, -999, None])
+
+
+@pytest.mark.slow
+def test_column_of_codes_alone_is_left_out():
+    assert load([-999] * 30).input_shape == (1,)
+
+
+@pytest.mark.parametrize(("label", "labels"), [(-999, ("0", "1")), (9, ("0", "1", "9"))])
+def test_rows_with_a_clear_code_as_their_class_are_dropped(label, labels):
+    assert load([0, 1] * 10 + [label] * 5, target="x").labels == labels
+
+
+def test_one_row_never_changes_how_others_are_read_under_differential_privacy():
+    declared = {"target": "y", "labels": ["0", "1"], "columns": [{"name": "x", "low": 0, "high": 120}]}
+    for last in (45, 120, -999):
+        data = load([*AGES, 99, 99, 99, -999, last], preparation=declared, private=True)
+        assert read_cells(data)[:33] == [*AGES, 99, 99, 99]
+        assert -999 not in read_cells(data)
+
+
+def patients(seed, code=None, count=20):
+    pressure = np.random.default_rng(seed).uniform(40, 60, 120).round(2)
+    frame = pd.DataFrame({"pressure": pressure, "ill": pressure > 50})
+    frame.loc[: count - 1, "pressure"] = pressure[:count] if code is None else code
+    return frame
+
+
+def test_model_of_any_site_reads_the_code_of_one_site_as_missing(tmp_path):
+    network = p2pfl.LocalNetwork()
+    network.add("alice", "logistic", patients(0), target="ill", out=tmp_path)
+    network.add("bob", "logistic", patients(1, code=99), target="ill")
+    model = p2pfl.load_model(network.run(1)["alice"].file)
+    with pytest.warns(UserWarning):  # noqa: PT030
+        probabilities = torch.as_tensor(model.predict_proba(pd.DataFrame({"pressure": [None, 99, -999, 77]})))
+    assert [row.equal(probabilities[0]) for row in probabilities] == [True, True, True, False]
+
+
+@pytest.mark.slow
+def test_stored_recipe_and_sweep_keep_the_code_as_a_number(tmp_path):
+    patients(0, code=-999).to_csv(file := tmp_path / "rows.csv", index=False)
+    settings = {"data": str(file), "target": "ill", "peers": 2, "rounds": 1, "model": "logistic", "workers": 1}
+    p2pfl.sweep(**settings, reading_version=4, seed=[0], out=tmp_path / "sweep")
+    [recipe] = tmp_path.glob("sweep/*/recipe.toml")
+    recipe.write_text(recipe.read_text(encoding="utf-8").replace("reading_version = 4\n", ""), encoding="utf-8")
+    assert p2pfl.simulate(recipe).problem.data.preparation["columns"][0]["mean"] < 0
+
+    p2pfl.sweep(**settings, seed=[0, 1], out=tmp_path / "sweep")
+    [added] = {*tmp_path.glob("sweep/*/recipe.toml")} - {recipe}
+    assert p2pfl.load_run(added.parent).recipe.reading_version == 4
+
+
+@pytest.mark.slow
+def test_note_that_quotes_a_cell_is_shown_but_not_stored(tmp_path):
+    events = []
+    network = p2pfl.LocalNetwork()
+    for seed, name in enumerate(("alice", "bob")):
+        frame = patients(seed).assign(ward=["east", "west"] * 59 + ["Marked", "marked"])
+        network.add(name, "logistic", frame, target="ill", out=tmp_path / name, sinks=[events.append])
+    network.run(1)
+    assert "arked" in json.dumps([getattr(event, "text", "") for event in events])
+    assert [file.name for file in tmp_path.rglob("*") if file.is_file() and b"arked" in file.read_bytes()] == []
