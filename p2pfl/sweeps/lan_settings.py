@@ -116,7 +116,7 @@ def _check_is_live(job: SweepJob, recipe: Recipe) -> None:
             f"no data travels to the machines, so they cannot train on {recipe.data}. Choose a built-in dataset, or "
             f"set data to {OWN_DATA}, with which each machine uses the data that its owner has named."
         )
-    allowed = {*_LIVE_SETTINGS, _SET_BY_SWEEP, *(READ_SETTINGS if recipe.data == OWN_DATA else ())}
+    allowed = {*_LIVE_SETTINGS, _SET_BY_SWEEP, *(READ_SETTINGS if recipe.data == OWN_DATA else ["reading_version"])}
     for key in sorted(job.settings.keys() - allowed):
         if job.settings[key] != SETTINGS[key].default:
             flag = "folds" if key == "fold" else key.replace("_", "-")

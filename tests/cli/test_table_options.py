@@ -88,7 +88,7 @@ def test_error_has_no_suggestion_if_table_needs_no_options(tmp_path: Path) -> No
 @pytest.mark.slow
 def test_error_repeats_only_the_notes_that_name_a_flag(tmp_path: Path) -> None:
     file = str(write_table(tmp_path, visits=GAPS, weight=[-999 if row % 8 == 0 else 60 + row % 23 for row in ROWS]))
-    with pytest.raises(DataError) as raised, suggest_table_options(file, {"target": "ill"}):
+    with pytest.raises(DataError) as raised, suggest_table_options(file, {"target": "ill", "group": "none"}):
         load_data(file, target="ill")
     assert len(load_data(file, target="ill", missing="mean").notes) > 1
     _, note = str(raised.value).splitlines()

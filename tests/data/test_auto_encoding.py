@@ -156,6 +156,8 @@ def subjects(visits, spell=int, has_classes=True):
 def test_repeated_id_under_any_name_is_held_out_whole_and_stays_an_input(load, visits, spell, has_classes):
     data = load(subjects(visits, spell, has_classes))
     assert not shared_values(data, "akte")
+    assert abs(len(data.test) - 120) <= visits
+    assert len(data.test.targets.unique()) > 1
     assert data.train.rows.schema.names("input") == ("x", "akte")
     assert mentions(" ".join(data.notes), "akte", "--group none")
 

@@ -76,8 +76,7 @@ def test_code_of_nine_patients_is_neither_sent_nor_saved(load, options):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("group", ["family_id", "none"])
-def test_every_repeated_id_among_the_inputs_is_noted(load, group):
-    notes = " ".join(load({"subject_id": ROWS // 3, "family_id": ROWS // 9, "siteid": ROWS % 4}, group=group).notes)
-    assert "--ignore subject_id" in notes
-    assert "--ignore siteid" in notes
+@pytest.mark.parametrize(("group", "is_input"), [("family_id", False), ("none", True)])
+def test_id_of_a_person_is_no_input_if_the_test_has_only_new_people(load, group, is_input):
+    inputs = load({"subject_id": ROWS // 3, "family_id": ROWS // 9, "siteid": ROWS % 4}, group=group).train.rows.frame
+    assert ("subject_id" in inputs, "siteid" in inputs) == (is_input, True)

@@ -95,13 +95,13 @@ def test_model_of_any_site_reads_the_code_of_one_site_as_missing(tmp_path):
 @pytest.mark.slow
 def test_stored_recipe_and_sweep_keep_the_code_as_a_number(tmp_path):
     patients(0, code=-999).to_csv(file := tmp_path / "rows.csv", index=False)
-    settings = {"data": str(file), "target": "ill", "peers": 2, "rounds": 1, "model": "logistic", "workers": 1}
-    p2pfl.sweep(**settings, reading_version=4, seed=[0], out=tmp_path / "sweep")
+    settings = {"data": str(file), "target": "ill", "peers": 2, "rounds": 1, "model": "logistic"}
+    p2pfl.sweep({**settings, "reading_version": 4}, {"seed": [0]}, workers=1, out=tmp_path / "sweep")
     [recipe] = tmp_path.glob("sweep/*/recipe.toml")
     recipe.write_text(recipe.read_text(encoding="utf-8").replace("reading_version = 4\n", ""), encoding="utf-8")
     assert p2pfl.simulate(recipe).problem.data.preparation["columns"][0]["mean"] < 0
 
-    p2pfl.sweep(**settings, seed=[0, 1], out=tmp_path / "sweep")
+    p2pfl.sweep(settings, {"seed": [0, 1]}, workers=1, out=tmp_path / "sweep")
     [added] = {*tmp_path.glob("sweep/*/recipe.toml")} - {recipe}
     assert p2pfl.load_run(added.parent).recipe.reading_version == 4
 

@@ -360,11 +360,11 @@ def test_summary_lists_column_types_and_notes(people: Path, tmp_path: Path) -> N
     ]
     lines = [f"{i},{'' if i == 3 else 7.5},2024-01-{i % 3 + 10},{i % 2}" for i in range(30)]
     table = write_csv(tmp_path, "id,size,seen,y\n" + "\n".join(lines))
-    labels, texts = zip(*summarize_table(load_data(table, target="y", missing="mean"))[3:], strict=True)
-    assert labels == ("note", "note", "note")
-    assert mentions(texts[0], "empty", "mean", "size")
-    assert mentions(texts[1], "'id'", "numeric input", "--ignore id")
-    assert mentions(texts[2], "'seen'", "dates", "category", "--ignore seen")
+    labels, texts = zip(*summarize_table(load_data(table, target="y", missing="mean"))[1:], strict=True)
+    assert (labels, texts[0]) == (("numeric", "note", "note", "note"), "size")
+    assert mentions(texts[1], "ignored", "id")
+    assert mentions(texts[2], "ignored", "seen", "dates")
+    assert mentions(texts[3], "empty", "mean", "size")
     wide = write_csv(tmp_path, ",".join(f"x{i}" for i in range(40)) + "\n" + (",".join("12" * 20) + "\n") * 5)
     numbers = dict(summarize_table(load_data(wide, target="x0", task="regression")))["numeric"]
     assert numbers.endswith("x11, x12 and 27 more")

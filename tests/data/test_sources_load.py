@@ -495,7 +495,7 @@ def test_test_folder_without_classes_is_ignored(tmp_path: Path) -> None:
 
 def test_skipped_folders_and_resized_images_are_reported(tmp_path: Path) -> None:
     _write_image(tmp_path / "train" / "a" / "1.png", 1)
-    _write_image(tmp_path / "train" / "a" / "more" / "2.png", 2)
+    _write_image(tmp_path / "train" / "a" / "masks" / "2.png", 2)
     _write_image(tmp_path / "val" / "a" / "3.png", 3, size=(20, 20))
     _write_image(tmp_path / "val" / "b" / "4.png", 4)
     (tmp_path / "old").mkdir()
@@ -503,7 +503,7 @@ def test_skipped_folders_and_resized_images_are_reported(tmp_path: Path) -> None
     assert len(notes) == 4
     assert mentions(notes[0], "2 different sizes", "10×8")
     assert mentions(notes[1], "skipped", "old", "train")
-    assert mentions(notes[2], "skipped", "train/a/more")
+    assert mentions(notes[2], "skipped", "train/a/masks")
     assert mentions(notes[3], "val", "missing from train", "b")
 
 

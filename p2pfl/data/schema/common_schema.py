@@ -3,7 +3,7 @@
 from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import TypeAlias
+from typing import Any, TypeAlias
 
 import msgspec
 from msgspec.structs import replace
@@ -225,7 +225,7 @@ def _build_table_preprocessing(
     return TablePreprocessing(ordered, first.target, first.task, (), mean, std, is_skewed=is_skewed or msgspec.UNSET)
 
 
-def _fields_of(column_type: type[msgspec.Struct], traits: Mapping[str, bool]) -> dict[str, bool]:
+def _fields_of(column_type: type[msgspec.Struct], traits: Mapping[str, bool]) -> dict[str, Any]:
     return {name: value for name, value in traits.items() if name in column_type.__struct_fields__}
 
 

@@ -78,7 +78,8 @@ def load_table(path: Path, request: LoadRequest) -> Data:
     if request.other_classes:
         encoding = with_other_classes(encoding, frame)
     if not request.whole and encoding.target in frame:
-        notes += giveaway_warnings(frame.iloc[train.positions], encoding.target, has_classes=bool(encoding.labels))
+        inspected = frame.iloc[train.positions].drop(columns=train.schema.split_column("group"), errors="ignore")
+        notes += giveaway_warnings(inspected, encoding.target, has_classes=bool(encoding.labels))
 
     parts = []
     for rows in (train, test):

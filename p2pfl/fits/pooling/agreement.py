@@ -15,7 +15,8 @@ from p2pfl.data.scales import scale_mismatch
 from p2pfl.data.schema.agreement import ColumnConflict, merge_column, unify_columns
 from p2pfl.data.tables.declarations.column import Column
 from p2pfl.data.tables.interpreting.column_types import merge_spellings
-from p2pfl.data.tables.parsing.cleaning import MAX_CATEGORIES, missing_code_notes
+from p2pfl.data.tables.interpreting.missing_codes import outlying_codes
+from p2pfl.data.tables.parsing.cleaning import MAX_CATEGORIES
 from p2pfl.fits.pooling.columns import (
     UNDECLARED,
     YES_NO,
@@ -293,7 +294,9 @@ def _has_different_scale(values: Floats, other_moments: Exact) -> bool:
 def _suspicious_values(rows: LocalRows, table: LocalTable) -> Iterator[Notice]:
     """Yield a notice for each column with a likely code for "missing", or with values outside its declared range."""
     frame = pd.DataFrame({name: find_cells(rows.frame, name) for name in rows.columns})
-    yield from ((name, "missing code") for name, _ in missing_code_notes(frame))
+    for name, cells in frame.select_dtypes("number").items():
+        if outlying_codes(cells):
+            yield str(name), "missing code"
     for name, cells in frame.items():
         bounds = table.declaration(str(name)).range
         if not bounds or is_text(cells):

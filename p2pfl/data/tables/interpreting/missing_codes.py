@@ -10,6 +10,7 @@ from p2pfl.data.tables.declarations.schema_file import TableSchema
 from p2pfl.data.tables.declarations.specification import NumericColumn, TablePreprocessing, try_parse_float
 from p2pfl.data.tables.parsing.notes import OptionHint
 from p2pfl.data.tables.parsing.rows import MAX_COLUMNS_LISTED
+from p2pfl.migrations.table_reading import ReadingVersion
 from p2pfl.printable import format_names, pluralize, shell_quote
 
 if TYPE_CHECKING:
@@ -31,22 +32,46 @@ _MAX_CLASSES = 20
 _MIN_DEVIATIONS = 10  # the distance of a clear code from the mean of a known scale
 
 
-def find_missing_codes(
+def empty_missing_codes(
     frame: "pd.DataFrame",
     schema: TableSchema,
     encoding: TablePreprocessing | None,
+    notes: list[str],
+    version: ReadingVersion,
     *,
     is_saved: bool,
-) -> tuple[CodeCounts, CodeCounts]:
-    """Return the codes that the encoding shows, and those that only the other cells of their column show.
-
-    The first result depends on no other row, as differential privacy requires.
+    private: bool,
+) -> CodeCounts:
+    """Empty the cells of outlying codes in place, and return these codes. Codes that must be kept get a warning.
 
     Args:
         is_saved: Whether the encoding is that of a model, whose inputs are read alike in every file.
+        private: Whether a cell must be read independently of the other rows, as differential privacy requires.
     """
-    if KEEP_CODES in schema.missing_codes:
-        return {}, {}
+    if KEEP_CODES in schema.missing_codes or not version.cleans_cells:
+        return {}
+    by_encoding, by_column = _find_codes(frame, schema, encoding, is_saved)
+    found = {name: {**by_encoding.get(name, {}), **by_column.get(name, {})} for name in (*by_encoding, *by_column)}
+    corrected: CodeCounts = found
+    kept: CodeCounts = {}
+    if not version.applies_corrections:
+        corrected, kept = {}, found
+    elif private:
+        corrected, kept = by_encoding, by_column
+
+    for name, counts in corrected.items():
+        frame[name] = frame[name].mask(frame[name].isin([*counts]))
+    if corrected:
+        notes.append(_describe_read_codes(corrected))
+    if kept:
+        notes.append(_describe_kept_codes(kept))
+    return corrected
+
+
+def _find_codes(
+    frame: "pd.DataFrame", schema: TableSchema, encoding: TablePreprocessing | None, is_saved: bool
+) -> tuple[CodeCounts, CodeCounts]:
+    """Return the codes that the encoding shows, and those that only the other cells of their column show."""
     used = {column.name: column for column in schema.columns if _may_have_codes(column)}
     numbers = frame[[*used]].select_dtypes("number")
     values = numbers.to_numpy(np.float64)
@@ -67,13 +92,13 @@ def find_missing_codes(
             by_encoding[name] = counts
         if is_suspect and (is_target or not is_saved):
             classes = {*map(try_parse_float, encoding.labels)} if encoding and is_target else set()
-            outliers = [code for code in _outlying_codes(numbers[name], is_target) if code not in {*known, *classes}]
+            outliers = [code for code in outlying_codes(numbers[name], is_target) if code not in {*known, *classes}]
             if counts := _count_codes(numbers[name], outliers, column):
                 by_column[name] = counts
     return by_encoding, by_column
 
 
-def describe_read_codes(codes: CodeCounts) -> str:
+def _describe_read_codes(codes: CodeCounts) -> str:
     """Return the note on codes that were read as empty cells."""
     return OptionHint(
         f"read outlying codes as missing: {_list_codes(codes)}. To keep them as numbers, add --missing-code "
@@ -81,7 +106,7 @@ def describe_read_codes(codes: CodeCounts) -> str:
     )
 
 
-def describe_kept_codes(codes: CodeCounts) -> str:
+def _describe_kept_codes(codes: CodeCounts) -> str:
     """Return the warning about codes that a private run, or a run of an earlier release, uses as numbers."""
     flags = " ".join(f"--missing-code {shell_quote(entry)}" for entry in code_entries(codes)[:MAX_COLUMNS_LISTED])
     return OptionHint(f"outlying codes are used as numbers: {_list_codes(codes)}. If they mean 'missing', add {flags}.")
@@ -129,7 +154,7 @@ def _count_codes(cells: "pd.Series[Any]", codes: Sequence[float], column: Column
     return {float(code): int(found.eq(code).sum()) for code in sorted(found.unique())}
 
 
-def _outlying_codes(cells: "pd.Series[Any]", is_target: bool) -> list[float]:
+def outlying_codes(cells: "pd.Series[Any]", is_target: bool = False) -> list[float]:
     """Return the typical missing-value codes that are far from a column's other values."""
     counts = cells.value_counts().sort_index()
     is_code = counts.index.isin(_CODES)

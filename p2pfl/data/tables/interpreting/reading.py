@@ -31,12 +31,7 @@ from p2pfl.data.tables.interpreting.column_types import (
     is_id_name,
     merge_spellings,
 )
-from p2pfl.data.tables.interpreting.missing_codes import (
-    CodeCounts,
-    describe_kept_codes,
-    describe_read_codes,
-    find_missing_codes,
-)
+from p2pfl.data.tables.interpreting.missing_codes import CodeCounts, empty_missing_codes
 from p2pfl.data.tables.interpreting.personal import find_group_column, is_person_id
 from p2pfl.data.tables.interpreting.times import date_orders, parse_days
 from p2pfl.data.tables.parsing.cleaning import MAX_CATEGORIES
@@ -224,10 +219,7 @@ def read_with_schema(
         columns = _with_detected_group(frame, columns, noted_id, notes, version)
     schema = replace(schema, columns=tuple(columns))
 
-    missing_codes: CodeCounts = {}
-    if version.cleans_cells:
-        by_encoding, by_column = find_missing_codes(frame, schema, encoding, is_saved=is_saved)
-        missing_codes = _empty_missing_codes(frame, by_encoding, by_column, notes, private=private, version=version)
+    missing_codes = empty_missing_codes(frame, schema, encoding, notes, version, is_saved=is_saved, private=private)
 
     # Convert the cells of the dates, the other inputs and the target.
     dates = _date_columns(frame, columns, encoding, guesses=is_auto)
@@ -257,32 +249,6 @@ def read_with_schema(
         noted_id=noted_id,
         missing_codes=missing_codes,
     )
-
-
-def _empty_missing_codes(
-    frame: "pd.DataFrame",
-    by_encoding: CodeCounts,
-    by_column: CodeCounts,
-    notes: list[str],
-    *,
-    private: bool,
-    version: ReadingVersion,
-) -> CodeCounts:
-    """Empty the cells of the codes that may be corrected, in place, and return these codes. Others get a warning."""
-    found = {name: {**by_encoding.get(name, {}), **by_column.get(name, {})} for name in (*by_encoding, *by_column)}
-    corrected: CodeCounts = found
-    kept: CodeCounts = {}
-    if not version.applies_corrections:
-        corrected, kept = {}, found
-    elif private:
-        corrected, kept = by_encoding, by_column
-    for name, counts in corrected.items():
-        frame[name] = frame[name].mask(frame[name].isin(counts))
-    if corrected:
-        notes.append(describe_read_codes(corrected))
-    if kept:
-        notes.append(describe_kept_codes(kept))
-    return corrected
 
 
 def _required_columns(schema: TableSchema) -> list[ColumnOption]:

@@ -8,6 +8,7 @@ import numpy.typing as npt
 
 from p2pfl.data.partition import Indices
 from p2pfl.data.tables.declarations.column import DateOrder
+from p2pfl.data.tables.declarations.schema_file import TableSchema
 from p2pfl.data.tables.encoding.preprocessing import is_continuous
 from p2pfl.data.tables.interpreting.column_types import is_categorical
 from p2pfl.data.tables.interpreting.reading import Table
@@ -24,7 +25,7 @@ _MIN_ROWS_PER_SUBJECT = 1.25  # on average
 _MAX_USUAL_ROWS = 30  # a column with more rows per value is usually a category
 _MAX_SUBJECT_SHARE = 0.25  # of the rows
 _MAX_VARIATION = 0.5  # see `variation_within_values`
-_MAX_CATEGORY_VARIATION = 0.1
+_MAX_CATEGORY_VARIATION = 0.25
 _MAX_INPUTS_INSPECTED = 20
 _MIN_TEST_SHARE = 0.05
 _MAX_TEST_SHARE = 0.5
@@ -50,7 +51,7 @@ def detect_split(table: Table, cells: "pd.DataFrame", shuffled: Indices) -> Dete
     if schema.split_column("time") or schema.target not in cells:
         return DetectedSplit()
     target = cells[schema.target]
-    has_classes = schema.task == "classification" or (not schema.task and _looks_like_classes(target))
+    has_classes = has_class_target(schema, cells)
     unused = [column for column in schema.columns if column.role in ("input", "ignored") and not column.split]
 
     # Dates are inspected as they are written, because `cells` may have them as days.
@@ -77,8 +78,11 @@ def detect_split(table: Table, cells: "pd.DataFrame", shuffled: Indices) -> Dete
     return DetectedSplit(group, series.name, series.order)
 
 
-def _looks_like_classes(target: "pd.Series[Any]") -> bool:
-    return is_categorical(target) or not is_continuous(target)
+def has_class_target(schema: TableSchema, cells: "pd.DataFrame") -> bool:
+    """Return whether the target of a table is declared as classes, or looks like them."""
+    if schema.task or schema.target not in cells:
+        return schema.task == "classification" and schema.target in cells
+    return is_categorical(cells[schema.target]) or not is_continuous(cells[schema.target])
 
 
 def _group_keys(cells: "pd.Series[Any]") -> npt.NDArray[np.int64]:
@@ -122,7 +126,8 @@ def _find_subjects(table: Table, rows: "pd.DataFrame", names: list[str], has_cla
             variations[name] = variation
 
     for name in sorted(variations, key=variations.__getitem__):
-        if _can_train_without(split.is_test_group(name, _group_keys(rows[name])), target, has_classes):
+        is_test = split.is_stratified_test_group(name, _group_keys(rows[name]), target if has_classes else None)
+        if _can_train_without(is_test, target, has_classes):
             return name
     return ""
 

@@ -17,7 +17,7 @@ from p2pfl.data.tables.interpreting.reading import Table
 from p2pfl.data.tables.interpreting.times import parse_start, parse_times
 from p2pfl.data.tables.parsing.notes import OptionHint
 from p2pfl.data.tables.splitting import split
-from p2pfl.data.tables.splitting.detection import DetectedSplit, detect_split
+from p2pfl.data.tables.splitting.detection import DetectedSplit, detect_split, has_class_target
 from p2pfl.errors import DataError
 from p2pfl.migrations.table_reading import (
     CURRENT_READING,
@@ -83,8 +83,11 @@ def split_rows(
         rows, (train, test) = _split_by_time(table, rows, notes, private)
     elif fold is not None:
         train, test = _split_fold(table.file.name, rows, fold, group)
-    elif groups is not None:
+    elif groups is not None and (private or group in schema.names("group")):  # these keep their side in any export
         train, test = split.split_by_mask(order, split.is_test_group(group, groups))
+    elif groups is not None:
+        classes = cells[schema.target] if has_class_target(schema, cells) else None
+        train, test = split.split_by_mask(order, split.is_stratified_test_group(group, groups, classes))
 
     may_have_group = (private or not version.detects_groups) and not group and schema.detect_group
     if may_have_group and (name := find_group_column(cells, cells.columns)):

@@ -63,6 +63,26 @@ def is_test_group(name: str, groups: npt.NDArray[np.int64]) -> npt.NDArray[np.bo
     return np.isin(groups, distinct[hold_back(b"%d" % key for key in distinct.tolist())[1]])
 
 
+def is_stratified_test_group(
+    name: str, groups: npt.NDArray[np.int64], classes: "pd.Series[Any] | None"
+) -> npt.NDArray[np.bool_]:
+    """Return a mask of the rows of 20% of the groups of each class. A group has the class of its first row.
+
+    Of 20 groups, `is_test_group` often selects only one or two, or groups of one class. It applies if no class has
+    enough groups.
+    """
+    by_chance = is_test_group(name, groups)
+    distinct, first_rows = np.unique(groups, return_index=True)
+    train, test = hold_back(b"%d" % key for key in distinct.tolist())
+    order = np.concatenate([test, train])
+    strata = np.zeros(len(order)) if classes is None else classes.factorize()[0][first_rows[order]]
+    chosen: list[int] = []
+    for stratum in np.unique(strata):
+        members = distinct[order[strata == stratum]].tolist()
+        chosen += members[: round(_TEST_FRACTION * len(members))]
+    return np.isin(groups, chosen) if chosen else by_chance
+
+
 def earliest_in_group(times: npt.NDArray[np.float64], groups: npt.NDArray[np.int64]) -> npt.NDArray[np.float64]:
     """Return the earliest known time in each row's group."""
     import pandas as pd
