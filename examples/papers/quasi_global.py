@@ -16,7 +16,7 @@ METHODS = [
     {"algorithm": "quasi-global-momentum", "optimizer": "sgd"},  # QG-DSGDm
     {"algorithm": "fedavg", "optimizer": "sgd:momentum=.9,nesterov=true"},  # centralized SGDm-N
 ]
-SETTINGS = SHARED | {"evaluate_every": 20, "fair_baselines": True}
+SETTINGS = SHARED | {"evaluate_every": 20}
 GRIDS = [method | GRID for method in METHODS]
 
 if __name__ == "__main__":

@@ -14,8 +14,9 @@ from p2pfl.averaging.shares.frozen_weights import complete_vector
 from p2pfl.budget.model_files import save_model_source
 from p2pfl.budget.module_origin import ModuleOrigin, add_origin, file_origin, join_origins, read_origin, trained_module
 from p2pfl.budget.source import ReleaseSource
-from p2pfl.errors import ModelError, UsageError
+from p2pfl.errors import ModelError, TrainingDiverged, UsageError
 from p2pfl.learning.learner import Evaluation
+from p2pfl.learning.training.exploded_loss import check_final_model, may_have_exploded
 from p2pfl.learning.training.fine_tuning import fine_tune
 from p2pfl.learning.training.torch_learner import TorchLearner
 from p2pfl.live.driver.computation import device_lock
@@ -94,7 +95,11 @@ def _build_result(run: RunState, outcome: RunOutcome) -> Result:
 
     # Like the checkpoint, the file records how far the run has come, which includes skipped rounds.
     reached_round = outcome.round if run.core is None or not run.history else run.core.round
-    saved_model = _save(run, vector, reached_round)
+    if divergence := _find_divergence(run, outcome, vector, evaluation):
+        outcome = replace(outcome, exception=divergence)
+        saved_model = _discard_saved_model(run)
+    else:
+        saved_model = _save(run, vector, reached_round)
     run.model_file = saved_model.file
     for extension in run.extensions.values():
         extension.on_model_saved(vector, outcome)
@@ -146,6 +151,32 @@ def _build_result(run: RunState, outcome: RunOutcome) -> Result:
     for extension in run.extensions.values():
         result = extension.on_result(result)
     return _with_earlier_outcome(run, _with_cause(run, outcome, result))
+
+
+def _find_divergence(
+    run: RunState, outcome: RunOutcome, vector: Vector | None, evaluation: Evaluation | None
+) -> TrainingDiverged | None:
+    """Return the error of a run whose final model has diverged. It depends on the samples, so no member learns it."""
+    learner, recipe = run.driver.learner, run.recipe
+    if not (may_fine_tune(run, outcome) and isinstance(learner, TorchLearner)) or vector is None or recipe is None:
+        return None
+    losses = [] if evaluation is None else [evaluation.loss]
+    if run.history:
+        losses += [run.history[-1].train_loss, run.history[-1].test_loss]
+    if may_have_exploded(losses):
+        try:  # the initial weights are gone, and an untrained model's outputs are near 0 too
+            check_final_model(learner, vector, torch.zeros_like(vector), recipe.lr)
+        except TrainingDiverged as error:
+            return error
+    return None
+
+
+def _discard_saved_model(run: RunState) -> ModelSaveResult:
+    """Delete the file that `save_before_leaving` has written, if any."""
+    if run.saved_early is not None and run.saved_early.file is not None:
+        with suppress(OSError):  # the outcome still records the failure
+            run.saved_early.file.unlink()
+    return ModelSaveResult(None)
 
 
 def _with_cause(run: RunState, outcome: RunOutcome, result: Result) -> Result:

@@ -335,7 +335,7 @@ class Peer:
         Raises:
             RecipeError: If the network uses a different value for a setting that this peer requested.
             NetworkError: If the port is in use, or no other peer was found in time.
-            TrainingError: If the training loss is not finite, or the GPU runs out of memory.
+            TrainingError: If training diverges, or the GPU runs out of memory.
             UsageError: If this machine has no key for the network, another process is using this peer's identity, or
                 `out` contains an earlier run of this peer and `resume` is not set.
             FolderInUse: If another peer with the same name is using the folder `out`.

@@ -11,7 +11,7 @@ from dataclasses import replace
 import torch
 
 from p2pfl.budget.ledger import remember_shown
-from p2pfl.errors import IdentityTaken, NetworkError, RecipeError, UsageError
+from p2pfl.errors import IdentityTaken, NetworkError, RecipeError, TrainingDiverged, UsageError
 from p2pfl.events import (
     NOT_ENCRYPTED,
     NOT_SAVED,
@@ -178,6 +178,8 @@ class LivePeerRun:
             if result.not_saved:
                 self.driver.reporter.warn(result.not_saved, NOT_SAVED)
             self._log_isolation(result)
+            if outcome.exception is None and result.reason_code == "diverged":
+                raise TrainingDiverged(result.error)
 
         try:
             await self.driver.run(on_start, on_finish)

@@ -312,6 +312,8 @@ class Recipe(NetworkRecipe, RunSettings, frozen=True, kw_only=True, forbid_unkno
     def server_settings(self) -> list[str]:
         """The names of the settings because of which fedavg would run with a server."""
         names = self.changed_settings(("participation", "fair_baselines", "compressor", *NETWORK_MODEL_SETTINGS))
+        if self.fair_baselines and self.changed_settings(["robust"]):  # only peers can apply a robust rule
+            names.remove("fair_baselines")
         return [*names, "engine"] if self.engine == "event" else names
 
     @property
@@ -332,6 +334,15 @@ class Recipe(NetworkRecipe, RunSettings, frozen=True, kw_only=True, forbid_unkno
         """The subset of the settings that the peers of a live network must agree on."""
         fields = msgspec.structs.asdict(self)
         return NetworkRecipe(**{name: fields[name] for name in NetworkRecipe.__struct_fields__})
+
+
+class RecipeWithDefaultLr(Recipe, frozen=True, kw_only=True, forbid_unknown_fields=True):
+    """A recipe whose `lr` the user has not set. Resolving it gives a plain recipe with a rate for the data."""
+
+
+def with_default_lr(recipe: Recipe) -> RecipeWithDefaultLr:
+    """Return the same settings, marked as having a learning rate that the user has not set."""
+    return RecipeWithDefaultLr(**msgspec.structs.asdict(recipe))
 
 
 def may_average_statistics(recipe: NetworkRecipe) -> bool:

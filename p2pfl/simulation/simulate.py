@@ -27,6 +27,7 @@ from p2pfl.learning.learner import DatasetLike, Loss, ScheduleFactory
 from p2pfl.learning.models.named import Builder
 from p2pfl.learning.modules import check_single_optimizer
 from p2pfl.learning.training.custom_metrics import MetricFunctions, load_custom_metrics
+from p2pfl.learning.training.default_lr import describe_lowered_lr, table_shape
 from p2pfl.migrations.table_reading import (
     CURRENT_READING,
 )
@@ -34,7 +35,7 @@ from p2pfl.printable import format_names
 from p2pfl.recipe.auto import AUTOMATIC_SETTINGS, describe_choices, explicit_settings, is_auto
 from p2pfl.recipe.from_settings import build_run_recipe, check_attackers, recipe_to_settings
 from p2pfl.recipe.read_options import AUTO_OPTIONS, read_options
-from p2pfl.recipe.recipe import AVERAGED_STATISTICS_NOTE, Recipe
+from p2pfl.recipe.recipe import AVERAGED_STATISTICS_NOTE, Recipe, RecipeWithDefaultLr, with_default_lr
 from p2pfl.recipe.toml import (
     Sweep,
     is_sweep_file,
@@ -156,7 +157,7 @@ def simulate(
 
     Raises:
         RecipeError, DataError, ModelError, TopologyError, UsageError: An argument or setting is invalid.
-        TrainingError: The training loss is not finite.
+        TrainingError: Training has diverged.
     """
     (PATH | with_method("a dict", "keys") | instance_of("a Recipe", Recipe, Sweep)).check(recipe=recipe)
     keywords = {"model": model, "train": train, "test": test, "clients": clients, "loss": loss, "topology": topology}
@@ -184,7 +185,7 @@ def simulate(
     inputs = {"train": train, "test": test, "clients": clients, "schedule": schedule, "model": model}
     inputs |= {"topology": topology, "engine": engine, "metrics": metrics, "loss": loss}
     settings, objects = _split_inputs(recipe, given, inputs)
-    if isinstance(objects.get("topology"), Topology | Schedule) and not resume and not _sets_peers(recipe):
+    if isinstance(objects.get("topology"), Topology | Schedule) and not resume and not _is_set("peers", recipe):
         settings.setdefault("peers", objects["topology"].nodes)
     full_recipe = _resumed_recipe(recipe, settings, folder) if resume else _new_recipe(recipe, settings, objects)
     _check_unused(full_recipe, settings, objects.get("train"), address)
@@ -206,7 +207,7 @@ def simulate(
             folder, resume, None, say, save_models, stopped, objects.get("engine"), address, warnings=WarningOutput(say)
         )
         _show_setup(full_recipe, problem, options)
-        facts = simulation_facts(problem, has_module=isinstance(model, nn.Module), baselines=references)
+        facts = simulation_facts(problem, has_module=isinstance(model, nn.Module))
         facts = replace(facts, has_other_rounds=problem.recipe.rounds != full_recipe.rounds)
         typed = _typed_settings(recipe, settings)
         options = replace(options, given=given_settings(msgspec.structs.asdict(full_recipe), typed), facts=facts)
@@ -257,8 +258,31 @@ def _new_recipe(recipe: _RecipeSource, settings: Mapping[str, Any], objects: Map
 
 def _resumed_recipe(recipe: _RecipeSource, settings: Mapping[str, Any], folder: Path | None) -> Recipe:
     """Return the recipe of a resumed run, which is the saved one unless the caller gives another."""
-    merged = merge_recipe(_read_saved_recipe(folder) if recipe is None else recipe, settings)
+    if recipe is None:
+        merged = merge_recipe(_read_saved_recipe(folder), settings)
+    else:
+        merged = merge_recipe(recipe, {**saved_defaults(recipe, settings, folder), **settings})
     return _with_saved_choices(merged, _read_saved_recipe(folder)) if is_auto(merged.model) else merged
+
+
+def saved_defaults(recipe: _RecipeSource, settings: Mapping[str, Any], folder: Path | None) -> dict[str, Any]:
+    """Return what the run to resume has used for the unset settings whose defaults depend on its data or release."""
+    if folder is None or not (folder / RECIPE_FILE).exists():
+        return {}
+    saved = RunFolder(folder).read_settings()
+    names = saved.keys() & {"lr", "fair_baselines"}
+    return {name: saved[name] for name in names if not _is_set(name, recipe, settings)}
+
+
+def _is_set(name: str, recipe: _RecipeSource, settings: Collection[str] = ()) -> bool:
+    """Return whether the user has set a setting. A `Recipe` sets all of them."""
+    if name in settings:
+        return True
+    if isinstance(recipe, str | Path):
+        return name in read_explicit_settings(Path(recipe))
+    if isinstance(recipe, Recipe):
+        return name != "lr" or not isinstance(recipe, RecipeWithDefaultLr)
+    return name in (recipe or {})
 
 
 def _complete_problem(
@@ -327,13 +351,6 @@ def _select_run(sweep: Sweep, given: Collection[str]) -> dict[str, Any]:
     return {**sweep.base, **{key: values[0] for key, values in axes.items()}}
 
 
-def _sets_peers(recipe: _RecipeSource) -> bool:
-    """Return whether a recipe states the number of peers, which a topology of a fixed size determines otherwise."""
-    if isinstance(recipe, str | Path):
-        return "peers" in read_explicit_settings(Path(recipe))
-    return isinstance(recipe, Recipe) or "peers" in (recipe or {})
-
-
 def _baseline_names(references: Sequence[str] | None) -> list[str]:
     names = list(dict.fromkeys(STRING.to_tuple("references", references)))
     if unknown := [name for name in names if name not in BASELINE_NAMES]:
@@ -397,9 +414,10 @@ def merge_recipe(
     Raises:
         RecipeError, UsageError: The file or a setting is invalid.
     """
+    has_lr = _is_set("lr", recipe, settings)
     if isinstance(recipe, str | Path):
         from_file = recipe_to_settings(read_recipe(Path(recipe)))
-        if not _sets_peers(recipe):
+        if not _is_set("peers", recipe):
             from_file.pop("peers", None)
         recipe = from_file
     if isinstance(recipe, Recipe):
@@ -415,7 +433,8 @@ def merge_recipe(
         check_attackers(settings)
     unload_modified_files()
     plugins.forget_components()
-    return build_run_recipe(register_custom_functions(with_peer_count(merged)))
+    built = build_run_recipe(register_custom_functions(with_peer_count(merged)))
+    return built if has_lr else with_default_lr(built)
 
 
 def _with_saved_choices(recipe: Recipe, saved: Recipe) -> Recipe:
@@ -469,6 +488,8 @@ def _report_setup(requested: Recipe, problem: Problem, say: Callable[[str], None
     """Report the settings that `auto` chose, and how the data was read and split."""
     if is_auto(requested.model):
         say(describe_choices(recipe_to_settings(problem.recipe)))
+    elif problem.recipe.lr < requested.lr and (table := table_shape(problem.data)):
+        say(f"note: {describe_lowered_lr(problem.recipe.lr, table)}")
     if problem.recipe.buffers != requested.buffers:
         say(f"note: {AVERAGED_STATISTICS_NOTE}")
     if problem.recipe.clients and problem.peers > 1:

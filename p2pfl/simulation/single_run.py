@@ -31,7 +31,7 @@ from p2pfl.simulation.baselines import drop_incomplete_baselines
 from p2pfl.simulation.early_stopping import run_supervised
 from p2pfl.simulation.engines import describe_engine_reason, is_built_in_engine, select_engine
 from p2pfl.simulation.event.engine import EventEngine
-from p2pfl.simulation.results.final_evaluation import score_final_models
+from p2pfl.simulation.results.final_evaluation import check_final_models, score_final_models
 from p2pfl.simulation.results.final_scores import adapt_to_local_data, collect_final_scores
 from p2pfl.simulation.results.model_snapshots import ModelSnapshotWriter
 from p2pfl.simulation.results.outcome import describe_end, with_files, with_models, with_progress
@@ -105,7 +105,7 @@ def run_problem(problem: Problem, options: SimulationOptions, records: list[Simu
 
     Raises:
         UsageError: The engine cannot run the problem, the folder is not writable, or there is nothing to resume.
-        TrainingError: The training loss is not finite.
+        TrainingError: Training has diverged.
     """
     if options.resume and options.folder is not None:
         problem = replace(problem, fast_path_mismatch=checkpoints.read_mismatch(options.folder))
@@ -212,6 +212,7 @@ def _train(engine: Engine, record: SimulationRecorder, begin: InitialState, cont
         with explain_device_errors():  # so that the summary records the error
             ending = run_supervised(engine, with_pooled_steps(problem), record, begin, layout)
             score_final_models(record, ending, layout)
+            check_final_models(record, ending, layout)
         warn_after_training(problem, record, ending, layout)
         reason = "rounds" if ending.round >= problem.recipe.rounds or record.has_converged else "stopped"
     except TrainingError as error:

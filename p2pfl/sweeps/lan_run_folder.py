@@ -117,12 +117,12 @@ class LanRunFolder:
         self._files(replace(started, time_s=entry.time_s))
 
     def _adopt_choices(self, entry: StartEntry) -> None:
-        """Complete the settings with what `auto` has chosen. A machine cannot change any other setting."""
+        """Add what `auto` has chosen, and a learning rate that was left open. A machine can change nothing else."""
         requested = self._spec.settings
-        choices = {}
+        open_keys = {"lr"} - requested.keys()
         if is_auto(requested.get("model")):
             open_keys = {"model", *AUTOMATIC_SETTINGS, "algorithm"} - (requested.keys() - {"model"})
-            choices = {key: value for key, value in entry.choices.items() if key in open_keys}
+        choices = {key: value for key, value in entry.choices.items() if key in open_keys}
         self._settings = requested | choices
         are_builtin = all(
             _CHOICE.fullmatch(str(value)) and not named_function(str(value)) for value in choices.values()
@@ -132,6 +132,8 @@ class LanRunFolder:
         # The topology now needs no file or function, and `drop_last` may have been set for the machines' own data.
         resolved = {key: value for key, value in requested.items() if key in ("topology", "drop_last")}
         resolved["data"] = self._spec.data
+        if self._recipe.algorithm == "fedavg":  # live peers have no server
+            resolved["fair_baselines"] = False
         try:
             self._recipe = convert_types(self._job.settings | resolved | choices, Recipe)
         except UsageError as error:

@@ -23,7 +23,7 @@ from p2pfl.standby.terms import CODE_SETTINGS, hash_columns, named_function, nam
 from p2pfl.telemetry.version import installed_version
 from p2pfl.types import Setting
 
-_LIVE_SETTINGS = {*NetworkSettings.__struct_fields__, "peers", "data", "validation", "metrics"}
+_LIVE_SETTINGS = {*NetworkSettings.__struct_fields__, "peers", "data", "validation", "metrics", "fair_baselines"}
 _SET_BY_SWEEP = "workers"
 
 
@@ -43,6 +43,8 @@ def build_run_spec(job: SweepJob) -> RunSpec:
         if not settings.get(key):
             settings.pop(key, None)
 
+    if recipe.data == OWN_DATA and job.has_default_lr:  # only the machines know the columns
+        settings.pop("lr", None)
     if recipe.data == OWN_DATA and needs_drop_last(settings):
         settings["drop_last"] = True
     if is_quadratic(recipe):

@@ -15,6 +15,7 @@ import msgspec
 
 from p2pfl.errors import UsageError
 from p2pfl.migrations.sweeps.corrected_runs import set_aside_wrong_runs
+from p2pfl.migrations.sweeps.earlier_defaults import has_earlier_defaults, with_earlier_defaults
 from p2pfl.migrations.sweeps.earlier_runs import find_earlier_runs
 from p2pfl.migrations.sweeps.reading_version import with_stored_reading_version
 from p2pfl.migrations.sweeps.released_keys import update_released_keys
@@ -181,7 +182,8 @@ def sweep(
     overrides = settings if isinstance(track, str) else settings | {"track": track}
 
     def build_plans(**more: Setting) -> list[Plan]:
-        return [build_plan(base, overrides | more, each, references, folder) for each in grids]
+        built = [build_plan(base, overrides | more, each, references, folder) for each in grids]
+        return list(map(with_earlier_defaults, built)) if has_earlier_defaults(folder) else built
 
     with lock_run_folder(folder if count == 1 else folder / f".shard-{index}-of-{count}"), ExitStack() as resources:
         plans = build_plans()
@@ -258,7 +260,9 @@ def _prepare(
     observed = check_observed_inputs(list(jobs.values()), folder, note)
     adopt_unobserved_runs(observed, note)
     axes = list(dict.fromkeys(key for plan in plans for key in plan.axes))
-    return ResultsTable(folder, cells, axes, plans[0].sweep.references), observed
+    first = plans[0]
+    table = ResultsTable(folder, cells, axes, first.sweep.references, has_current_defaults=first.has_current_defaults)
+    return table, observed
 
 
 def _simulate(

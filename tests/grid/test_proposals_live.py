@@ -13,6 +13,7 @@ from torch import nn
 
 import p2pfl
 from p2pfl.budget.model_cost import UnaccountedRun, record_unaccounted_run
+from p2pfl.errors import UsageError
 from p2pfl.grid.catalog.published_datasets import get_published_dataset
 from p2pfl.grid.client import Network
 from p2pfl.grid.node.node import GridNode
@@ -198,6 +199,10 @@ def test_after_training_without_noise_only_built_in_model_has_epsilon(
             built_in = network.propose("logistic", data="#digits", rounds=2, epsilon=2).wait(4 * TIMEOUT_S)
             assert read_model_metadata(built_in.fetch()).protection.covers_origin
             assert [reply.standing.model_epsilon for reply in built_in.refresh().answers] == [2.0, 2.0]
+            diverged = network.propose("logistic", data="#digits", rounds=2, epsilon=2, lr=1e4)
+            with pytest.raises(UsageError, match="diverged"):
+                diverged.wait(4 * TIMEOUT_S)
+            assert (diverged.outcome.end, diverged.outcome.model) == ("diverged", None)
     assert {answer.name: answer.standing.model_epsilon for answer in answers} == {"ann": 2.0, "ben": 0.0}
     card = publish("digits", run.id).card
     assert not card.epsilon

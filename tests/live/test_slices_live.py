@@ -51,7 +51,7 @@ def test_slot_of_unfinished_download_never_becomes_part_of_the_model():
     [{}, {"algorithm": "outer-momentum"}, {"algorithm": "fedavg", "weighting": "examples"}, {"share": "0.*"}],
 )
 def test_live_peers_match_event_engine_and_whole_models(settings, monkeypatch):
-    case = problem(peers=3, topology="complete", **settings)
+    case = problem(peers=3, topology="complete", fair_baselines=False, **settings)
     case = replace(case, parts=(case.parts[0][:7], *case.parts[1:]))
     sliced, recorder = run(case)
     assert torch.equal(run_live(case), sliced.vectors)

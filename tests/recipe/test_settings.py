@@ -94,4 +94,4 @@ def test_network_fingerprints_match_release_0_1_0(settings: dict[str, Any], fing
 
 def test_simulation_fingerprint_matches_release_0_1_0() -> None:
     settings = {"peers": 4, "attack": "sign-flip", "attackers": 2, "latency": "0.05"}
-    assert build_run_recipe(settings).fingerprint == "f98fca2e56b2b3087008ba9c414a2979"
+    assert build_run_recipe(settings | {"fair_baselines": False}).fingerprint == "f98fca2e56b2b3087008ba9c414a2979"

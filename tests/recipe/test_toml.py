@@ -24,7 +24,7 @@ def test_recipe_template_has_defaults_and_documents_every_setting(tmp_path: Path
     text = recipe_template()
     assert set(tomllib.loads(text)) == set(Recipe.__struct_fields__) - {*AUTOMATIC_SETTINGS, "seed"}
     assert read_recipe(write_recipe(tmp_path, text)) == Recipe(model="auto")
-    assert "\n# Learning rate.\n# lr = 0.1\n" in text
+    assert "number of columns.\n# lr = 0.1\n" in text
     unwrapped = " ".join(text.replace("\n# ", " ").split())
     assert all(f"{entry.about.text} {name} = " in unwrapped for name, entry in SETTINGS.items())
 

@@ -111,7 +111,7 @@ def test_server_leaves_out_a_diverged_client(settings):
     [
         ({"compressor": "quantize", "engine": "matrix"}, ("server", "event")),
         ({"robust": "median"}, ("server", "robust")),
-        ({"algorithm": "pooled"}, ("pooled", "fair_baselines")),
+        ({"algorithm": "pooled", "fair_baselines": False}, ("pooled", "fair_baselines")),
     ],
 )
 def test_unsupported_settings_are_rejected(settings, facts):
@@ -119,14 +119,13 @@ def test_unsupported_settings_are_rejected(settings, facts):
         p2pfl.simulate(**SAMPLED | settings)
 
 
-@pytest.mark.exhaustive
 def test_fair_baselines_have_the_clients_and_the_samples_of_the_run():
     settings = {**SETTINGS, "batch_size": 1, "participation": 0.5, "references": ["alone", "pooled", "fedavg"]}
-    usual = p2pfl.simulate(**settings)
+    usual = p2pfl.simulate(**settings, fair_baselines=False)
     steps = {name: run.summary["steps"] for name, run in usual.references.items()}
     assert steps == {"alone": 72, "pooled": 12, "fedavg": 72}
     assert mentions(str(diagnose(usual)), "1/3", "--fair-baselines")
-    fair = p2pfl.simulate(**settings, fair_baselines=True)
+    fair = p2pfl.simulate(**settings)
     assert torch.equal(fair.vectors, usual.vectors)
     assert {run.summary["steps"] for run in (fair, *fair.references.values())} == {36}
     assert sampled_clients(fair.references["fedavg"]) == sampled_clients(fair)
@@ -135,7 +134,7 @@ def test_fair_baselines_have_the_clients_and_the_samples_of_the_run():
 
 @pytest.mark.exhaustive
 def test_fair_pooled_run_counts_the_short_batches_of_small_clients_and_resumes(tmp_path):
-    settings = {**SETTINGS, "algorithm": "pooled", "fair_baselines": True, "batch_size": 4, "steps": 1}
+    settings = {**SETTINGS, "algorithm": "pooled", "batch_size": 4, "steps": 1}
     p2pfl.simulate(**settings | {"rounds": 2}, out=tmp_path)
     run = p2pfl.simulate(**settings, out=tmp_path, resume=True)
     assert run.metrics["steps"].tolist() == [round((2 + 3 + 4 * 4) / 4)] * 4
@@ -147,7 +146,7 @@ def test_fair_pooled_run_counts_the_short_batches_of_small_clients_and_resumes(t
     ("length", "steps_per_peer"), [({"steps": 6}, [6] * 6), ({"steps": 0, "epochs": 2}, [2, 2, 2, 4, 6, 8])]
 )
 def test_fair_pooled_run_sees_the_samples_of_peers_that_drop_their_last_batch(length, steps_per_peer):
-    settings = SETTINGS | length | {"batch_size": 6, "drop_last": True, "rounds": 1, "fair_baselines": True}
+    settings = SETTINGS | length | {"batch_size": 6, "drop_last": True, "rounds": 1}
     run = p2pfl.simulate(**settings, references=["pooled"])
     assert run.metrics["steps"].tolist() == steps_per_peer
     samples = sum(steps * min(size, 6) for steps, size in zip(steps_per_peer, SIZES, strict=True))  # no short batches
@@ -157,8 +156,7 @@ def test_fair_pooled_run_sees_the_samples_of_peers_that_drop_their_last_batch(le
 @pytest.mark.exhaustive
 def test_sweep_compares_fedavg_with_gossip_at_each_participation(tmp_path):
     grid = {"algorithm": ["gossip", "fedavg"], "participation": [0.5, 1.0]}
-    settings = {**SETTINGS, "fair_baselines": True}
-    frame = p2pfl.sweep(settings, grid, out=tmp_path, references=["pooled"], workers=1)
+    frame = p2pfl.sweep(SETTINGS, grid, out=tmp_path, references=["pooled"], workers=1)
     runs = [p2pfl.load_run(folder) for folder in frame["folder"]]
     assert (frame["bytes_sent"][2:] / runs[0].summary["share_bytes"]).tolist() == [4 * 3 * 2, 4 * 6 * 2]
     result = study(runs + [p2pfl.load_run(path) for path in tmp_path.glob("references/pooled-*")])
@@ -183,6 +181,6 @@ def test_sweep_compares_fedavg_with_gossip_at_each_participation(tmp_path):
     ],
 )
 def test_note_appears_only_if_the_costs_differ(runs, fact):
-    note = describe_unequal_costs((Recipe(**settings), baselines) for settings, baselines in runs)
+    note = describe_unequal_costs((Recipe(**{"fair_baselines": False} | each), baselines) for each, baselines in runs)
     assert fact in note
     assert bool(note) == bool(fact)

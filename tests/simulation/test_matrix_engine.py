@@ -340,7 +340,7 @@ def test_averaged_model_is_evaluated() -> None:
 @pytest.mark.parametrize("workers", [1, 2])
 def test_local_only_shares_nothing_and_fedavg_gives_exact_average(workers: int) -> None:
     local_only, local_recorder = run(problem(rounds=1, algorithm="alone", workers=workers))
-    fedavg, fedavg_recorder = run(problem(rounds=1, algorithm="fedavg", workers=workers))
+    fedavg, fedavg_recorder = run(problem(rounds=1, algorithm="fedavg", fair_baselines=False, workers=workers))
     assert max_difference(fedavg.vectors, local_only.vectors.mean(dim=0).expand_as(fedavg.vectors)) < 1e-15
     assert fedavg_recorder.reports[0].consensus_distance < 1e-30
     for report, num_neighbors in (

@@ -497,7 +497,7 @@ def test_training_failure_closes_files_and_records_error_in_summary(tmp_path: Pa
         ({"engine": "fast"}, ("engine", "'fast'", "auto, event, matrix, scalars, ray")),
         ({"engine": LoopEngine(refuses="too large")}, ("LoopEngine", "too large")),
         ({"model": "own"}, ("Python object", "model=", "train=")),
-        ({"secure": True, "algorithm": "fedavg"}, ("event engine", "fedavg")),
+        ({"secure": True, "algorithm": "fedavg"}, ("server", "fedavg", "gossip")),
     ],
 )
 def test_invalid_arguments_are_rejected_with_fix(settings: dict[str, Any], facts: tuple[str, ...]) -> None:

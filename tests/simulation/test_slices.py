@@ -31,7 +31,7 @@ def test_time_is_that_of_one_and_a_half_models_for_four_peers():
 @pytest.mark.slow
 @pytest.mark.parametrize("algorithm", ["gossip", "fedavg"])
 def test_engines_count_the_same_traffic(algorithm):
-    case, recorder = problem(peers=3, topology="complete", algorithm=algorithm), EventRecorder()
+    case, recorder = problem(peers=3, topology="complete", algorithm=algorithm, fair_baselines=False), EventRecorder()
     MatrixEngine().run(case, recorder, InitialState(0))
     for report in (recorder.reports[1], run(case)[1].reports[1]):
         assert report.bytes_sent.tolist() == report.bytes_received.tolist() == [4 * 59, 4 * 59, 4 * 58]

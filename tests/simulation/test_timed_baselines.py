@@ -220,7 +220,7 @@ def test_live_peers_refuse_a_baseline_that_they_would_run_as_gossip(settings):
 @pytest.mark.parametrize("setting", [{"mixing": "lazy"}, {"robust": "clip"}, {"robust": "nnm+balance"}], ids=str)
 def test_fedavg_refuses_settings_that_leave_no_global_model(setting):
     with pytest.raises(RecipeError, match="global model"):
-        simulate("fedavg", step_s=0.01, prox=0.1, **setting)
+        simulate("fedavg", step_s=0.01, prox=0.1, fair_baselines=False, **setting)
     with pytest.raises(RecipeError, match="global model"):
         RequestedSettings.from_arguments(algorithm="fedavg", **setting)
 

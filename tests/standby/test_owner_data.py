@@ -63,6 +63,22 @@ def protect(monkeypatch, capsys):
     return protect
 
 
+@pytest.mark.exhaustive
+def test_machines_lower_an_unset_rate_and_report_a_stated_one_that_diverges(lab):
+    submitters = frozenset({load_or_create_identity(NETWORK, default_scientist_name()).peer})
+    for seed, name in enumerate("ab"):
+        draw = np.random.default_rng(seed)
+        rows = pd.DataFrame(draw.normal(size=(300, 1)) + 0.2 * draw.normal(size=(300, 31))).add_prefix("s")
+        rows.to_csv(lab.folder / f"{name}.csv", index=False)
+        lab.add(name, data=str(lab.folder / f"{name}.csv"), read_settings={"target": "s0"}, submitters=submitters)
+    [row] = lab.sweep(peers=2, data=None, steps=5).to_dict("records")
+    simulated = p2pfl.simulate(data=lab.folder / "a.csv", target="s0", peers=2, rounds=1)
+    assert p2pfl.load_run(row["folder"]).recipe.lr == simulated.recipe.lr
+    assert row["loss_mean"] < 0.2
+    [error] = lab.sweep(peers=2, data=None, steps=5, lr=0.1)["error"]
+    assert "diverged" in error
+
+
 @pytest.mark.slow
 def test_submitter_receives_only_rounded_test_scores_and_the_owner_sees_the_settings(lab):
     _add_owner(lab, "a", rows=400)

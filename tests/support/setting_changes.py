@@ -106,7 +106,7 @@ CHANGES = {
     "validation": Change(0.2),
     "clients": Change("site"),
     "participation": Change(0.5),
-    "fair_baselines": Change(True, {"references": ["pooled"], "steps": 2}),
+    "fair_baselines": Change(False, {"references": ["pooled"], "steps": 2}, dormant_in=ALL),  # there is no baseline
     "split": Change("shards"),
     "samples": Change(10),
     "engine": Change("event"),

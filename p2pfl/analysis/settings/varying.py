@@ -76,6 +76,7 @@ def label_settings(
         for run, entry in zip(runs, settings, strict=True):
             entry[MODE] = "lan" if is_on_lan(run) or "peer" in run.summary else "simulation"
     _ignore_algorithm_topologies(others)
+    _ignore_unused_fairness(runs, settings)
     label_inputs(runs, seeds, settings)
     label_baselines(baselines, others, roles)
     _separate_requests(settings, seeds, requests)
@@ -168,6 +169,16 @@ def comparable_settings(run: Measured) -> dict[str, Any]:
     if not recipe.averages_models:
         settings["algorithm"] = "gossip"  # a baseline is identified by its label in the topology column
     return settings
+
+
+def _ignore_unused_fairness(runs: Sequence[Measured], settings: Sequence[dict[str, Any]]) -> None:
+    """Ignore `fair_baselines` unless it differs between simulations that have a baseline, or that are one."""
+    affected = [run for run in runs if is_simulated(run) and (run.outcome.baselines or not run.recipe.averages_models)]
+    values = {run.recipe.fair_baselines for run in affected or runs[:1]}
+    if len(values) == 1:
+        (value,) = values
+        for run_settings in settings:
+            run_settings["fair_baselines"] = value
 
 
 def _ignore_algorithm_topologies(settings: Sequence[dict[str, Any]]) -> None:

@@ -24,7 +24,7 @@ def gossip() -> Algorithm:
 def fedavg() -> Algorithm:
     """Train locally, then average with all peers, like server-based FedAvg. Every peer sends to every other.
 
-    A simulation has a server instead if it sets `participation`, a compressor, `fair_baselines` or simulated time.
+    A simulation has a server instead, unless `fair_baselines` is off.
     The simulated baseline `all-reduce` computes the same average on a ring.
 
     Source: McMahan et al., "Communication-efficient learning of deep networks from decentralized data", 2017.

@@ -132,12 +132,13 @@ def command(
         from p2pfl.recipe.unused import given_settings
         from p2pfl.simulation.results.progress import DisplayCallback
         from p2pfl.simulation.setup.noise_seed import may_seed_noise
-        from p2pfl.simulation.simulate import merge_recipe, simulate
+        from p2pfl.simulation.simulate import merge_recipe, saved_defaults, simulate
 
     if recipe is not None:
         settings |= table_setting_overrides(recipe, settings)
     settings = apply_preset(preset, settings, console)
-    full_recipe = merge_recipe(source, settings)
+    saved = saved_defaults(source, settings, out) if resume else {}
+    full_recipe = merge_recipe(source, saved | settings)
     if not resume:
         check_default_model(settings, source)
     if full_recipe.engine == "scalars":
@@ -231,6 +232,7 @@ def parse_references(references: str) -> tuple[str, ...]:
 
 def describe_run(recipe: "Recipe") -> str:
     """Return a one-line description of a run: its peers, topology, model, data and training settings."""
+    from p2pfl.recipe.recipe import RecipeWithDefaultLr
     from p2pfl.simulation.setup.data_split import client_key
 
     local_work = pluralize(recipe.steps, "step") if recipe.steps else pluralize(recipe.epochs, "epoch")
@@ -262,10 +264,13 @@ def describe_run(recipe: "Recipe") -> str:
     length = f"{recipe.rounds_summary} of {local_work}"
     if recipe.duration_s:
         length = f"{recipe.duration_s:g} s of simulated time, {local_work} per round"
+    optimizer = recipe.optimizer_summary
+    if isinstance(recipe, RecipeWithDefaultLr) and (recipe.clients or recipe.target):
+        optimizer = optimizer.replace("lr", "lr at most", 1)
     averaging_text = f", {recipe.averaging_summary}" if recipe.averaging_summary else ""
     return (
         f"{peers}, {topology}: {model}{data}{alpha_text}, "
-        f"{length}, {recipe.optimizer_summary}, batch {recipe.batch_size}, "
+        f"{length}, {optimizer}, batch {recipe.batch_size}, "
         f"seed {recipe.seed}{averaging_text}{attack_text}"
     )
 

@@ -61,11 +61,14 @@ class CheckedTraining:
         training["privacy"] = _clipping_only(recipe)
         return self._build_learner(recipe, training)
 
+    def build_initial_model(self) -> SafeModule:
+        return SafeModule(SafeGraph.of_json(self.proposal.graph), self.weights)
+
     def _build_learner(
         self, recipe: NetworkRecipe, training: LocalTraining, leaving: OutgoingModelHook | None = None
     ) -> TorchLearner:
         return TorchLearner(
-            SafeModule(SafeGraph.of_json(self.proposal.graph), self.weights),
+            self.build_initial_model(),
             self.data.train,
             self.data.test,
             loss=proposal_loss(self.proposal),

@@ -22,7 +22,7 @@ from p2pfl.grid.training.approved_dataset import get_approved_dataset
 from p2pfl.grid.training.contributions import AveragingCounter, uses_pairwise_averaging
 from p2pfl.grid.training.owner_loop import CheckedTraining, run_settings
 from p2pfl.grid.training.table_preprocessing import load_proposal_data
-from p2pfl.grid.training.training_records import TrainingRecord, read_training
+from p2pfl.grid.training.training_records import DIVERGED, TrainingRecord, read_training
 from p2pfl.learning.learner import Evaluation
 from p2pfl.learning.training.converged import train_alone
 from p2pfl.learning.training.torch_learner import TorchLearner
@@ -34,6 +34,7 @@ from p2pfl.storage.run_layout import CHECKPOINTS_DIR
 from p2pfl.trust.identity import Identity
 
 _LOW_PRIORITY = 10
+_MAX_OUTPUT_GROWTH = 100.0  # relative to the initial model, whose outputs count as at least 1
 _SEED_SETTINGS = ("seed", "data_seed", "topology_seed")  # a secure run builds its learner with a secret seed
 
 
@@ -96,10 +97,15 @@ async def run_approved_training(job: TrainJob, emit: Callable[[RunEvent], None],
         raise
 
     # After the last round, disclose the test scores and train a local-only baseline for comparison.
-    if result.round >= progress.training.rounds:
+    recipe = build_network_recipe(request.proposal.recipe)
+    is_complete = result.round >= progress.training.rounds
+    if is_complete and result.model is not None and _has_diverged(result.model, checked, recipe.batch_size):
+        progress.finish("failed", DIVERGED)
+        if result.file is not None:
+            result.file.unlink(missing_ok=True)
+    elif is_complete:
         if scores := result.outcome.scores:  # there are none if a resumed run had no round left
             progress.update(metrics=progress.training.metrics | {name: each.mean for name, each in scores.items()})
-        recipe = build_network_recipe(request.proposal.recipe)
         if result.model is not None and len(data.test):
             outputs = _test_outputs(result.model, data.test, recipe.batch_size)
             is_table = bool(published.schema.columns)
@@ -112,6 +118,18 @@ async def run_approved_training(job: TrainJob, emit: Callable[[RunEvent], None],
         progress.update(alone=baseline_metrics)
     elif not stopped.is_set():
         progress.finish("failed", approved.last_refusal or "the training ended before all rounds were finished")
+
+
+def _has_diverged(model: torch.nn.Module, checked: CheckedTraining, batch_size: int) -> bool:
+    """Return whether a model's outputs have exploded. The proposer learns this, so the inputs are made up."""
+    data = checked.data
+    if data.task == "regression" and data.preparation.get("kind") != "table":  # its targets may have any size
+        return False
+    inputs = torch.rand(batch_size, *data.input_shape, generator=torch.Generator().manual_seed(0))
+    samples = Examples(inputs, torch.zeros(batch_size, 1))
+    trained = float(_test_outputs(model, samples, batch_size).abs().mean())
+    untrained = float(_test_outputs(checked.build_initial_model(), samples, batch_size).abs().mean())
+    return trained > _MAX_OUTPUT_GROWTH * max(untrained, 1.0)
 
 
 def _test_outputs(model: torch.nn.Module, samples: Examples, batch_size: int) -> torch.Tensor:

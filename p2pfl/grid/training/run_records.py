@@ -23,7 +23,7 @@ from p2pfl.grid.policy.owner_errors import OwnersRefused
 from p2pfl.grid.policy.proposal import Proposal
 from p2pfl.grid.training.contributions import Contributions
 from p2pfl.grid.training.scores import pool_scores
-from p2pfl.grid.training.training_records import ENDED_BEFORE_DECISION, ENDED_BEFORE_JOINING, display_reason
+from p2pfl.grid.training.training_records import DIVERGED, ENDED_BEFORE_DECISION, ENDED_BEFORE_JOINING, display_reason
 from p2pfl.printable import format_names
 from p2pfl.reasons import explain_reason
 from p2pfl.storage.files import atomic_files
@@ -186,7 +186,10 @@ class RunRecord(msgspec.Struct, frozen=True, kw_only=True):
         metric = choose_metric(scores)
         saved_model = SavedModel("own", rounds, scores) if has_model else None
         participants = tuple(Participant(name, status.round) for name, status in statuses.items() if status.round)
-        return Outcome(end, failure_reason, rounds, planned or None, metric, saved_model, participants=participants)
+        outcome = Outcome(end, failure_reason, rounds, planned or None, metric, saved_model, participants=participants)
+        if end == "failed" and any(status.why == DIVERGED for status in statuses.values()):
+            return msgspec.structs.replace(outcome, end="diverged", reason=DIVERGED, reason_code="diverged")
+        return outcome
 
     @property
     def metric_owners(self) -> dict[str, int]:

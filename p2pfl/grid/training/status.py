@@ -12,6 +12,7 @@ from p2pfl.grid.policy.queue import RequestState, TrainingRequest
 from p2pfl.grid.policy.release_counts import NO_RELEASES, count_releases
 from p2pfl.grid.policy.review import will_lack_epsilon
 from p2pfl.grid.training.training_records import (
+    DIVERGED,
     ENDED_BEFORE_DECISION,
     ENDED_BEFORE_JOINING,
     FINISHED_ELSEWHERE,
@@ -84,7 +85,7 @@ def _disclosed_reason(request: TrainingRequest, training: TrainingRecord) -> str
     """Return why a training has ended, unless the reason may contain file paths or other owners' results."""
     if request.closed and training.state == "failed":
         return request.closed
-    if training.why in ("", FINISHED_ELSEWHERE, ENDED_BEFORE_JOINING, OWNERS_BANNED):
+    if training.why in ("", FINISHED_ELSEWHERE, ENDED_BEFORE_JOINING, OWNERS_BANNED, DIVERGED):
         return training.why
     return f"only the owner can see the reason, by running {command_line('requests show', request.id[:8])}"
 

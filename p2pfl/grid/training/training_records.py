@@ -29,6 +29,7 @@ FINISHED_ELSEWHERE = "the other owners finished it while this one was away"
 ENDED_BEFORE_JOINING = "it was over before this owner could take part"
 ENDED_BEFORE_DECISION = "it was over before the owner decided"
 OWNERS_BANNED = "too few of the owners are left, because the others are banned from the network"
+DIVERGED = "training diverged, so the model was discarded. Propose a lower learning rate"
 _DISPLAY_REASONS = {
     FINISHED_ELSEWHERE: "the other owners finished the run while this owner was offline",
     ENDED_BEFORE_JOINING: "the run ended before this owner could join",

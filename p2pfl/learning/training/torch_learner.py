@@ -229,6 +229,7 @@ class TorchLearner:
         self._drops_last = drop_last
         self._rollback = RoundRollback(self._flat, self._optimizer) if rollback and privacy is None else None
         self.rounds = 0
+        self.first_loss: float | None = None  # of the first training step
         self.validation_examples: Examples | None = None
         self.proximal_term: ProximalTerm | None = None
         self.measures: Callable[[TorchLearner], Mapping[str, float]] | None = None
@@ -423,6 +424,8 @@ class TorchLearner:
         with draws, correction_context as correct_step:
             for step_loss in limit_steps(step_losses, self._planned_steps, budget_s, start_time, stopped):
                 loss_sum += step_loss
+                if self.first_loss is None:
+                    self.first_loss = float(loss_sum)
                 if correct_step is not None:
                     self._flat.sync()
                     correct_step()
@@ -483,7 +486,7 @@ class TorchLearner:
 
     def _local_loss(self, stride: int) -> float:
         if stride not in self._local_evaluators:
-            samples = self._local_samples(stride)
+            samples = self.local_samples(stride)
             if self._poison_labels is not None:
                 samples = samples.with_targets(self._poison_labels(self._read_batch(samples)[1]))
             self._local_evaluators[stride] = Evaluator(self._loss, samples, self._batch_size, caches=True)
@@ -503,11 +506,11 @@ class TorchLearner:
         Raises:
             RecipeError: The targets are numeric values instead of classes.
         """
-        num_classes = count_attacked_classes(self.model, self._loss, *self.batch_for_model(self._local_samples()))
+        num_classes = count_attacked_classes(self.model, self._loss, *self.batch_for_model(self.local_samples()))
         self._poison_labels = lambda true_labels: labels(true_labels, num_classes)
         self._local_evaluators.clear()
 
-    def _local_samples(self, stride: int = 1) -> Examples:
+    def local_samples(self, stride: int = 1) -> Examples:
         """Return `LOCAL_LOSS_SAMPLES` training samples at this distance, repeated if there are fewer."""
         assert self._train is not None  # never called for a peer without training data
         return self._train.subset(stride * torch.arange(LOCAL_LOSS_SAMPLES) % len(self._train))

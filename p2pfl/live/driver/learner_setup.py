@@ -22,7 +22,7 @@ from p2pfl.averaging.shares.frozen_weights import (
     without_frozen,
 )
 from p2pfl.averaging.shares.shared_tensors import select_shared_tensors
-from p2pfl.data.examples import Examples
+from p2pfl.data.examples import Data, Examples
 from p2pfl.data.from_python import to_learner_datasets
 from p2pfl.data.lazy_examples import LazyExamples
 from p2pfl.data.scales import Scale
@@ -45,6 +45,7 @@ from p2pfl.learning.models.pretrained import hub_revision
 from p2pfl.learning.step.proximal_term import ProximalTerm
 from p2pfl.learning.training.converged import validation_fraction
 from p2pfl.learning.training.custom_metrics import CustomMetric
+from p2pfl.learning.training.default_lr import TableShape, limit_default_lr, table_shape
 from p2pfl.learning.training.learner_builder import LearnerBuilder
 from p2pfl.learning.training.neighbor_loss import check_supports_local_loss
 from p2pfl.learning.training.peer_metrics import attach_metrics
@@ -347,11 +348,28 @@ class LearnerSetup:
     def _build_with_statistics(self, settings: Settings, include_frozen: bool) -> tuple[Prepared, Learner]:
         """Build the learner, and average the running statistics of its model unless a peer has set `buffers`."""
         try:
-            return self._build(settings, include_frozen)
+            return self._build_with_lr(settings, include_frozen)
         except UnsharedStatistics:
             if "buffers" in settings or not may_average_statistics(build_network_recipe(settings)):
                 raise
-        return self._build({**settings, "buffers": "mix"}, include_frozen)
+        return self._build_with_lr({**settings, "buffers": "mix"}, include_frozen)
+
+    def _build_with_lr(self, settings: Settings, include_frozen: bool) -> tuple[Prepared, Learner]:
+        """Build the learner, with a lower learning rate if none is set and its data is a table that needs one."""
+        prepared, learner = self._build(settings, include_frozen)
+        if "lr" in settings or self.resumed is not None or self.learner_options.get("optimizer") is not None:
+            return prepared, learner
+        recipe = build_network_recipe(settings)
+        lr = limit_default_lr(recipe, self._table_shape(learner))
+        return (prepared, learner) if lr == recipe.lr else self._build({**settings, "lr": lr}, include_frozen)
+
+    def _table_shape(self, learner: Learner) -> TableShape | None:
+        data = self.model.loaded if isinstance(self.model, LearnerBuilder) else self.datasets[0]
+        if isinstance(data, Data):
+            return table_shape(data)
+        if isinstance(self.model, nn.Module) and isinstance(learner, TorchLearner) and learner.own_examples is not None:
+            return table_shape(learner.own_examples)
+        return None
 
     def _build(self, settings: Settings, include_frozen: bool) -> tuple[Prepared, Learner]:
         """Build the learner for the network's settings, and the `Prepared` that describes it to the protocol."""

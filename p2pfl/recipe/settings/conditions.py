@@ -11,13 +11,11 @@ class RunFacts:
 
     Attributes:
         engine: The name of the simulation engine, or "live".
-        baselines: The names of the baselines that are run afterward.
         settings: All settings of the recipe. `find_unused` fills in this field and derives the later ones from it.
     """
 
     engine: str = ""
     is_simulated: bool = False
-    baselines: tuple[str, ...] | None = None
     draws_all_peers: bool = False
     lacks_buffers: bool = False
     lacks_partition: bool = False
@@ -62,14 +60,6 @@ def _never_averages(run: RunFacts) -> bool:
 def _ignores_topology(run: RunFacts) -> bool:
     # The recipes that p2pfl writes for baselines name the complete topology, which suits any number of peers.
     return _never_averages(run) and run.settings["topology"] != "complete"
-
-
-def _compares_with_nothing(run: RunFacts) -> bool:
-    if run.baselines is None:
-        return False
-    methods = {run.settings["algorithm"], *run.baselines}
-    samples_peers = run.settings["participation"] < 1 and not run.draws_all_peers
-    return methods.isdisjoint(("pooled", "fedavg")) and not ("alone" in methods and samples_peers)
 
 
 def _ignores_server_limit(run: RunFacts) -> bool:
@@ -118,9 +108,6 @@ BASELINE_WAITS = Condition(
 )
 NO_SERVER = Condition("the algorithm is not fedavg", _ignores_server_limit)
 DURATION_IS_SET = Condition("duration_s is set", lambda run: bool(run.settings["duration_s"]) and run.has_other_rounds)
-NO_BASELINES = Condition(
-    "the run has no baseline with an unequal cost", _compares_with_nothing, "Add pooled or fedavg to references."
-)
 ALL_PEERS_DRAWN = Condition("the fraction rounds to all peers", _ignores_participation, "Use a smaller fraction.")
 EXACT_AVERAGE = Condition(
     "the baseline computes the exact average",

@@ -292,7 +292,11 @@ class NetworkSettings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_
     lr: Annotated[
         PositiveFloat,
         SettingInfo(
-            "Learning rate.", TRAINING, PROPOSAL_COMMANDS, shown=PROPOSAL_COMMANDS, unused_if=(OWN_LEARNING_RATE,)
+            "Learning rate. The default is lowered for a table, according to its number of columns.",
+            TRAINING,
+            PROPOSAL_COMMANDS,
+            shown=PROPOSAL_COMMANDS,
+            unused_if=(OWN_LEARNING_RATE,),
         ),
     ] = 0.1
     optimizer: Annotated[

@@ -9,7 +9,6 @@ from p2pfl.recipe.settings.conditions import (
     ALL_PEERS_DRAWN,
     NEVER_BATCHED,
     NO_ATTACK,
-    NO_BASELINES,
     NO_COLUMN_OPTIONS,
     NO_EVENT_ENGINE,
     NO_SERVER,
@@ -238,9 +237,8 @@ class RunSettings(NetworkSettings, frozen=True, kw_only=True, forbid_unknown_fie
             "Compare with the baselines at equal cost: pooled trains on as many samples as all peers together, alone "
             "and fedavg keep the participation, and fedavg reports the traffic of a server.",
             SIMULATOR,
-            unused_if=(NO_BASELINES,),
         ),
-    ] = False
+    ] = True
     split: Annotated[
         str,
         SettingInfo(

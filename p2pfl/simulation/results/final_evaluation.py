@@ -1,4 +1,4 @@
-"""Scores the models that a simulation ends with, unless its last round has already done so."""
+"""Scores the models that a simulation ends with if its last round has not done so, and rejects diverged ones."""
 
 from dataclasses import replace
 
@@ -6,12 +6,14 @@ import numpy as np
 import torch
 
 from p2pfl.learning.learner import Evaluation
+from p2pfl.learning.training.exploded_loss import check_final_model, may_have_exploded
+from p2pfl.recipe.user_code.fresh_state import without_traces
 from p2pfl.runtime.worker_pool import single_threaded
 from p2pfl.simulation.results.record import SimulationRecorder, mean_extra_metrics
 from p2pfl.simulation.setup.engine_interface import FinalState, PeerFloats, RoundReport
 from p2pfl.simulation.state.learner_state import integer_buffers
 from p2pfl.storage.run_layout import VALIDATION_COLUMNS
-from p2pfl.vectors.layout import ModelLayout, load_constants
+from p2pfl.vectors.layout import ModelLayout, load_constants, module_to_vector
 
 _MAX_PEERS_FOR_TASK_METRICS = 256  # with more, scoring the peers one by one could take longer than the run
 
@@ -35,6 +37,25 @@ def score_final_models(record: SimulationRecorder, ending: FinalState, layout: M
         if skipped:
             metrics = _task_metrics(_evaluate(record, ending, layout, honest)[0], problem.peers)
             record.figures |= mean_extra_metrics(metrics, last.present)
+
+
+def check_final_models(record: SimulationRecorder, ending: FinalState, layout: ModelLayout) -> None:
+    """Raise `TrainingDiverged` if the worst final model has diverged. Under attack, that damage is the result."""
+    last, problem = record.last, record.problem
+    if last is None or record.stopped or problem.recipe.attack or not last.present.any():
+        return
+    losses = last.train_loss
+    if record.last_evaluated is not None and record.last_evaluated.test_loss is not None:
+        losses = np.nan_to_num(record.last_evaluated.test_loss, nan=np.inf)
+    present = np.flatnonzero(last.present)
+    peer = int(present[np.nan_to_num(losses[present], nan=-np.inf).argmax()])  # an idle peer has no training loss
+    if not may_have_exploded([losses[peer]]):
+        return
+    with single_threaded(), without_traces():
+        learner = problem.make_learner(peer, layout.torch_dtype, problem.scoring_device)
+        learner.leave_out_frozen(layout.whole is not None)
+        untrained = module_to_vector(problem.build(), layout)
+        check_final_model(learner, ending.vectors[peer], untrained, problem.recipe.lr)
 
 
 def _replace_scores(record: SimulationRecorder, last: RoundReport, ending: FinalState, layout: ModelLayout) -> None:

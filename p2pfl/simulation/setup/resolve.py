@@ -49,6 +49,7 @@ from p2pfl.learning.step.dry_run import DryRun, try_first_batch
 from p2pfl.learning.step.loss import BatchLoss, FixedDeviceLoss, InputConversion, check_mixed_precision
 from p2pfl.learning.step.model_data import initialize_lazy_layers, select_examples, with_input_form
 from p2pfl.learning.training.converged import validation_fraction
+from p2pfl.learning.training.default_lr import limit_default_lr, table_shape
 from p2pfl.migrations.table_reading import (
     CURRENT_READING,
     ReadingVersion,
@@ -57,7 +58,7 @@ from p2pfl.optimization.losses import NamedLoss, loss_for_model, named_loss
 from p2pfl.printable import format_names, pluralize
 from p2pfl.recipe.auto import is_auto
 from p2pfl.recipe.from_settings import DP_SGD_DEFAULTS, build_run_recipe, recipe_to_settings, resolve_auto
-from p2pfl.recipe.recipe import Recipe, may_average_statistics
+from p2pfl.recipe.recipe import Recipe, RecipeWithDefaultLr, may_average_statistics
 from p2pfl.recipe.size_limits import check_simulation_size
 from p2pfl.recipe.topology_files import TopologyLike, load_schedule, load_topology
 from p2pfl.recipe.user_code.fresh_state import StateMark
@@ -310,6 +311,7 @@ def _complete_from_data(
     recipe: Recipe, data: Data, clients: Sequence[partition.Indices] = (), *, has_model: bool
 ) -> tuple[Recipe, Data]:
     """Choose the settings that depend on the data, and fit a stream or DataLoader to the resulting batch size."""
+    has_default_lr = isinstance(recipe, RecipeWithDefaultLr)
     if is_auto(recipe.model):
         profile = None if has_model else data_profile(data)
         if profile is not None and profile.kind == "table" and clients:
@@ -320,6 +322,9 @@ def _complete_from_data(
         is_encoded &= not recipe.privacy
         settings |= {"auto_encoding": is_encoded, "encoding_version": data.encoding_version if is_encoded else 0}
         recipe = build_run_recipe(settings)
+        has_default_lr = "lr" not in settings
+    if has_default_lr:
+        recipe = Recipe(**msgspec.structs.asdict(recipe) | {"lr": limit_default_lr(recipe, table_shape(data))})
     recipe = msgspec.structs.replace(recipe, validation=validation_fraction(data.train, recipe.validation, recipe))
     data = replace(data, train=with_stream_length(data.train, recipe.peers * recipe.steps * recipe.batch_size))
     if loader_note := batch_size_note(data.train, recipe.batch_size):

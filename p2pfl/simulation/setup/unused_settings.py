@@ -1,19 +1,16 @@
 """Collects the facts about a simulation that decide which of its settings have no effect."""
 
-from collections.abc import Sequence
-
 from p2pfl.recipe.settings.conditions import RunFacts
 from p2pfl.simulation.setup.data_split import is_quadratic
 from p2pfl.simulation.setup.problem import Problem
 from p2pfl.specs import split_names
 
 
-def simulation_facts(problem: Problem, *, has_module: bool, baselines: Sequence[str]) -> RunFacts:
+def simulation_facts(problem: Problem, *, has_module: bool) -> RunFacts:
     """Return all facts but the engine. `has_module` is whether the user passed the model as an `nn.Module`."""
     recipe = problem.recipe
     return RunFacts(
         is_simulated=True,
-        baselines=tuple(baselines),
         draws_all_peers=recipe.participant_count(recipe.peers) == recipe.peers,
         lacks_buffers=recipe.buffers != "refuse" and not [*problem.build().buffers()],
         has_given_weights=has_module,

@@ -23,7 +23,7 @@ from p2pfl.simulation.identity.model import ModelCall, hash_model, is_repeatable
 from p2pfl.simulation.identity.observed import ObservedInputs, read_inputs
 from p2pfl.simulation.identity.run import DATA_ARGUMENTS
 from p2pfl.simulation.setup.clients import partition_arguments
-from p2pfl.simulation.sweeps.jobs import SweepJob, model_function
+from p2pfl.simulation.sweeps.jobs import SweepJob, lowered_lr, model_function
 from p2pfl.simulation.sweeps.plan import Cell
 from p2pfl.specs import create_from_spec, is_function_reference, plugins
 from p2pfl.storage.run_lock import lock_run_folder
@@ -222,7 +222,7 @@ def set_aside(folder: Path, record: SweepRecord) -> None:
 def mark_outdated_runs(cells: Sequence[Cell], out: Path, note: Callable[[str], None]) -> None:
     """Mark the recorded runs that used another version of one of the cells' inputs, and say which input has changed."""
     current = {Path(cell.job.folder) for cell in cells}
-    by_settings = {_settings_key(cell.settings): cell.job.identity for cell in cells}
+    by_settings = {_settings_key(cell.settings): cell.job for cell in cells}
     digests = {
         (key, cell.settings.get(key)): digest
         for cell in cells
@@ -237,7 +237,8 @@ def mark_outdated_runs(cells: Sequence[Cell], out: Path, note: Callable[[str], N
         if not record or not record.settings or record.is_outdated:
             continue
         # A run is outdated if a cell in another folder has the same settings, or if one of its inputs has a new digest.
-        cell_identity = by_settings.get(_settings_key(record.settings))
+        job = by_settings.get(_settings_key(record.settings))
+        cell_identity = None if job is None or _differs_only_in_lr(job, folder, record) else job.identity
         now = {key: digests.get((key, record.settings.get(key)), old) for key, old in record.identity.items()}
         if cell_identity is not None or now != record.identity:
             new_identity = cell_identity or now
@@ -251,6 +252,12 @@ def mark_outdated_runs(cells: Sequence[Cell], out: Path, note: Callable[[str], N
             f"{inputs} changed since {pluralize(num_outdated, 'earlier run')}, which the results and the "
             "analysis now leave out. The folders are kept."
         )
+
+
+def _differs_only_in_lr(job: SweepJob, folder: Path, record: SweepRecord) -> bool:
+    """Return whether one of two runs with the same request has lowered the default rate, which the other states."""
+    is_lowered = any(lowered_lr(each, record.settings) is not None for each in (folder, Path(job.folder)))
+    return is_lowered and job.identity == record.identity
 
 
 def _settings_key(settings: object) -> bytes:

@@ -16,7 +16,7 @@ from p2pfl.errors import FolderInUse, ModelError, P2pflError
 from p2pfl.learning.models.named import Builder
 from p2pfl.recipe.auto import is_auto
 from p2pfl.recipe.from_settings import baseline_overrides, build_run_recipe, recipe_to_settings
-from p2pfl.recipe.recipe import NETWORK_MODEL_SETTINGS, Recipe
+from p2pfl.recipe.recipe import NETWORK_MODEL_SETTINGS, Recipe, RecipeWithDefaultLr, with_default_lr
 from p2pfl.recipe.relative_paths import PATH_SETTINGS
 from p2pfl.recipe.user_code.fresh_state import isolated, seeded_run, without_traces
 from p2pfl.recipe.user_code.loading import PLUGIN_SETTINGS, import_user_function, register_custom_functions
@@ -69,6 +69,7 @@ class SweepJob(msgspec.Struct, frozen=True):
         objects: The further arguments of `simulate`. A job that has any cannot be encoded as JSON.
         observed: The data and files that were read before the run, or None if the run need not record its inputs.
         has_seed: Whether the user has chosen the seed, so that it also determines the privacy noise.
+        has_default_lr: Whether the user has not set `lr`, so that the run lowers it if the data needs that.
         frames: The rows of the DataFrame that `data` names, if any, which a worker cannot read from disk.
     """
 
@@ -82,6 +83,7 @@ class SweepJob(msgspec.Struct, frozen=True):
     observed: ObservedInputs | None = None
     has_seed: bool = False
     frames: dict[str, bytes] = {}
+    has_default_lr: bool = False
 
     @property
     def functions(self) -> list[str]:
@@ -136,7 +138,13 @@ def create_job(
     parent = out if recipe.averages_models else out / BASELINES_DIR
     folder = parent / f"{slug}-{key[:HASH_CHARS]}"
 
+    # Stating the default learning rate gives the same run, unless that run has lowered the rate.
     settings = recipe_to_settings(recipe) if is_auto(recipe.model) else msgspec.structs.asdict(recipe)
+    has_default_lr = isinstance(recipe, RecipeWithDefaultLr)
+    if not has_default_lr and lowered_lr(folder, settings) is not None:
+        key = hash_parts([key, "stated lr"])
+        folder = parent / f"{slug}-{key[:HASH_CHARS]}"
+
     job_labels = dict(labels)
     if identity.get("topology", "").startswith(GRAPH):
         job_labels[GRAPH_FILE] = topology.stem
@@ -150,7 +158,17 @@ def create_job(
         objects=dict(objects),
         has_seed=has_seed,
         frames=frames,
+        has_default_lr=has_default_lr,
     )
+
+
+def lowered_lr(folder: Path, requested: Mapping[str, Any]) -> float | None:
+    """Return the learning rate of the run in a folder if it is below the requested one, and otherwise None."""
+    with suppress(OSError, P2pflError):  # the run has not started
+        lr = RunFolder(folder).read_settings().get("lr")
+        if isinstance(lr, float) and lr < requested.get("lr", 0):
+            return lr
+    return None
 
 
 def baseline_recipe(recipe: Recipe, algorithm: str) -> Recipe:
@@ -240,6 +258,8 @@ def run_job(job: SweepJob, stopped: Callable[[], bool] | None = None) -> Row:
     try:
         register_custom_functions(job.settings)
         recipe = build_run_recipe(job.settings)
+        if job.has_default_lr:
+            recipe = with_default_lr(recipe)
         resume = _can_resume(job, recipe)
         if resume and (unsaved := unsaved_state(read_extra_tensors(checkpoints.checkpoint_path(folder.path)))):
             warnings.append(f"{unsaved}, so the run starts again. To resume runs, keep state in the parameter memory.")

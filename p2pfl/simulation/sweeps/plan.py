@@ -17,7 +17,7 @@ from p2pfl.errors import RecipeError, UsageError
 from p2pfl.graphs.schedule import Schedule
 from p2pfl.graphs.topology import Topology
 from p2pfl.recipe.from_settings import build_run_recipe, convert_types
-from p2pfl.recipe.recipe import EXACT_BASELINES, Recipe
+from p2pfl.recipe.recipe import EXACT_BASELINES, Recipe, with_default_lr
 from p2pfl.recipe.size_limits import MAX_RUNS, check_grid_size
 from p2pfl.recipe.toml import Sweep, normalize_axis, read_sweep, states_seed, without_default_seed
 from p2pfl.recipe.topology_files import as_topology, with_peer_count
@@ -58,11 +58,13 @@ class Plan:
     Attributes:
         fixed: The objects that all runs have in common, by argument name.
         axes: The values of everything that varies, by their labels. The label of a setting's value is the value.
+        has_current_defaults: See `migrations.sweeps.earlier_defaults`.
     """
 
     sweep: Sweep
     fixed: Mapping[str, Any]
     axes: Mapping[str, Mapping[Any, Any]]
+    has_current_defaults: bool = True
 
     def check_default_model(self) -> None:
         """Raise `DataError` if the default model would be huge for one of the datasets."""
@@ -90,6 +92,8 @@ class Plan:
             except RecipeError:
                 recipe, references = convert_types(settings, Recipe), ()
             check_references(recipe, references)
+            if self.has_current_defaults and "lr" not in settings:
+                recipe = with_default_lr(recipe)
             rewind()  # checking the settings has called the user's code, whose state is part of a run's identity
 
             inputs = {key: value for key, value in objects.items() if key != "engine"}

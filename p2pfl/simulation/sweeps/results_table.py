@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 from p2pfl.errors import UsageError
 from p2pfl.simulation.baselines import baseline_scores
-from p2pfl.simulation.sweeps.jobs import Row, SweepJob
+from p2pfl.simulation.sweeps.jobs import Row, SweepJob, lowered_lr
 from p2pfl.simulation.sweeps.plan import Cell
 from p2pfl.storage.files import atomic_files
 from p2pfl.storage.run_layout import BASELINES_DIR, SWEEP_RECORD_FILE, SWEEP_RESULTS_FILE
@@ -97,7 +97,15 @@ class ResultsTable:
     the same plan, and each replaces the whole table with the rows in the runs' records.
     """
 
-    def __init__(self, out: Path, cells: Sequence[Cell], axes: Sequence[str], references: Sequence[str]) -> None:
+    def __init__(
+        self,
+        out: Path,
+        cells: Sequence[Cell],
+        axes: Sequence[str],
+        references: Sequence[str],
+        *,
+        has_current_defaults: bool = True,
+    ) -> None:
         self._out = out
         self._cells = cells
         self._axes = [*axes]
@@ -108,7 +116,7 @@ class ResultsTable:
         self._unrecorded: dict[Path, _Ended] = {}  # runs whose folder was in use
         self._next_write_time = 0.0
         self._earlier_axes = read_plan(out).grid
-        add_call(out, _describe_call(cells, out), axes)
+        add_call(out, _describe_call(cells, out), axes, has_current_defaults=has_current_defaults)
 
     @property
     def folder(self) -> Path:
@@ -239,7 +247,9 @@ class ResultsTable:
         _add_optional_columns(paths, summaries, axes)
         lines = []
         for (settings, folder), summary in zip(rows, summaries, strict=True):
-            axis_values = [settings.get(axis) for axis in axes]
+            lowered = lowered_lr(Path(folder), settings) if "lr" in axes else None
+            shown = settings if lowered is None else {**settings, "lr": lowered}
+            axis_values = [shown.get(axis) for axis in axes]
             results = [_get_nested(summary, path) for path in paths.values()]
             lines.append([*axis_values, *results, ended[Path(folder)].record.error, folder])
         frame = pd.DataFrame(lines, columns=[*axes, *paths, "error", "folder"])

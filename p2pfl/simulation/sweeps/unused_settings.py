@@ -48,6 +48,6 @@ def _why_unused(name: str, job: SweepJob) -> Condition | None:
             return condition
     if not is_auto(job.settings.get("model")):  # `auto` may still choose another optimizer or topology
         with suppress(P2pflError):  # the job reports an invalid recipe
-            facts = RunFacts(is_simulated=True, baselines=())  # the baselines of a sweep are jobs of their own
+            facts = RunFacts(is_simulated=True)
             return find_unused(build_run_recipe(job.settings), [name], facts).get(name)
     return None

@@ -57,11 +57,13 @@ class SweepPlan(msgspec.Struct, frozen=True):
         runs: The number of runs of the latest call, without baselines.
         grid: The names of the settings that vary.
         calls: The calls that share the folder, oldest first.
+        has_current_defaults: See `migrations.sweeps.earlier_defaults`.
     """
 
     runs: int = 0
     grid: list[str] = []
     calls: list[SweepCall] = []
+    has_current_defaults: bool = False
 
 
 def read_plan(sweep: Path) -> SweepPlan:
@@ -72,7 +74,7 @@ def read_plan(sweep: Path) -> SweepPlan:
         return SweepPlan()
 
 
-def add_call(sweep: Path, call: SweepCall, axes: Sequence[str]) -> None:
+def add_call(sweep: Path, call: SweepCall, axes: Sequence[str], *, has_current_defaults: bool = True) -> None:
     """Add a call to the plan in a sweep's folder.
 
     An earlier call stays only if the comparison includes one of its runs that this call does not plan. A corrected or
@@ -88,7 +90,7 @@ def add_call(sweep: Path, call: SweepCall, axes: Sequence[str]) -> None:
         if any(not run.baseline and _has_result(sweep / run.folder) for run in others):
             calls.append(replace(earlier, runs=others))
     runs = sum(not run.baseline for run in call.runs)
-    _write_plan(sweep, SweepPlan(runs, [*dict.fromkeys((*plan.grid, *axes))], [*calls, call]))
+    _write_plan(sweep, SweepPlan(runs, [*dict.fromkeys((*plan.grid, *axes))], [*calls, call], has_current_defaults))
 
 
 def record_command(sweep: Path, command: SweepCommand) -> None:
