@@ -12,7 +12,7 @@ import numpy.typing as npt
 import torch
 from torch.utils.data import Dataset
 
-from p2pfl.data.source_rows import SourceRows
+from p2pfl.data.source_rows import Reading, SourceRows
 from p2pfl.errors import DataError
 from p2pfl.printable import html_table, pluralize
 from p2pfl.seeds import derive_seed
@@ -54,12 +54,14 @@ class Examples(Dataset[tuple[torch.Tensor, torch.Tensor]]):
     Attributes:
         given: The same samples as the user provided them, if they were converted. See `learning.step.model_data`.
         rows: The table rows that the samples were encoded from, if there are any.
+        reading: What the tensors mean, as long as they have the encoding that `load_data` gave them.
         checksums: A checksum of each sample's image file (int64, [n]), or None if the samples are not files.
         has_measured_columns: Whether the samples are encoded with scales and categories computed from their table.
     """
 
     given: "Examples | None" = None
     rows: SourceRows | None = None
+    reading: Reading | None = None
     checksums: torch.Tensor | None = None
     has_measured_columns: bool = False
 
@@ -127,6 +129,7 @@ class Examples(Dataset[tuple[torch.Tensor, torch.Tensor]]):
         part.rows = None if self.rows is None else self.rows.subset(indices.numpy())
         part.checksums = None if self.checksums is None else self.checksums[indices]
         part.has_measured_columns = self.has_measured_columns
+        part.reading = self.reading
         return part
 
     def with_tensors(self, inputs: torch.Tensor, targets: torch.Tensor) -> "Examples":
@@ -139,7 +142,7 @@ class Examples(Dataset[tuple[torch.Tensor, torch.Tensor]]):
     def without_rows(self) -> "Examples":
         """Return the samples without their source table, which has columns that must stay on this machine."""
         samples = copy.copy(self)
-        samples.rows = None
+        samples.rows = samples.reading = None
         return samples
 
     def with_targets(self, targets: torch.Tensor) -> "Examples":

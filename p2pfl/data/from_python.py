@@ -181,7 +181,7 @@ def to_examples(role: str, source: Any) -> Examples:
         return source
     settings = LoaderSettings()
     if isinstance(source, DataLoader):
-        source, settings = _unwrap_dataloader(source)
+        source, settings = unwrap_dataloader(source)
     source = wrap_tokenizer_output(source)
     if _are_nested_arrays(source):
         return _tensor_examples(source)
@@ -363,7 +363,7 @@ def _to_tensor(array: Array) -> torch.Tensor:
     return torch.from_numpy(native)
 
 
-def _unwrap_dataloader(loader: "DataLoader[Any]") -> tuple[Any, LoaderSettings]:
+def unwrap_dataloader(loader: "DataLoader[Any]") -> tuple[Any, LoaderSettings]:
     """Return the dataset of a DataLoader, restricted to any subset that it samples from, and its settings."""
     samples, sampler = loader.dataset, loader.sampler
     settings = LoaderSettings(

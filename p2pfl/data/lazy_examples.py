@@ -16,7 +16,7 @@ from p2pfl.data.examples import Batch, Examples
 from p2pfl.data.loader_workers import PersistentWorkers, WorkerSetup, iterate_loader
 from p2pfl.data.model_call import TARGET_NAMES, Fields
 from p2pfl.data.nested import map_tensors, tensors_in
-from p2pfl.data.source_rows import SourceRows
+from p2pfl.data.source_rows import Reading, SourceRows
 from p2pfl.data.tokenized import collate_tokenized, drop_text_columns, is_tokenized
 from p2pfl.errors import DataError
 
@@ -92,6 +92,7 @@ class LazyExamples(Examples):
     held_by: torch.Tensor | None = None
     checksums: torch.Tensor | None = None
     rows: SourceRows | None = None
+    reading: Reading | None = None
     is_fixed: bool = False
     has_nan_targets: bool = False
 
@@ -136,7 +137,7 @@ class LazyExamples(Examples):
 
     def with_targets(self, targets: torch.Tensor) -> "LazyExamples":
         given = None if self.given is None else self.given.with_targets(targets)
-        return replace(self, targets=targets, replaces_targets=True, given=given)
+        return replace(self, targets=targets, replaces_targets=True, given=given, reading=None)
 
     def followed_by(self, other: Examples) -> "LazyExamples":
         if self.is_stream or not isinstance(other, LazyExamples):

@@ -1,12 +1,13 @@
 """Compares and rounds column scales, which are (mean, standard deviation) pairs."""
 
 from math import floor, hypot, log, log10, sqrt
-from typing import Literal, TypeAlias
+from typing import NamedTuple, TypeAlias
 
 import numpy as np
 import numpy.typing as npt
 
 Scale: TypeAlias = tuple[float, float]  # (mean, standard deviation), with a positive standard deviation
+KeptScale: TypeAlias = tuple[float, ...]  # a scale from a sum, followed by the number of values if that is known
 
 _UNIT_MISMATCH_FACTOR = (
     5.0  # limit for the distance of two means in standard deviations, and for the ratio of two standard deviations
@@ -33,25 +34,41 @@ def units_may_differ(scale: Scale, reference: Scale) -> bool:
     )
 
 
-def scale_mismatch(
-    values: npt.NDArray[np.float64], scale: Scale, reference: Scale, *, is_declared: bool = False
-) -> Literal["", "warning", "error"]:
-    """Return how strongly a column's values, whose scale is `scale`, suggest another unit than that of `reference`.
+class Bulk(NamedTuple):
+    """Where most values of a column lie relative to a scale. A few extreme rows do not affect it.
 
-    A few extreme rows can dominate either scale. A difference therefore counts only if the bulk of the values confirms
-    it, by a margin that is larger for fewer rows. This does not apply to a declared scale.
+    Attributes:
+        distance: The median distance from the mean, in standard deviations.
+        least_distance: The lower confidence limit of `distance`.
+        shortfall: The logarithm of the factor by which the nonzero values are smaller than the scale.
+        margin: The shortfall that chance and long tails can explain.
     """
-    if len(np.unique(values)) < 3:
-        return ""  # binary columns have no unit
+
+    distance: float
+    least_distance: float
+    shortfall: float
+    margin: float
+
+
+def measure_bulk(values: npt.NDArray[np.float64], reference: Scale) -> Bulk:
+    """Compare values, which must not all be 0, with a scale."""
     # Whatever its tails, at most half of a population is more than 1.5 standard deviations from its mean.
-    below_median = max(0.0, 0.5 - 1 / sqrt(len(values)))  # lower confidence limit
+    below_median = max(0.0, 0.5 - 1 / sqrt(len(values)))
     least_distance, distance = np.quantile(np.abs(values - reference[0]) / reference[1], (below_median, 0.5))
     # Values in a larger unit are all near 0, which can be within the reference's spread. Compare orders of magnitude.
     magnitudes = np.log(np.abs(values[np.abs(values) > 1e-6 * np.abs(values).max()]))
     shortfall = log(hypot(*reference)) - float(magnitudes.mean())
     margin = max(0.1, 2 / len(magnitudes), float(magnitudes.std())) * (4 + 20 / sqrt(len(magnitudes)))
-    if units_may_differ(scale, reference) and (is_declared or least_distance > 4 or shortfall > margin):
-        return "error"
+    return Bulk(distance, least_distance, shortfall, margin)
+
+
+def scale_mismatch(values: npt.NDArray[np.float64], scale: Scale, reference: Scale) -> bool:
+    """Return whether a column's values, whose scale is `scale`, are unusual for `reference`, for whatever reason.
+
+    A few extreme rows can dominate either scale, so the bulk of the values must confirm the difference.
+    """
+    if len(np.unique(values)) < 3:
+        return False  # binary columns have no unit
+    bulk = measure_bulk(values, reference)
     is_unusual = abs(scale[0] - reference[0]) > reference[1] or not 1 / 3 <= scale[1] / reference[1] <= 3
-    is_confirmed = is_declared or distance > 1 or shortfall > margin / 2
-    return "warning" if is_unusual and is_confirmed else ""
+    return bool(is_unusual and (bulk.distance > 1 or bulk.shortfall > bulk.margin / 2))

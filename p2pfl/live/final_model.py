@@ -123,6 +123,7 @@ def _build_result(run: RunState, outcome: RunOutcome) -> Result:
     if outcome.exception is not None:
         error = str(outcome.exception) or type(outcome.exception).__name__
     has_all_rounds = run.recipe is not None and len(run.history) == run.recipe.rounds
+    facts = peer.output.facts()
     result = Result(
         name=peer.name,
         round=outcome.round,
@@ -147,6 +148,8 @@ def _build_result(run: RunState, outcome: RunOutcome) -> Result:
         model_round=None if final_model is None else final_model.round,
         stopped=run.driver.reporter.is_stopped,
         model_kind="own" if tuned is None else "fine-tuned",
+        preparation=facts.preparation,
+        labels=facts.labels,
     )
     for extension in run.extensions.values():
         result = extension.on_result(result)

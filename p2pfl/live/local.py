@@ -11,6 +11,7 @@ from torch import nn
 
 from p2pfl.averaging.method import CustomComponent
 from p2pfl.budget.module_origin import add_origin, join_origins, origin_provenance, read_origin
+from p2pfl.data.loaded_samples import have_same_encoding
 from p2pfl.data.schema.compare import compare_scales
 from p2pfl.errors import RecipeError, SchemaMismatch, TopologyError, UsageError
 from p2pfl.events import INCOMPATIBLE, RunEvent, Sink, Started, Warned
@@ -174,8 +175,10 @@ class LocalNetwork:
         """
         if not self.peers:
             raise UsageError("the network has no peers. Call add() before running it.")
+        has_one_encoding = self._has_one_encoding()
         for peer in self.peers.values():
             peer.request_settings(min_peers=len(self.peers))
+            peer.keep_encoding(has_one_encoding)
         self._idle_polls = 0
         self._has_started = False
         self._warnings = {}
@@ -198,6 +201,13 @@ class LocalNetwork:
             self._display = None
             self._share_origins()
         return Results({name: task.result() for name, task in tasks.items()})
+
+    def _has_one_encoding(self) -> bool:
+        """Return whether all peers train modules, and `load_data` has encoded their samples alike, as from one file."""
+        if not all(isinstance(model, nn.Module) for model in self._modules):
+            return False
+        datasets = [data for peer in self.peers.values() if (data := peer.read_data()) is not None]
+        return all(have_same_encoding(data, datasets[0]) for data in datasets)
 
     def _joint_provenance(self) -> Provenance:
         """Return the provenance that every saved file states, because each peer averages with the others."""
@@ -240,7 +250,11 @@ class LocalNetwork:
         """Compare the units of the peers' columns, which the peers only do once their columns and classes match."""
         with suppress(UsageError):  # the error that is being raised may be that the data cannot be read
             datasets = {name: data for name in sorted(self.peers) if (data := self.peers[name].read_data())}
-            return [f"{name}: {each.text}" for name, each in compare_scales(datasets) if each.text not in reported]
+            return [
+                f"{name}: {text}"
+                for name, text in compare_scales(datasets)
+                if not reported.startswith(f"{name}: column")
+            ]
         return []
 
     @property

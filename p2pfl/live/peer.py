@@ -23,7 +23,7 @@ from p2pfl.events import Sink
 from p2pfl.learning.devices import explain_device_errors
 from p2pfl.learning.learner import DatasetLike, Loss, OptimizerFactory, ScheduleFactory
 from p2pfl.learning.training.custom_metrics import MetricFunctions
-from p2pfl.learning.training.learner_builder import LearnerBuilder
+from p2pfl.learning.training.peer_data import PeerData
 from p2pfl.live import peer_arguments as arguments
 from p2pfl.live.access.discovery import DiscoveryFactory, no_discovery
 from p2pfl.live.argument_groups import (
@@ -438,9 +438,14 @@ class Peer:
         return self._run is not None and self._run.driver.is_idle
 
     def read_data(self) -> Data | None:
-        """Return the peer's data before it is converted to the network's schema, or None if `model` is not a name."""
-        builder = self._config.training.model
-        return builder.read() if isinstance(builder, LearnerBuilder) else None
+        """Return the peer's data before it is converted to the network's schema, or None if it has no schema."""
+        source = self._config.training.schema_source
+        return source.read() if isinstance(source, PeerData) else None
+
+    def keep_encoding(self, is_shared: bool) -> None:
+        """State whether all peers have read their samples alike, as `LocalNetwork` does."""
+        if (samples := self._config.training.module_data) is not None:
+            samples.is_shared = is_shared
 
     @PEER.entry_point
     def request_settings(self, **settings: Setting | CustomComponent) -> None:

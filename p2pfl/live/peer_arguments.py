@@ -8,9 +8,11 @@ from typing import TypeGuard
 
 import torch
 from torch import nn
+from torch.utils.data import default_collate
 
 from p2pfl.budget.gate import ReleasePolicy
 from p2pfl.data.examples import Data
+from p2pfl.data.loaded_samples import find_loaded_samples
 from p2pfl.data.sources.load import to_data
 from p2pfl.errors import UsageError
 from p2pfl.graphs.schedule import Schedule
@@ -142,7 +144,7 @@ def check_model(
         if reads_file:
             raise UsageError(
                 'a dataset name and table options can only be used with a model name such as "mlp". For a torch '
-                "module, pass tensors or a Dataset as train."
+                "module, pass them to load_data, and its result as train."
             )
         check_is_model(model)
     elif has_training_objects:
@@ -215,7 +217,9 @@ def named_model_builder(
 
 def _select_data(train: DatasetLike, test: DatasetLike | None, options: ReadOptions) -> Data:
     if not options:
-        return to_data(train, test)
+        loaded = None if isinstance(train, Data) and test is None else find_loaded_samples(train, test)
+        has_collate = any(getattr(part, "collate_fn", default_collate) is not default_collate for part in (train, test))
+        return to_data(train, test) if loaded is None or has_collate else loaded.data
     from p2pfl.data.sources.fields import check_read_options, select_fields
 
     check_read_options(train, options)

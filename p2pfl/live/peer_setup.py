@@ -6,9 +6,12 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any, Protocol
 
+from torch import nn
+
 from p2pfl.averaging.method import CustomComponent
 from p2pfl.budget.source import random_id
 from p2pfl.data.examples import Data
+from p2pfl.data.loaded_samples import find_loaded_samples
 from p2pfl.events import DATA_NOTE, GPU_UNUSABLE, Sink
 from p2pfl.learning.devices import DeviceChoice
 from p2pfl.learning.training.custom_metrics import (
@@ -18,7 +21,8 @@ from p2pfl.learning.training.custom_metrics import (
     load_custom_metrics,
 )
 from p2pfl.learning.training.earlier_model import EarlierModel
-from p2pfl.learning.training.learner_builder import LearnerBuilder
+from p2pfl.learning.training.module_data import ModuleData
+from p2pfl.learning.training.peer_data import PeerData
 from p2pfl.live import peer_arguments as arguments
 from p2pfl.live.access.config import ConnectionConfig
 from p2pfl.live.access.credentials import as_key_ring
@@ -102,7 +106,7 @@ def set_up_peer(given: PeerArguments, warn: _WarningCallback) -> PeerSetup:
     output = OutputConfig(
         files=files,
         sinks=_sinks(given, connection.network, tracker_sink),
-        facts=given.output.facts or local.facts,
+        facts=_model_facts(local, given.output.facts),
         keep=rounds_to_keep,
         history_size=remembered if remembered is None else int(remembered),
     )
@@ -120,6 +124,13 @@ def set_up_peer(given: PeerArguments, warn: _WarningCallback) -> PeerSetup:
         earlier=earlier,
     )
     return PeerSetup(config, requested, tracker_sink)
+
+
+def _model_facts(local: _LocalModel, given: Callable[[], ModelMetadata] | None) -> Callable[[], ModelMetadata]:
+    """Return the source of the saved metadata. The agreed encoding of a module's samples takes precedence."""
+    if (samples := local.setup.module_data) is None:
+        return given or local.facts
+    return lambda: samples.facts(None if given is None else given())
 
 
 def _read_options(given: PeerArguments) -> ReadOptions:
@@ -204,6 +215,7 @@ def _prepare_model(given: PeerArguments, metrics: tuple[CustomMetric, ...], read
         facts = builder.facts
         train = None  # the builder has the data, and reports its notes
         test = None
+    loaded = find_loaded_samples(train, test) if isinstance(model, nn.Module) else None
     setup = LearnerSetup(
         model=model,
         datasets=(train, test),
@@ -220,6 +232,7 @@ def _prepare_model(given: PeerArguments, metrics: tuple[CustomMetric, ...], read
         metrics=[metric for metric in metrics if not metric.plain],
         validation=training.validation,
         restores_device=training.device == "auto",
+        module_data=None if loaded is None else ModuleData(loaded.data, samples=loaded),
     )
     return _LocalModel(setup, device, facts, data_notes=train.notes if isinstance(train, Data) else ())
 
@@ -270,8 +283,8 @@ def _continue_from_earlier_model(training: LearnerSetup, share_init: bool) -> Ea
         _, generations = training.resumed
         resumed_file = generations.latest_valid_path
     earlier = EarlierModel.read(resumed_file, training.init, share_init)
-    if isinstance(training.model, LearnerBuilder):
-        training.model.continue_from(earlier)
+    if isinstance(training.schema_source, PeerData):
+        training.schema_source.continue_from(earlier)
     return earlier
 
 

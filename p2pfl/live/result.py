@@ -79,6 +79,8 @@ class Result:
         stopped_by: What has stopped the run, such as a signal or the argument of `Peer.stop`, or an empty string.
         reason_code: Why the run has failed or was stopped, if that is known. Prefer `outcome.reason_code`.
         participants: How much each member took part, as far as it is known.
+        preparation: The encoding that the model expects, for `load_data(…, encoding=)`. Empty if it is unknown.
+        labels: The class of each output, if known.
         earlier_outcome: The outcome in the folder's summary.json, if the peer has resumed and still has that model.
     """
 
@@ -115,6 +117,8 @@ class Result:
     reason_code: EndReason | Literal[""] = ""
     participants: tuple[Participant, ...] = ()
     earlier_outcome: Outcome | None = None
+    preparation: Mapping[str, JSON] = field(default_factory=dict)
+    labels: tuple[str, ...] = ()
 
     @property
     def outcome(self) -> Outcome:

@@ -9,7 +9,6 @@ from p2pfl.events import CHECK_DATA, DATA_NOTE, Told
 from p2pfl.learning.learner import Learner
 from p2pfl.learning.training.learner_builder import LearnerBuilder
 from p2pfl.live.driver.data_messages import DataMessageLogger
-from p2pfl.live.driver.learner_setup import HasSchema
 from p2pfl.live.driver.scale_sum import masked_column_sums
 from p2pfl.live.extension import RunState
 from p2pfl.live.state.releases import adopt_earlier_model, open_release_gate
@@ -63,12 +62,14 @@ class RunBuilder:
         peer = self._config
         model = self._config.training.model
         settings = effect.settings
-        if isinstance(model, HasSchema) and self._stored_network:
-            model.kept = column_scales.load_scales(self._stored_network)
+        source = peer.training.schema_source
+        if source is not None and self._stored_network:
+            source.kept = column_scales.load_scales(self._stored_network)
         if isinstance(model, LearnerBuilder) and effect.part:
             model.part = effect.part
         recorder = self._recorder = self._recorder or RunRecorder(peer, run.access.peer, run.warn)
-        prepared, learner = peer.training.build(
+        setup = replace(peer.training, is_schema_final=effect.is_final or effect.is_schema_final)
+        prepared, learner = setup.build(
             settings,
             effect.schema,
             include_frozen=effect.include_frozen,
@@ -81,8 +82,8 @@ class RunBuilder:
             prepared = extension.on_learner_built(prepared, learner, recipe)
         recorder.add_own_rows(learner)
         run.schema = prepared.local_schema.common.decode() if prepared.local_schema is not None else ""
-        if isinstance(model, HasSchema) and effect.summed_columns and self._stored_network:
-            column_scales.store_scales(self._stored_network, model.scales(effect.summed_columns))
+        if source is not None and effect.summed_columns and self._stored_network:
+            column_scales.store_scales(self._stored_network, source.scales(effect.summed_columns))
         run.recipe, run.settings = recipe, dict(settings)
         self._report_notes(learner, has_agreed_schema=bool(effect.schema))
         if peer.release.uses_gate:
@@ -97,10 +98,10 @@ class RunBuilder:
         return replace(prepared, part=effect.part), learner
 
     def _report_notes(self, learner: Learner, *, has_agreed_schema: bool) -> None:
-        model = self._config.training.model
+        source = self._config.training.schema_source
         # Until the peers have agreed on a schema, it is not known which categories and classes the network uses.
-        undecided = () if has_agreed_schema else getattr(model, "schema_notes", ())
-        for note in model.notes if isinstance(model, HasSchema) else ():
+        undecided = () if has_agreed_schema else getattr(source, "schema_notes", ())
+        for note in () if source is None else source.notes:
             if note not in undecided:
                 self._run.warn(note, DATA_NOTE)
         for note in getattr(learner, "notes", ()):
@@ -133,11 +134,11 @@ class RunBuilder:
 
     def mask_scales(self, effect: MaskScales) -> ScalesMasked:
         """Compute this peer's masked column sums for the common scales, or decline if they could reveal its data."""
-        model = self._config.training.model
-        if not isinstance(model, HasSchema):
+        source = self._config.training.schema_source
+        if source is None:
             return empty_contribution(effect)
         self.message_logger.scale_request = effect
-        values = model.column_values(effect.columns)
+        values = source.column_values(effect.columns)
         return masked_column_sums(effect, values, self._run.access.peer, self._exchange, self._stored_network)
 
     def record_members(self, members: Iterable[MemberRecord]) -> None:
@@ -150,8 +151,10 @@ class RunBuilder:
         run = self._run
         if run.recipe is None:
             return
-        for note in getattr(self._config.training.model, "schema_notes", ()):
+        for note in getattr(self._config.training.schema_source, "schema_notes", ()):
             run.warn(note, DATA_NOTE)
+        if (samples := self._config.training.module_data) is not None and samples.encoding_note:
+            run.warn(samples.encoding_note, DATA_NOTE)
         for warning in self._config.training.unused_setting_warnings(
             run.recipe, run.required_settings, run.driver.learner
         ):

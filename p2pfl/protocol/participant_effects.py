@@ -59,6 +59,7 @@ class Prepare:
     is_final: bool = False  # whether the settings are decided; otherwise the driver may reply with `PrepareDeferred`
     peers: int = 0  # number of peers for which `auto` chooses the topology, or 0 for `min_peers`
     part: tuple[int, int] | None = None  # the partition that was dealt to this peer, and the number of partitions
+    is_schema_final: bool = False  # whether enough members have agreed on `schema`, so that the model must fit it
 
 
 @dataclass(frozen=True)

@@ -9,7 +9,7 @@ from typing import TypeAlias
 from p2pfl.privacy.aggregation.masks import SecureSumSpec
 from p2pfl.types import PeerId
 
-Scales: TypeAlias = tuple[tuple[str, tuple[float, float]], ...]  # mean and standard deviation of each column
+Scales: TypeAlias = tuple[tuple[str, tuple[float, ...]], ...]  # mean, standard deviation and count of each column
 CLASS_COUNT = "\0class "  # prefix of a column that indicates a class; its first number is its total, not its mean
 
 
@@ -82,6 +82,7 @@ class LocalSchema:
         standalone: The schema that this peer would use without other peers.
         unscaled: The same schema without the column scales, which are private.
         common: The schema for which the model was built.
+        is_provisional: Whether the model cannot train on `common`, and must be built again for the final schema.
     """
 
     encode: Callable[[tuple[str, ...], Scales], bytes]
@@ -89,3 +90,4 @@ class LocalSchema:
     standalone: bytes
     unscaled: bytes
     common: bytes
+    is_provisional: bool = False

@@ -1,6 +1,6 @@
 """Stores the column scaling statistics that a network's members computed with a secure sum over all their rows.
 
-    networks/NAME/scales.json    the mean and standard deviation of each column
+    networks/NAME/scales.json    the mean, standard deviation and number of values of each column
 
 Later runs reuse these values, because a second sum over almost the same members would reveal the data of one member.
 """
@@ -11,7 +11,7 @@ from typing import TypeAlias
 from p2pfl.storage.files.home import network_folder
 from p2pfl.storage.files.json_file import JsonFile
 
-Scales: TypeAlias = dict[str, tuple[float, float]]
+Scales: TypeAlias = dict[str, tuple[float, ...]]
 
 
 def load_scales(network: str) -> Scales:
@@ -19,7 +19,7 @@ def load_scales(network: str) -> Scales:
     return _scales_file(network).read() or {}
 
 
-def store_scales(network: str, scales: Mapping[str, tuple[float, float]]) -> None:
+def store_scales(network: str, scales: Mapping[str, tuple[float, ...]]) -> None:
     """Store the mean and standard deviation of new columns, leaving already stored columns unchanged.
 
     Raises:

@@ -97,13 +97,12 @@ def test_numeric_and_text_column_mismatch_is_rejected():
     assert mentions(agreement.refused[2], "text", "'bp'", "lab-1 has numbers", "--ignore bp")
 
 
-def test_disjoint_category_names_are_reported():
+def test_two_spellings_of_categories_are_reported():
     schemas = [
-        table_schema(AGE, InputColumnSchema("smoker", values))
-        for values in (("no", "yes"), ("ja", "nein"), ("no", "yes"))
+        table_schema(AGE, InputColumnSchema("smoker", values)) for values in (("no", "yes"), ("n", "y"), ("no", "yes"))
     ]
     (remark,) = merge(*schemas).remarks
-    assert mentions(remark, "lab-2", "ja, nein", "'smoker'", "lab-1", "no, yes")
+    assert mentions(remark, "lab-2", "n, y", "'smoker'", "lab-1", "no, yes")
     assert merge(schemas[0], schemas[2]).remarks == ()
 
 
@@ -121,7 +120,7 @@ def test_categories_are_merged_with_missing_for_absent_column():
 @pytest.mark.parametrize(
     ("member_classes", "labels", "refused"),
     [
-        ((("high", "mid"), ("low", "mid")), ("high", "low", "mid"), set()),
+        ((("high", "mid"), ("low", "mid", "none")), ("high", "low", "mid", "none"), set()),
         ((("a", "b"), ("c", "d"), ("b", "c")), ("a", "b", "c", "d"), set()),  # the third member links the other two
         ((("no", "yes"), ("no", "yes"), ("krank", "wohl")), ("no", "yes"), {2}),
         ((("no", "yes"), ("krank", "wohl")), None, {0, 1}),
@@ -329,8 +328,23 @@ def test_all_differences_are_reported_with_fixes_for_one_member():
 )
 def test_classes_with_other_names_get_recoding(first, second, fix):
     agreement = merge(table_schema(AGE, classes=first), table_schema(AGE, classes=second))
-    text = "".join(agreement.remarks + agreement.differences)
-    assert fix in text if fix else not text
+    assert not agreement.remarks
+    assert len(agreement.refused) == (2 if fix else 0)
+    assert all(mentions(text, fix, "--classes") for text in agreement.differences)
+
+
+def test_listed_classes_or_a_member_with_both_names_confirm_them():
+    schemas = [table_schema(AGE, classes=names) for names in (("ill", "no"), ("no", "sick"), ("ill", "no", "sick"))]
+    reports = tuple(zip(NAMES, map(encode_schema, schemas), strict=False))
+    assert set(merge(schemas[0], schemas[0], schemas[1]).refused) == {2}
+    for agreement in (merge_schemas(reports), merge_schemas(reports[:2], classes=("ill", "no", "sick"))):
+        assert (agreement.refused, agreement.remarks) == ({}, ())
+
+
+@pytest.mark.parametrize("other", [("paris", "rome"), ("bernau", "oslo"), ("bern", "oslo", "rome")])
+def test_categories_that_only_one_member_has_get_no_remark(other):
+    agreement = merge(*(table_schema(InputColumnSchema("city", names)) for names in (("bern", "oslo"), other)))
+    assert (agreement.refused, agreement.remarks) == ({}, ())
 
 
 def test_column_that_is_constant_at_one_member_is_reported():

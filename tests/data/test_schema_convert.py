@@ -6,9 +6,10 @@ import torch
 from msgspec.structs import replace
 
 from p2pfl.data.examples import assemble
-from p2pfl.data.schema.convert import convert_to_schema
+from p2pfl.data.schema.convert import check_class_names, convert_to_schema
 from p2pfl.data.schema.merge import merge_schemas
 from p2pfl.data.schema.own_schema import build_peer_schema
+from p2pfl.data.schema.scale_check import UnitCheck
 from p2pfl.data.schema.schema import TensorSchema, decode_agreed_schema, encode_schema
 from p2pfl.data.sources.load import load_data
 from p2pfl.data.tables.encoding.preprocessing import (
@@ -92,15 +93,16 @@ def test_reloading_file_without_column_matches_converted_data(patients, tmp_path
         load_data(tmp_path / "rows.csv", preparation=trained.preparation)
 
 
-def test_possible_unit_mismatch_is_reported(patients):
-    notes = [
-        convert_to_schema(
-            patients, TablePreprocessing((NumericColumn("age", mean, std),), "ill", "classification", ("no", "yes"))
-        ).notes[0]
-        for mean, std in ((50.0, 12.0), (22.0, 20.0))
-    ]
-    assert "unit" not in notes[0]
-    assert mentions(notes[1], "age", "48.8 (std 12.1)", "22 (std 20)", "unit")
+def test_other_mean_with_same_unit_gets_no_note(patients):
+    local = decode_table_preprocessing(patients.preparation)
+    common = replace(local, columns=(NumericColumn("age", 22, 20), *local.columns[1:]))
+    assert convert_to_schema(patients, common, UnitCheck()).notes == ()
+
+
+def test_joining_peer_with_other_name_for_a_class_is_refused(patients):
+    with pytest.raises(DataError, match=naming("--recode ill:yes=sick", "--classes no,sick,yes")):
+        check_class_names(patients, ("no", "sick"))
+    check_class_names(patients, ("no", "perhaps", "yes"))
 
 
 def test_samples_of_unknown_class_are_dropped_and_counted():
@@ -141,8 +143,6 @@ def test_very_wide_tables_must_have_identical_columns(tmp_path):
     agreement = peer.local_schema.negotiate(tuple(schemas), True)
     assert set(agreement.refused) == {2}
     assert mentions(agreement.refused[2], "same order")
-    data = load_data(tmp_path / "a.csv", target="ill")
-    assert convert_to_schema(data, decode_agreed_schema(agreement.common)).data is data
 
 
 @pytest.mark.slow
@@ -219,7 +219,7 @@ def test_schema_mismatch_error_names_columns_and_values(patients, changed, facts
         "labels": ("no", "yes"),
     }
     with pytest.raises(DataError, match=naming(*facts)):
-        convert_to_schema(patients, TablePreprocessing(**{**fields, **changed}))
+        convert_to_schema(patients, TablePreprocessing(**{**fields, **changed}), UnitCheck())
 
 
 def test_rare_categories_and_classes_are_not_disclosed(tmp_path):

@@ -89,7 +89,7 @@ def test_similar_tables_are_grouped_and_differences_are_reported():
     assert mentions(description["differ"][0], "'ward'", "north, south at north, south", "a number at west")
 
 
-@pytest.mark.parametrize(("wards", "warnings"), [(("east", "north"), 0), (("a", "b"), 1)])
+@pytest.mark.parametrize(("wards", "warnings"), [(("east", "north"), 0), (("a", "b"), 0), (("n", "s"), 1)])
 def test_tables_with_other_categories_fit_one_model(wards, warnings):
     other = make_card("west", table_schema(AGE, ColumnSchema(name="ward", kind="category", values=wards), SMOKES))
     description = describe_group("id", [make_card("north"), make_card("south"), other], set())

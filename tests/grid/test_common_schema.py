@@ -1,15 +1,18 @@
 """Tests that differently declared tables get a common schema only if their columns and classes are compatible."""
 
 import warnings
+from pathlib import Path
 from types import SimpleNamespace
 
 import msgspec
 import numpy as np
+import pandas as pd
 import pytest
 
 from p2pfl.data.schema.merge import merge_schemas
 from p2pfl.data.schema.schema import InputColumnSchema, PeerSchema, encode_schema
-from p2pfl.errors import ProtocolError, SuspectData
+from p2pfl.data.sources.load import load_data
+from p2pfl.errors import DataError, ProtocolError, SuspectData, UsageError
 from p2pfl.grid.catalog.cards import DatasetCard
 from p2pfl.grid.catalog.comparison import coding_warnings, common_schema, schema_differences
 from p2pfl.grid.catalog.dataset_publication import make_dataset_source, publish_dataset
@@ -17,7 +20,7 @@ from p2pfl.grid.catalog.schemas import ColumnSchema, Schema
 from p2pfl.grid.questions.found_datasets import FoundDatasets
 from p2pfl.grid.training.common_schema import covers_schema, effective_schema
 from p2pfl.grid.training.proposing import _select_datasets
-from p2pfl.grid.training.table_preprocessing import load_proposal_data
+from p2pfl.grid.training.table_preprocessing import check_proposal_units, load_proposal_data
 from tests.support.messages import mentions, naming
 from tests.support.proposals import proposal
 
@@ -105,10 +108,9 @@ def test_categories_that_one_owner_distinguishes_by_case_stay_distinct() -> None
         ("input", ["f m", "female male"], "f female m male", "ward:female=f"),
         ("input", ["f m x", "female male x"], "f female m male x", "ward:female=f"),
         ("input", ["0 1", "1 2"], "0 1 2", "ward:2=1"),
-        ("input", ["a b missing", "c d missing"], "a b c d missing", "ward:c=NEW"),
+        ("input", ["a b missing", "c d missing"], "a b c d missing", ""),
         ("target", ["cat dog eel", "dog eel fox"], "cat dog eel fox", ""),
         ("target", ["cat dog eel", "eel fox", "ant fox gnu"], "ant cat dog eel fox gnu", None),
-        ("target", ["no yes", "ill no"], "ill no yes", "ill:ill=yes"),
         ("target", ["0 1", "1 2"], None, None),
         ("target", ["no yes", "ill well"], None, None),
     ],
@@ -153,6 +155,23 @@ def test_scientist_is_warned_of_two_codings_before_proposing() -> None:
         _select_datasets(SimpleNamespace(), overlapping, "patients")
     with pytest.warns(SuspectData, match=naming("'ward'", "site1", "p2pfl dataset update", "ward:male=m")):
         _select_datasets(SimpleNamespace(), recoded, "patients")
+
+
+def test_proposal_with_two_names_for_a_class_needs_confirmation() -> None:
+    found = FoundDatasets(cards(*(table_schema(SEX, labels=labels) for labels in (("no", "yes"), ("ill", "no")))))
+    with pytest.raises(UsageError, match=naming("site1", "--recode ill:ill=yes", "--classes ill,no,yes")):
+        _select_datasets(SimpleNamespace(), found, "patients")
+    assert _select_datasets(SimpleNamespace(), found, "patients", ("no", "yes", "ill"))[2].outputs == 3
+
+
+def test_owner_refuses_another_unit_than_the_queried_scale(tmp_path: Path) -> None:
+    pounds = np.random.default_rng(0).normal(176, 33, 200)
+    pd.DataFrame({"weight": pounds, "ill": np.arange(200) % 2}).to_csv(tmp_path / "a.csv", index=False)
+    pooled = np.concatenate([pounds, pounds * 0.4536, pounds * 0.4536])
+    proposal = SimpleNamespace(moments={"weight": (pooled.mean(), pooled.std())})
+    with pytest.raises(DataError, match=naming("--factor weight=0.4536", "--factor weight=1", "dataset update")):
+        check_proposal_units(proposal, load_data(tmp_path / "a.csv", target="ill"), "patients")
+    check_proposal_units(proposal, load_data(tmp_path / "a.csv", target="ill", factor="weight=1"), "patients")
 
 
 def test_statistics_warn_only_about_the_queried_columns() -> None:

@@ -66,7 +66,7 @@ def test_peers_with_different_tables_train_one_common_model(live: Live, tmp_path
             accuracies.append(json.loads("".join(evaluation.out))["accuracy"])
         return accuracies
 
-    assert min(train_and_evaluate()) > 0.8  # although neither peer has all three classes
+    assert min(train_and_evaluate("--classes", "high,low,mid")) > 0.8  # although neither peer has all three classes
     metadata = [read_model_metadata(model_path(live, name)) for name in ("young", "old")]
     assert metadata[0].labels == ("high", "low", "mid")
     assert metadata[0].preparation == metadata[1].preparation
@@ -264,10 +264,10 @@ def write_sites(folder: Path, *classes: str) -> list[str]:
 @pytest.mark.parametrize(("classes", "weighting"), [("mid high", "peers"), ("low mid high", "examples")])
 def test_auto_weights_sites_alike_only_if_each_lacks_a_class(classes, weighting, tmp_path: Path) -> None:
     files = write_sites(tmp_path, "low mid", classes)
-    simulated = p2pfl.simulate(clients=files, target="ill", model="auto", rounds=1, steps=1)
+    simulated = p2pfl.simulate(clients=files, target="ill", model="auto", rounds=1, steps=1, classes="high,low,mid")
     assert simulated.summary["objective"] == f"mean over {weighting}"
     for rounds in (1, 2):
-        network = p2pfl.LocalNetwork(steps=1)
+        network = p2pfl.LocalNetwork(steps=1, classes="high,low,mid")
         for name, file in zip("ab", files, strict=True):
             network.add(name, "auto", file, target="ill", out=tmp_path / name, resume=rounds > 1)
         result = network.run(rounds)["a"]

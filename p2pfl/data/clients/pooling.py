@@ -14,21 +14,53 @@ from p2pfl.data.clients.forms import Client, ClientData
 from p2pfl.data.examples import Data, Examples
 from p2pfl.data.from_python import is_array_pair, to_data, to_examples
 from p2pfl.data.lazy_examples import LazyExamples
+from p2pfl.data.loaded_samples import (
+    LoadedSamples,
+    find_loaded_samples,
+    have_same_encoding,
+    with_loader_of,
+    with_test_samples,
+)
 from p2pfl.data.partition import Indices
-from p2pfl.data.scales import Scale
-from p2pfl.data.schema.agreement import merge_classes
+from p2pfl.data.scales import KeptScale
+from p2pfl.data.schema.agreement import classes_option, find_renamed_classes, merge_classes, recode_options
 from p2pfl.data.schema.convert import convert_to_schema
 from p2pfl.data.schema.merge import merge_schemas
 from p2pfl.data.schema.own_schema import build_peer_schema, local_scales, summable_values
-from p2pfl.data.schema.schema import decode_agreed_schema, encode_schema
+from p2pfl.data.schema.scale_check import ScaleFinding, UnitCheck, check_scales, describe_findings
+from p2pfl.data.schema.schema import decode_agreed_schema, decode_summed_rows, encode_schema
 from p2pfl.data.sources.fields import sample_fields
-from p2pfl.data.tables.declarations.specification import decode_table_preprocessing
+from p2pfl.data.tables.declarations.specification import TablePreprocessing, decode_table_preprocessing
 from p2pfl.errors import DataError
 from p2pfl.lazy_torch import on_cpu
-from p2pfl.printable import format_names
+from p2pfl.printable import format_names, printable
 from p2pfl.specs.matching import unify_spellings
 
 _EXAMPLE_CELLS = re.compile(r"^(column '.+?'(?:: read| is read as text\. If)) .+?(?=\. (?:To|If) | are measurements)")
+
+
+CLIENT_SEPARATOR = "/"  # as in --factor north/weight=0.4536, which applies to one client's file
+
+
+@dataclass(frozen=True)
+class PoolingRules:
+    """How the clients' files are compared and encoded.
+
+    Attributes:
+        is_auto: Whether the run chooses the encoding of the columns automatically.
+        is_strict: Whether to refuse suspect units and names of classes. A run of an earlier release has accepted them.
+        classes: The classes that the user has listed, which confirms their names.
+        are_paths: Whether the run reads the files itself, so that its options apply to them.
+    """
+
+    is_auto: bool = False
+    is_strict: bool = True
+    classes: Sequence[str] = ()
+    are_paths: bool = False
+
+    def prefix(self, client: str) -> str:
+        """Return what precedes a column in an option for one client."""
+        return client + CLIENT_SEPARATOR if self.are_paths else ""
 
 
 @dataclass(frozen=True)
@@ -85,21 +117,27 @@ def _loader_notes(clients: Sequence[Client]) -> Iterator[str]:
                 break
 
 
-def pool_files(names: Sequence[str], files: Sequence[Data], name: str, *, is_auto: bool) -> ClientData:
+def pool_files(names: Sequence[str], files: Sequence[Data], name: str, rules: PoolingRules) -> ClientData:
     """Join loaded files, which agree on columns and classes as live peers do. Scales come from all training rows.
 
     Args:
         names: The client of each file.
         name: The name of the joined dataset.
-        is_auto: Whether the run chooses the encoding of the columns automatically.
 
     Raises:
         DataError: The files are incompatible. The message names the client and the difference.
     """
-    agreement = merge_schemas(_schema_reports(names, files, is_auto), classes=_all_classes(files))
+    agreement = merge_schemas(_schema_reports(names, files, rules.is_auto), classes=_all_classes(files))
     if agreement.refused:
         raise DataError("the clients' data does not match:\n" + "\n".join(agreement.differences))
     schema = decode_agreed_schema(agreement.common)
+    suspicions = _describe_renamed_classes(names, files, rules) if schema.labels and rules.is_strict else []
+    if isinstance(schema, TablePreprocessing):
+        check = UnitCheck(decode_summed_rows(agreement.common), rules.is_strict)
+        suspicions += _describe_units(names, [[*check_scales(data, schema, check)] for data in files], rules)
+    if suspicions:
+        place = [] if rules.are_paths else ["Pass an option for a column to the load_data call of that client."]
+        raise DataError("\n".join(["the clients' data does not seem to match:", *suspicions, *place]))
     notes = list(agreement.remarks)
     converted = []
     own_notes = {}
@@ -125,6 +163,73 @@ def pool_files(names: Sequence[str], files: Sequence[Data], name: str, *, is_aut
     parts = _consecutive_ranges([len(data.train) for data in converted])
     test_parts = _consecutive_ranges([len(data.test) for data in converted])
     return ClientData(pooled, tuple(names), parts, test_parts, files=tuple(converted))
+
+
+def pool_loaded(clients: Sequence[Client], test: Any, name: str, rules: PoolingRules) -> ClientData | None:
+    """Join samples from `load_data` in one encoding. Return None if they already have one, or are other samples.
+
+    Raises:
+        DataError: The clients' files are incompatible, or the encoding of `test` is unknown.
+    """
+    loaded: list[LoadedSamples] = []
+    for client in clients:
+        if (samples := find_loaded_samples(client.train, client.test)) is None:
+            return None
+        loaded.append(samples)
+    if all(have_same_encoding(samples.data, loaded[0].data) for samples in loaded):
+        return None
+    pooled = pool_files([client.name for client in clients], [samples.data for samples in loaded], name, rules)
+    agreed = pooled.data
+    if test is not None:
+        with_test = None if find_loaded_samples(test) is None else with_test_samples(agreed, test)
+        if with_test is None or with_test.labels != agreed.labels:
+            raise DataError(
+                "load_data has encoded the clients' files differently, so test must also come from load_data, and "
+                "have only their classes. Pass load_data(…, whole=True).test, or give each client its own test data."
+            )
+        test = with_loader_of(test, with_test.test)
+    converted = [
+        Client(client.name, *samples.as_given(data))
+        for client, samples, data in zip(clients, loaded, pooled.files, strict=True)
+    ]
+    joined = pool_datasets(converted, test, name)
+    data = replace(joined.data, labels=agreed.labels, outputs=agreed.outputs, preparation=agreed.preparation)
+    return replace(joined, data=replace(data, notes=(*agreed.notes, *data.notes), measured=agreed.measured))
+
+
+def _describe_renamed_classes(names: Sequence[str], files: Sequence[Data], rules: PoolingRules) -> list[str]:
+    """Return a line for each client that seems to have other names for classes, and one on how to confirm them."""
+    listed, *lists = unify_spellings([rules.classes, *(data.labels for data in files)])
+    if all(set(labels) <= set(listed) for labels in lists):
+        return []
+    lines = []
+    for index, pairs in find_renamed_classes(lists, is_table=files[0].preparation.get("kind") == "table").items():
+        fix = f"rename them to {format_names([*pairs.values()])}"
+        if target := str(files[index].preparation.get("target", "")):
+            fix = f"add {recode_options(rules.prefix(names[index]) + target, pairs)}"
+        lines.append(
+            f"client {names[index]}: the classes {format_names([*pairs])} may have other names at the other clients. "
+            f"If they mean the same, {fix}."
+        )
+    confirmation = f"If the classes differ, confirm that with {classes_option(lists)}."
+    return [*map(printable, (*lines, confirmation))] if lines else []
+
+
+def _describe_units(names: Sequence[str], findings: Sequence[Sequence[ScaleFinding]], rules: PoolingRules) -> list[str]:
+    """Return the lines about suspect units. Of the findings on a column, keep those that need the least change."""
+    by_column: dict[str, dict[str, ScaleFinding]] = {}
+    for client, own in zip(names, findings, strict=True):
+        for finding in own:
+            by_column.setdefault(finding.column, {})[client] = finding
+    selected: list[tuple[str, ScaleFinding]] = []
+    for by_client in by_column.values():
+        clear = {client: each for client, each in by_client.items() if each.factor or each.recoding} or by_client
+        if len(clear) == len(names):  # the clients contradict each other, so the first one's unit stays
+            first = clear[names[0]]
+            clear = {client: each for client, each in clear.items() if each.is_larger != first.is_larger} or clear
+        selected += clear.items()
+    lines = [f"client {client}: {finding.describe(rules.prefix(client))}" for client, finding in selected]
+    return describe_findings([finding for _, finding in selected], lines)
 
 
 def _guess_notes(data: Data) -> Sequence[str]:
@@ -153,21 +258,22 @@ def _schema_reports(names: Sequence[str], files: Sequence[Data], is_auto: bool) 
     reports = []
     for name, data in zip(names, files, strict=True):
         # Present the scales as already agreed (`kept`), and the data as known to all members (`dealt`).
-        schema = build_peer_schema(data, kept=scales, dealt=True)
+        schema = build_peer_schema(data, kept=scales, dealt=True, is_sent=False)
         schema = msgspec.structs.replace(schema, is_auto=is_auto)
         reports.append((name, encode_schema(schema)))
     return tuple(reports)
 
 
-def _pooled_scales(files: Sequence[Data]) -> dict[str, Scale]:
-    """Return the mean and standard deviation of each scaled column over all files. A deviation of 0 becomes 1."""
+def _pooled_scales(files: Sequence[Data]) -> dict[str, KeptScale]:
+    """Return the scale and the number of values of each scaled column over all files. A deviation of 0 becomes 1."""
     columns_per_file = unify_spellings([list(local_scales(data)) for data in files])
     columns = {column for file_columns in columns_per_file for column in file_columns}
     values_per_file = [summable_values(data, columns) for data in files]
-    scales = {}
+    scales: dict[str, KeptScale] = {}
     for column in columns:
         pooled = np.concatenate([values[column] for values in values_per_file])
-        scales[column] = (float(pooled.mean()), float(pooled.std()) or 1.0)
+        mean, std = float(pooled.mean()), float(pooled.std())
+        scales[column] = (mean, std, float(len(pooled))) if std else (mean, 1.0)
     return scales
 
 

@@ -5,15 +5,16 @@ Lists of categories and classes are united. Two names are never taken to mean th
 spelling. The caller sorts a united list.
 """
 
-from collections import defaultdict
+from collections import Counter, defaultdict
 from collections.abc import Mapping, Sequence
+from itertools import combinations
 from math import isfinite
 from typing import Literal
 
 from msgspec.structs import replace
 
 from p2pfl.data.scales import scale_from_range, units_may_differ
-from p2pfl.data.schema.spelling import SIMILAR, pair_names
+from p2pfl.data.schema.spelling import SIMILAR, pair_names, similarity
 from p2pfl.data.tables.declarations.column import Column
 from p2pfl.data.tables.declarations.specification import MISSING
 from p2pfl.printable import shell_join
@@ -21,6 +22,7 @@ from p2pfl.specs.matching import match_key, unify_spellings
 
 UNKNOWN_VALUE = "NEW"  # in a suggested recoding, stands for a value that the user has to choose
 _MAX_UNKNOWN_VALUES = 12
+_MAX_COMPARED_CLASSES = 100  # among more classes, some always have similar names
 
 
 class ColumnConflict(Exception):
@@ -115,6 +117,33 @@ def classes_are_compatible(first: Sequence[str], second: Sequence[str]) -> bool:
     return bool(common)
 
 
+def find_renamed_classes(lists: Sequence[Sequence[str]], *, is_table: bool) -> dict[int, dict[str, str]]:
+    """Return, by index, the members that seem to have other names for classes, each with the more common names.
+
+    Two similar names are suspect unless some member has both. Tables are also suspect if they fall into two groups
+    with two classes each, or with shifted numbers.
+    """
+    sets = [frozenset(names) for names in lists]
+    ranked = [names for names, _ in Counter(sets).most_common()]
+    widest = [sorted(names) for names in ranked if not any(names < other for other in ranked)]
+    if is_table and len(widest) == 2 and len(widest[0]) == len(widest[1]):
+        usual, rare = widest
+        is_shifted = not classes_are_compatible(usual, rare) and not set(usual).isdisjoint(rare)
+        if len(usual) == 2 or is_shifted:
+            pairs = pair_values(rare, usual, is_suspect=True)
+            return {index: pairs for index, names in enumerate(sets) if names == set(rare)}
+
+    all_names = dict.fromkeys(name for names in ranked for name in sorted(names))
+    if len(widest) < 2 or len(all_names) > _MAX_COMPARED_CLASSES:
+        return {}
+    renamed: dict[int, dict[str, str]] = {}
+    for usual_name, name in combinations(all_names, 2):
+        if not any({usual_name, name} <= names for names in ranked) and similarity(usual_name, name) >= SIMILAR:
+            for index in (index for index, names in enumerate(sets) if name in names):
+                renamed.setdefault(index, {}).setdefault(name, usual_name)
+    return renamed
+
+
 def suggest_recoding(own: Column, other: Column) -> dict[str, str]:
     """Return the values of `own` that may be another coding of values of `other`, each with its likely counterpart.
 
@@ -124,12 +153,15 @@ def suggest_recoding(own: Column, other: Column) -> dict[str, str]:
     others = other.categories or ()
     if own.role == "target":
         is_binary = bool(own.name) and len(values) == len(others) == 2 and set(values) != set(others)
-    else:
-        is_binary = False  # two sites may well use only two of many categories each
-        values = tuple(value for value in values if value != MISSING)
-        others = tuple(value for value in others if value != MISSING)
-    is_unrelated = bool(others) and not classes_are_compatible(values, others)
-    return pair_values(values, others, is_suspect=is_binary or is_unrelated)
+        is_unrelated = bool(others) and not classes_are_compatible(values, others)
+        return pair_values(values, others, is_suspect=is_binary or is_unrelated)
+
+    # It is normal that only one site has a category, so a single similar name means nothing.
+    values = tuple(value for value in values if value != MISSING)
+    others = tuple(value for value in others if value != MISSING)
+    is_shifted = len(values) == len(others) and not set(values).isdisjoint(others)
+    pairs = pair_values(values, others, is_suspect=is_shifted and not classes_are_compatible(values, others))
+    return pairs if len(pairs) > 1 else {}
 
 
 def pair_values(own: Sequence[str], other: Sequence[str], *, is_suspect: bool = False) -> dict[str, str]:
@@ -171,6 +203,11 @@ def recode_options(column: str, pairs: Mapping[str, str]) -> str:
     """Return the options that replace values of a column, to end a sentence."""
     options = format_options("--recode", {f"{column}:{old}": new for old, new in pairs.items()})
     return f"{options}, where {UNKNOWN_VALUE} is the matching value" if UNKNOWN_VALUE in pairs.values() else options
+
+
+def classes_option(lists: Sequence[Sequence[str]]) -> str:
+    """Return the option that lists the classes of all members, which confirms that their names differ on purpose."""
+    return shell_join(("--classes", ",".join(merge_classes([*map(tuple, lists)]))))
 
 
 def format_options(flag: str, pairs: Mapping[str, str]) -> str:

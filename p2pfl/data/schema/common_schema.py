@@ -20,6 +20,7 @@ from p2pfl.data.schema.schema import (
     PeerSchema,
     TensorSchema,
     TextSchema,
+    column_scales,
     decode_features,
     encode_features,
     encode_schema,
@@ -58,12 +59,18 @@ def build_agreement(members: MemberSchemas, sums: bool, classes: tuple[str, ...]
 
     # Tables, texts and tensors each have their own kind of common schema.
     common: AgreedSchema
+    summed_rows: tuple[int, ...] = ()
     if first.kind == "table":
         plan = _plan_scales(members, decided, sums)
         if plan.to_sum or plan.to_request:
             return _request_scales(members, plan)
         table = _build_table_preprocessing(members, decided, plan.scales)
-        common = replace(table, labels=labels, units=_shared_units(schemas, plan.scales) or msgspec.UNSET)
+        units = _shared_units(schemas, plan.scales) or msgspec.UNSET
+        common = replace(table, labels=labels, units=units, packed_scales=plan.packed_scales or msgspec.UNSET)
+        if decided is not None:
+            summed_rows = decided.summed_rows
+        elif plan.summed_rows:
+            summed_rows = tuple(plan.summed_rows.get(name, 0) for name in column_scales(table))
         is_merged = True
     elif text_form is not None:
         is_hashed = first.is_auto and text_form.predicts == CLASS and not decided
@@ -83,7 +90,7 @@ def build_agreement(members: MemberSchemas, sums: bool, classes: tuple[str, ...]
 
     is_auto_table = first.is_auto and first.kind == "table"
     has_split_classes = is_auto_table and are_classes_split([set(schema.classes) for schema in schemas])
-    facts = NetworkFacts(first.is_auto, counts, has_split_classes)
+    facts = NetworkFacts(first.is_auto, counts, has_split_classes, summed_rows)
     return SchemaAgreement(encode_schema(common, facts), is_merged)
 
 
@@ -146,6 +153,8 @@ class _ScalePlan:
     """The known scales of the numeric columns, and the sources from which to obtain the remaining scales."""
 
     scales: dict[str, Scale] = field(default_factory=dict)
+    summed_rows: dict[str, int] = field(default_factory=dict)
+    packed_scales: str = ""
     to_sum: dict[str, tuple[int, ...]] = field(default_factory=dict)  # indices of the members that have each column
     to_request: dict[int, list[str]] = field(default_factory=dict)
 
@@ -157,8 +166,13 @@ def _plan_scales(members: MemberSchemas, decided: PeerSchema | None, sums: bool)
     The last choice is the scale of the first member whose column varies, and that has enough values.
     """
     if decided is not None:
-        return _ScalePlan(dict(decided.scales))
+        return _ScalePlan(dict(decided.scales), packed_scales=decided.packed_scales)
     plan = _ScalePlan()
+    owner = min(members, key=lambda index: members[index].is_small)
+    if members[owner].many and members[owner].columns:
+        plan.packed_scales = members[owner].packed_scales
+        if not plan.packed_scales:
+            plan.to_request[owner] = [members[owner].columns[0].name]
     for name, by_member in _numeric_columns(members).items():
         # Without a sum, the scale comes from the `owner`, whose drawbacks are least serious. The worst is listed first.
         drawbacks = {
@@ -168,7 +182,9 @@ def _plan_scales(members: MemberSchemas, decided: PeerSchema | None, sums: bool)
         senders = tuple(index for index, own in by_member.items() if SCARCE not in own.traits)
         agreed_scale = next((schema.kept[name] for schema in members.values() if name in schema.kept), None)
         if scale := agreed_scale or members[owner].scales.get(name):
-            plan.scales[name] = scale
+            plan.scales[name] = scale[0], scale[1]
+            if agreed_scale is not None and len(agreed_scale) > 2:
+                plan.summed_rows[name] = int(agreed_scale[2])
         elif sums and len(senders) >= _MIN_MEMBERS_FOR_SUM and not any(members[index].dealt for index in by_member):
             plan.to_sum[name] = senders
         else:

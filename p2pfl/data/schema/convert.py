@@ -9,7 +9,7 @@ from torch.nn import functional
 
 from p2pfl.data.examples import NO_CLASS, Data, Examples
 from p2pfl.data.feature_ranges import with_features
-from p2pfl.data.schema.agreement import classes_are_compatible, pair_values
+from p2pfl.data.schema.agreement import classes_are_compatible, find_renamed_classes, pair_values
 from p2pfl.data.schema.differences import (
     class_differences,
     find_differences,
@@ -18,7 +18,14 @@ from p2pfl.data.schema.differences import (
 )
 from p2pfl.data.schema.numeral_codes import numeral_codes, with_codes_as_numbers
 from p2pfl.data.schema.own_schema import declared_units
-from p2pfl.data.schema.scale_check import ScaleFinding, check_scales
+from p2pfl.data.schema.packed_scales import with_packed_scales
+from p2pfl.data.schema.scale_check import (
+    ScaleFinding,
+    UnitCheck,
+    check_scales,
+    constant_column_notes,
+    describe_findings,
+)
 from p2pfl.data.schema.schema import (
     AgreedSchema,
     InputColumnSchema,
@@ -54,17 +61,19 @@ class ConvertedData:
 
     data: Data
     notes: tuple[str, ...] = ()
-    suspect_columns: tuple[str, ...] = ()  # columns whose values do not fit the agreed scale
 
 
-def convert_to_schema(data: Data, common: AgreedSchema) -> ConvertedData:
+def convert_to_schema(data: Data, common: AgreedSchema, units: UnitCheck | None = None) -> ConvertedData:
     """Convert a dataset's inputs, classes and regression targets to the agreed schema.
+
+    Args:
+        units: How to compare the values of a table with the agreed scales, or None not to compare them.
 
     Raises:
         DataError: If the dataset is incompatible with the schema. The message describes the difference.
     """
     if isinstance(common, TablePreprocessing):
-        return _convert_table(data, common)
+        return _convert_table(data, common, units)
     if isinstance(common, TextSchema) or is_text_preprocessing(data.preparation):
         return _convert_texts(data, common)
     if data.preparation.get("kind") == "table":
@@ -127,6 +136,17 @@ def _class_errors(data: Data, labels: tuple[str, ...]) -> list[str]:
         return []
     schema = PeerSchema("array", data.task, own, target=str(data.preparation.get("target", "")))
     return [found.describe("the network") for found in class_differences(schema, labels, "this peer")]
+
+
+def check_class_names(data: Data, labels: tuple[str, ...]) -> None:
+    """Raise `SchemaMismatch` if the classes that a run lacks seem to be its own classes under other names."""
+    if not set(respell(data.labels, labels)) - set(labels) or data.train.targets.is_floating_point():
+        return
+    own = respell(disclosable_classes(data), labels)
+    if find_renamed_classes([labels, own], is_table=data.preparation.get("kind") == "table"):
+        schema = PeerSchema("array", data.task, own, target=str(data.preparation.get("target", "")))
+        for found in class_differences(schema, labels, "this peer"):
+            raise SchemaMismatch(f"this peer{found.describe('the network')}")
 
 
 def renumber_classes(data: Data, labels: tuple[str, ...]) -> tuple[Data, tuple[str, ...]]:
@@ -210,7 +230,7 @@ def _resize_images(images: torch.Tensor, channels: int, height: int, width: int)
     return resized
 
 
-def _convert_table(data: Data, common: TablePreprocessing) -> ConvertedData:
+def _convert_table(data: Data, common: TablePreprocessing, units: UnitCheck | None) -> ConvertedData:
     """Encode a table with the agreed preprocessing, or raise `DataError` if it does not fit."""
     if data.preparation.get("kind") != "table":
         raise DataError(
@@ -228,7 +248,9 @@ def _convert_table(data: Data, common: TablePreprocessing) -> ConvertedData:
     local = decode_table_preprocessing(data.preparation)
     is_too_wide = common.columns == with_column_digest(local).columns
     if is_too_wide:
-        common = msgspec.structs.replace(common, columns=without_guesses(local).columns)
+        columns = without_guesses(local).columns
+        columns = with_packed_scales(columns, common.packed_scales) if common.packed_scales else columns
+        common = msgspec.structs.replace(common, columns=columns, packed_scales=msgspec.UNSET)
     if local == common and is_own_task:
         return ConvertedData(data)
     if common.is_skewed and _has_negative_targets(data, local):
@@ -237,14 +259,14 @@ def _convert_table(data: Data, common: TablePreprocessing) -> ConvertedData:
             "Correct or remove these rows, or start a new run together with this peer."
         )
     local = _respell_table(_with_texts_as_agreed(data, local, common), common)
-    findings = [*check_scales(data, common)]
-    _check_table_fits(data, local, common, findings)
+    _check_table_fits(data, local, common, [*check_scales(data, common, units)] if units else [])
+    constant_notes = tuple(constant_column_notes(data, common))
     with_own_classes = msgspec.structs.replace(common, labels=data.labels)
     data, notes = _align_classes(
         replace(encode_dataset(data, with_own_classes), preparation=msgspec.to_builtins(common)), common.labels
     )
     notes += tuple(_unknown_category_notes(local, common))
-    notes += tuple(finding.text for finding in findings)
+    notes += constant_notes
     if not is_own_task:
         notes += (f"the network uses the target {common.target!r} for {common.task}. To change that, add --task.",)
     missing_columns = _columns_only_in(common, local)
@@ -257,7 +279,7 @@ def _convert_table(data: Data, common: TablePreprocessing) -> ConvertedData:
     if unused:
         reason = "the table is too wide for words" if is_too_wide else "fewer than half of the members can use them"
         notes += (f"these columns are ignored because {reason}: {format_names(unused)}",)
-    return ConvertedData(data, notes, tuple(finding.column for finding in findings))
+    return ConvertedData(data, notes)
 
 
 def _check_table_fits(
@@ -269,15 +291,15 @@ def _check_table_fits(
     reasons = [found.describe("the network") for found in differences if found.is_error]
     if local.task == common.task:
         reasons += _class_errors(data, common.labels)
-    misfits = [repr(finding.column) for finding in findings if finding.is_error]
-    if reasons or misfits:
+    if reasons or findings:
         lines = [f"this peer{join_reasons(reasons)}"] if reasons else []
-        lines += [finding.text for finding in findings]
         refusal = (
-            f" left, because its values do not fit the network's scale in column {format_names(misfits)}. If the units "
-            "differ, convert the column on one side with --factor COLUMN=NUMBER."
+            f" left, because it seems to use another unit or other codes in column "
+            f"{format_names([repr(finding.column) for finding in findings])}. Start it again with the option that it "
+            "has printed, to convert or confirm the column."
         )
-        raise SchemaMismatch("\n".join(lines), refusal if misfits and "columns" in data.measured else "")
+        may_send = bool(findings) and "columns" in data.measured
+        raise SchemaMismatch("\n".join([*lines, *describe_findings(findings)]), refusal if may_send else "")
     if not common.width:
         raise DataError(
             "no input column is usable, because every category is too rare to be disclosed to other peers. Declare "
@@ -286,7 +308,7 @@ def _check_table_fits(
 
 
 def _unknown_category_notes(local: TablePreprocessing, common: TablePreprocessing) -> Iterator[str]:
-    """Yield a note for each column that has categories which the agreed preprocessing lacks."""
+    """Yield a note for each column whose categories the agreed preprocessing lacks entirely, or names differently."""
     agreed_categories = {
         column.name: column.categories
         for column in common.columns
@@ -297,8 +319,8 @@ def _unknown_category_notes(local: TablePreprocessing, common: TablePreprocessin
             continue
         known = {*agreed_categories[column.name], MISSING}  # an unknown category is encoded like an empty cell
         unknown = [value for value in column.categories if value not in known]
-        if unknown:
-            pairs = pair_values(column.categories, agreed_categories[column.name])
+        pairs = pair_values(column.categories, agreed_categories[column.name])
+        if unknown and (pairs or known.isdisjoint({*column.categories} - {MISSING})):
             advice = recode_advice(column.name, pairs, "this peer")
             note = (
                 f"column {column.name} contains categories that the network does not use and treats as unknown: "

@@ -5,6 +5,7 @@ from typing import NamedTuple
 
 from p2pfl.data.schema.agreement import (
     classes_are_compatible,
+    classes_option,
     format_options,
     recode_options,
     suggest_recoding,
@@ -45,8 +46,14 @@ def join_reasons(reasons: Iterable[str]) -> str:
     return "\nIt also".join(reasons)
 
 
-def find_differences(own: PeerSchema, other: PeerSchema, name: str) -> Iterator[Difference]:
-    """Yield every difference between the schema of the peer `name` and a reference with the same spelling of names."""
+def find_differences(
+    own: PeerSchema, other: PeerSchema, name: str, all_classes: Sequence[str] = ()
+) -> Iterator[Difference]:
+    """Yield every difference between the schema of the peer `name` and a reference with the same spelling of names.
+
+    Args:
+        all_classes: The classes of all members that are waiting for a run. Empty if the run has fixed its classes.
+    """
     if _KINDS[own.kind] != _KINDS[other.kind]:
         fix = "All members must use the same type of data."
         yield Difference(f"has {_KINDS[own.kind]}", f"has {_KINDS[other.kind]}", fix)
@@ -75,7 +82,7 @@ def find_differences(own: PeerSchema, other: PeerSchema, name: str) -> Iterator[
     if own.task != other.task:
         yield Difference(f"runs {own.task}", f"runs {other.task}", f"Start {name} with --task {other.task}.")
     elif own.classes and other.classes:
-        yield from class_differences(own, other.classes, name)
+        yield from class_differences(own, other.classes, name, all_classes)
 
     # A table with very `many` columns reports only a digest of them.
     if not own.many and not other.many:
@@ -95,16 +102,18 @@ def describe_width(schema: PeerSchema) -> str:
     return schema.columns[0].name if schema.many and schema.columns else "fewer columns"
 
 
-def class_differences(own: PeerSchema, classes: Sequence[str], name: str) -> Iterator[Difference]:
-    """Yield a difference if a peer's classes are incompatible with `classes`, or seem to have other names."""
-    is_error = not classes_are_compatible(own.classes, classes)
+def class_differences(
+    own: PeerSchema, classes: Sequence[str], name: str, all_classes: Sequence[str] = ()
+) -> Iterator[Difference]:
+    """Yield an error if a peer's classes are incompatible with `classes`, or seem to have other names."""
     target = Column(name=own.target, role="target", categories=own.classes)
     pairs = suggest_recoding(target, Column(name=own.target, role="target", categories=tuple(classes)))
-    fix = recode_advice(own.target, pairs, name)
-    if fix or is_error:
-        fix = f"{fix} To use different classes together, list them all with --classes on every peer.".lstrip()
+    if pairs or not classes_are_compatible(own.classes, classes):
+        option = classes_option([own.classes, classes, all_classes])
+        confirmation = f"If the classes differ, start {name if all_classes else 'all peers'} with {option}."
         descriptions = (f"has the classes {format_names(labels)}" for labels in (own.classes, classes))
-        yield Difference(next(descriptions), next(descriptions), fix, is_error)
+        fix = f"{recode_advice(own.target, pairs, name)} {confirmation}".lstrip()
+        yield Difference(next(descriptions), next(descriptions), fix)
 
 
 def recode_advice(column: str, pairs: Mapping[str, str], name: str) -> str:

@@ -69,6 +69,6 @@ def _has_drifted(values: npt.NDArray[np.float64], observed: Scale, trained: Scal
     return (
         len(values) >= _MIN_ROWS_FOR_STD
         and units_may_differ(observed, trained)
-        and bool(scale_mismatch(values, observed, trained))
+        and scale_mismatch(values, observed, trained)
         and not 1 / _MAX_MEAN_RATIO <= factor <= _MAX_MEAN_RATIO
     )

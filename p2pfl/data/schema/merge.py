@@ -13,7 +13,13 @@ from functools import lru_cache
 from msgspec.structs import replace
 
 from p2pfl.data.feature_ranges import alignment_notes
-from p2pfl.data.schema.agreement import classes_are_compatible, group_by_classes, unify_columns
+from p2pfl.data.schema.agreement import (
+    classes_are_compatible,
+    find_renamed_classes,
+    group_by_classes,
+    pair_values,
+    unify_columns,
+)
 from p2pfl.data.schema.common_schema import MemberSchemas, build_agreement, columns_by_name, common_column_names
 from p2pfl.data.schema.differences import (
     Difference,
@@ -231,13 +237,23 @@ def _members_with_renamed_columns(members: MemberSchemas) -> set[int]:
 
 
 def _members_with_other_classes(members: MemberSchemas, configured_classes: Sequence[str]) -> set[int]:
-    """Return the members whose classes are incompatible with the configured classes or with the majority's."""
+    """Return the members whose classes are incompatible with the network's, or seem to have other names."""
     if configured_classes:
-        return {index for index, own in members.items() if not classes_are_compatible(own.classes, configured_classes)}
+        return {
+            index
+            for index, own in members.items()
+            if not classes_are_compatible(own.classes, configured_classes)
+            or pair_values(own.classes, configured_classes)
+        }
     if len(members) > 1 and len({label for member_schema in members.values() for label in member_schema.classes}) == 1:
         return set(members)
     groups = group_by_classes({index: schema.classes for index, schema in members.items()})
-    return _minority({index: min(group) for group in groups for index in group})
+    incompatible = _minority({index: min(group) for group in groups for index in group})
+    if incompatible or all(schema.decided for schema in members.values()):  # an earlier run has accepted the names
+        return incompatible
+    is_table = all(schema.kind == "table" for schema in members.values())
+    renamed = find_renamed_classes([schema.classes for schema in members.values()], is_table=is_table)
+    return _minority({index: position in renamed for position, index in enumerate(members)})
 
 
 def _minority(groups: Mapping[int, Hashable]) -> set[int]:
@@ -258,10 +274,11 @@ def _explain(
     """
     accepted = tiers[0]
     order = _rank_members(members, tiers)
+    all_classes = [*dict.fromkeys(label for schema in members.values() for label in schema.classes)]
 
     def compare(index: int, other: int) -> list[Difference]:
         reference = replace(members[other], classes=()) if classes else members[other]
-        return [*find_differences(members[index], reference, names[index])]
+        return [*find_differences(members[index], reference, names[index], all_classes)]
 
     def choose_reference(index: int, higher: Sequence[int]) -> int:
         """Return the first member that a rejected member conflicts with, or else the first member of all."""
@@ -275,7 +292,7 @@ def _explain(
     references: set[int] = set()  # the members that an error refers to
     for position, index in enumerate(order):
         reasons[index] = []
-        if classes:
+        if classes and index not in accepted:
             for found in class_differences(members[index], classes, names[index]):
                 reasons[index].append(found.describe("the network"))
         other = choose_reference(index, order[:position])
@@ -288,7 +305,7 @@ def _explain(
 
     refused = {}
     for index in sorted(set(order) - accepted):
-        if not reasons[index] and index not in references:
+        if not reasons[index] and index not in references and len(members[index].classes) == 1:
             reasons[index].append(
                 " has only one class, and all other members have the same class, so there is nothing to classify"
             )

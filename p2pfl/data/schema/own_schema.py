@@ -11,10 +11,12 @@ from msgspec.structs import replace
 
 from p2pfl.data.examples import Data
 from p2pfl.data.feature_ranges import feature_indices
-from p2pfl.data.scales import Scale, round_scale
+from p2pfl.data.scales import KeptScale, Scale, round_scale
 from p2pfl.data.schema.code_check import summarize_codes
 from p2pfl.data.schema.numeral_codes import numeral_codes, with_codes_as_numbers
+from p2pfl.data.schema.packed_scales import pack_scales
 from p2pfl.data.schema.schema import (
+    MAX_COLUMNS_BYTES,
     MAX_SCHEMA_BYTES,
     SCARCE,
     CodeSummary,
@@ -26,6 +28,7 @@ from p2pfl.data.schema.schema import (
     encode_schema,
     with_column_digest,
     with_names,
+    without_guesses,
     without_scales,
 )
 from p2pfl.data.tables.declarations.specification import NumericColumn, TablePreprocessing, decode_table_preprocessing
@@ -35,7 +38,6 @@ from p2pfl.protocol.schema_types import CLASS_COUNT
 from p2pfl.specs.matching import respell
 from p2pfl.types import ENCODING_VERSION
 
-_MAX_COLUMNS_BYTES = MAX_SCHEMA_BYTES * 3 // 4  # fits about 800 columns, and leaves room for other members' additions
 _MAX_SUMMARY_BYTES = MAX_SCHEMA_BYTES // 8
 _SMALL_SITE_ROWS = 100  # with fewer rows, a mean is uncertain by over a tenth of a standard deviation
 
@@ -44,10 +46,11 @@ def build_peer_schema(
     data: Data,
     columns: Collection[str] = (),
     *,
-    kept: Mapping[str, Scale] = MappingProxyType({}),
+    kept: Mapping[str, KeptScale] = MappingProxyType({}),
     decided: bool = False,
     dealt: bool = False,
     public: bool = False,
+    is_sent: bool = True,
 ) -> PeerSchema:
     """Build the schema of a dataset, limited to the information that may be disclosed to other peers.
 
@@ -59,6 +62,7 @@ def build_peer_schema(
         dealt: Whether every member has the full file, see `PeerSchema`.
         public: Whether the schema was declared explicitly (see `public_schema`). If so, it is reported in full, without
             counting samples.
+        is_sent: Whether the schema must fit into a message.
     """
     disclose_all = decided or dealt or public
     kind = data.preparation.get("kind")
@@ -66,7 +70,7 @@ def build_peer_schema(
     if kind == "table":
         base = replace(base, dealt=dealt, units={} if public else declared_units(data))
         numerals = () if decided else numeral_codes(data)
-        schema = _table_schema(base, with_codes_as_numbers(data, numerals), columns, kept, disclose_all)
+        schema = _table_schema(base, with_codes_as_numbers(data, numerals), columns, kept, disclose_all, is_sent)
         schema = _with_second_version(schema, data)
         if public or schema.many:
             return schema
@@ -85,7 +89,12 @@ def build_peer_schema(
 
 
 def _table_schema(
-    base: PeerSchema, data: Data, columns: Collection[str], kept: Mapping[str, Scale], disclose_all: bool
+    base: PeerSchema,
+    data: Data,
+    columns: Collection[str],
+    kept: Mapping[str, KeptScale],
+    disclose_all: bool,
+    is_sent: bool,
 ) -> PeerSchema:
     """Return `base` with the columns, classes and scales of a table.
 
@@ -107,8 +116,10 @@ def _table_schema(
 
     # A table with too many columns for one message reports only a digest of them.
     table = decode_table_preprocessing(data.preparation)
-    is_too_wide = len(encode_schema(without_scales(table))) > _MAX_COLUMNS_BYTES
+    is_too_wide = is_sent and len(encode_schema(without_scales(table))) > MAX_COLUMNS_BYTES
     if is_too_wide:
+        if base.decided or any(name != table.target for name in columns):
+            base = replace(base, packed_scales=_packed_scales(data, table, disclose_all))
         table = with_column_digest(table)
         own_scales = {name: scale for name, scale in own_scales.items() if name == table.target}
 
@@ -140,6 +151,21 @@ def _table_schema(
     if is_too_wide:
         return replace(schema, many=True, units={})
     return schema
+
+
+def _packed_scales(data: Data, table: TablePreprocessing, disclose_all: bool) -> str:
+    """Return the scales of all numeric inputs of a very wide table, with no more detail than any other table's."""
+    columns = without_guesses(table).columns
+    scales = {column.name: (column.mean, column.std) for column in columns if isinstance(column, NumericColumn)}
+    if disclose_all or not scales:
+        return pack_scales([*scales.values()], columns)
+    typical_std = float(np.median([std for _, std in scales.values()]))
+    for column in _disclosable_columns(data, table, disclose_all=False):
+        if SCARCE in column.traits and len(data.train) >= MIN_ROWS:
+            scales[column.name] = _magnitude(scales[column.name])
+        elif column.constant:  # it may vary at other members, which cannot add their scale
+            scales[column.name] = scales[column.name][0], typical_std
+    return pack_scales([*map(round_scale, scales.values())], columns)
 
 
 def _with_second_version(schema: PeerSchema, data: Data) -> PeerSchema:

@@ -1,36 +1,108 @@
 """Detects numeric columns whose unit or codes differ from the network's. It runs locally, and needs only the scales."""
 
-from collections.abc import Iterator, Mapping
-from math import log
-from typing import NamedTuple
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass, field
 
 import numpy as np
-import numpy.typing as npt
 
 from p2pfl.data.examples import Data
-from p2pfl.data.scales import Scale, scale_mismatch
-from p2pfl.data.schema.agreement import pair_values
-from p2pfl.data.schema.differences import recode_advice
+from p2pfl.data.scales import KeptScale, Scale, scale_mismatch, units_may_differ
+from p2pfl.data.schema.agreement import format_options, pair_values, recode_options
 from p2pfl.data.schema.own_schema import declared_units, local_scales, summable_values
 from p2pfl.data.schema.schema import column_scales
+from p2pfl.data.schema.units import (
+    Values,
+    find_factor,
+    find_factor_in_mixture,
+    is_far_off,
+    scale_of_others,
+    usual_factor,
+)
+from p2pfl.data.tables.declarations.column import Column
 from p2pfl.data.tables.declarations.specification import NumericColumn, TablePreprocessing
 from p2pfl.printable import printable, shell_quote
 from p2pfl.specs.matching import respell
 
-_CONVERSIONS = {"lb to kg": 0.4536, "kg to lb": 2.2046, "inches to cm": 2.54, "cm to inches": 0.3937}
 _MAX_CODES = 5  # a column of at most this many consecutive integers is taken to hold codes
+_MAX_DESCRIBED = 10
 
 
-class ScaleFinding(NamedTuple):
-    """A column whose values do not fit the agreed scale. The text has local statistics, so it must not be sent."""
+@dataclass(frozen=True)
+class UnitCheck:
+    """What a peer knows about the agreed scales when it compares its values with them.
+
+    Attributes:
+        summed_rows: For each column whose scale comes from a sum, the number of values. They may include this peer's.
+        is_strict: Whether to report every suspect column. Otherwise, only values that are far off are reported.
+    """
+
+    summed_rows: Mapping[str, int] = field(default_factory=dict)
+    is_strict: bool = True
+
+
+@dataclass(frozen=True)
+class ScaleFinding:
+    """A column that seems to have another unit or other codes. It has local statistics, so it must not be sent.
+
+    Attributes:
+        factor: The estimated factor to the others' unit, if there is one.
+        recoding: The others' code for each local code, if the column holds codes.
+        current_factor: The factor that the column was read with.
+    """
 
     column: str
-    text: str
-    is_error: bool = False
+    own: Scale
+    others: Scale
+    factor: float | None = None
+    recoding: Mapping[str, str] = field(default_factory=dict)
+    current_factor: float = 1.0
+
+    @property
+    def is_larger(self) -> bool:
+        """Whether the local mean is above the others'."""
+        return self.own[0] > self.others[0]
+
+    def describe(self, prefix: str = "") -> str:
+        """Return the difference and the option that converts the column, which names it as `prefix` + its name."""
+        if self.recoding:
+            codes, others = (", ".join(names) for names in (self.recoding, self.recoding.values()))
+            return (
+                f"column {self.column!r} has the codes {codes}, but the others seem to use {others}. If they mean the "
+                f"same, add {recode_options(prefix + self.column, self.recoding)}."
+            )
+        return (
+            f"column {self.column!r} has mean {self.own[0]:.3g} (std {self.own[1]:.3g}), but mean {self.others[0]:.3g} "
+            f"(std {self.others[1]:.3g}) in the network. If the units differ, add {self._conversion(prefix)}."
+        )
+
+    def _conversion(self, prefix: str) -> str:
+        """Return the option that converts the column. It replaces the current factor."""
+        name = prefix + self.column
+        if self.factor is not None and (usual := usual_factor(self.column, self.factor)):
+            option = format_options("--factor", {name: f"{usual[0] * self.current_factor:g}"})
+            return f"{option} ({usual[1]})" if usual[1] else option
+        option = format_options("--factor", {name: "NUMBER"})
+        if self.factor is None:
+            return f"{option} or convert the column in the file"
+        return f"{option} with a number near {self.factor * self.current_factor:.2g}"
 
 
-def check_scales(data: Data, common: TablePreprocessing) -> Iterator[ScaleFinding]:
-    """Compare each numeric column of a table with the agreed scale, unless both declare the same unit for it."""
+def describe_findings(findings: Sequence[ScaleFinding], lines: Sequence[str] = ()) -> list[str]:
+    """Return a line for each finding, or else the given lines, and one with the options that confirm them all."""
+    if not findings:
+        return []
+    lines = lines or [finding.describe() for finding in findings]
+    options = []
+    for column, factor in {finding.column: finding.current_factor for finding in findings}.items():
+        options.append(f"--factor {shell_quote(f'{column}=1')}")
+        if factor != 1:  # the last factor of a column applies
+            options.append(f"--factor {shell_quote(f'{column}={factor}')}")
+    confirmation = f"If the values are right as they are, confirm that with {' '.join(options)}."
+    return [*map(printable, (*lines[:_MAX_DESCRIBED], confirmation))]
+
+
+def check_scales(data: Data, common: TablePreprocessing, check: UnitCheck) -> Iterator[ScaleFinding]:
+    """Compare each numeric column of a table with the agreed scale, unless the user has confirmed its unit."""
     scales = local_scales(data)
     agreed_scales = column_scales(common)
     unitless = {
@@ -39,72 +111,81 @@ def check_scales(data: Data, common: TablePreprocessing) -> Iterator[ScaleFindin
     columns = summable_values(data, scales)
     units = declared_units(data)
     agreed_units = dict(common.units or ())
-    factors = {column.name: column.factor for column in data.train.rows.schema.columns} if data.train.rows else {}
+    described = data.train.rows.schema.columns if data.train.rows else ()
+    readings = dict(zip(respell([column.name for column in described], [*scales]), described, strict=True))
     for own_name, name in zip(scales, respell([*scales], [*agreed_scales]), strict=True):
-        if name not in agreed_scales or name in unitless or (name in agreed_units and own_name in units):
-            continue  # `find_differences` compares the declared units
-        local = scales[own_name]
-        agreed = agreed_scales[name]
-        values = columns[own_name]
-        if not len(values):
+        reading = readings.get(own_name) or Column(name=own_name)
+        has_agreed_unit = name in agreed_units and own_name in units  # `find_differences` compares the declared units
+        if name not in agreed_scales or name in unitless or has_agreed_unit or reading.confirmed:
             continue
-        mismatch = scale_mismatch(values, local, agreed, is_declared="columns" not in data.measured)
-        factor = factors.get(own_name, 1.0)
-        advice = _coding_advice(name, values, agreed)
-        if mismatch and not advice:
-            advice = _unit_advice(name, local[0], agreed, factor)
-        if advice:
-            text = (
-                f"column {name!r} has mean {local[0]:.3g} (std {values.std():.3g}) on this peer, but mean "
-                f"{agreed[0]:.3g} (std {agreed[1]:.3g}) in the network. {advice}"
+        agreed = agreed_scales[name]
+        if "columns" in data.measured:
+            yield from check_values(name, columns[own_name], agreed, check, reading.factor)
+        elif units_may_differ(scales[own_name], agreed):  # the rows may be private, so only the declaration counts
+            yield ScaleFinding(name, scales[own_name], agreed, current_factor=reading.factor)
+
+
+def check_values(
+    name: str, values: Values, agreed: Scale, check: UnitCheck, current_factor: float = 1.0
+) -> Iterator[ScaleFinding]:
+    """Yield at most one finding for a column. A sum hides a wrong unit, so the values are first taken out of it."""
+    if not len(values):
+        return
+    own = float(values.mean()), float(values.std())
+    others = scale_of_others(values, agreed, check.summed_rows.get(name, 0)) if check.is_strict else None
+    for reference in filter(None, (others, agreed)):
+        factor = find_factor(name, values, reference)
+        if check.is_strict and reference is agreed:
+            factor = factor or find_factor_in_mixture(name, values, agreed)
+        recoding = _shifted_codes(values, reference)
+        if check.is_strict and (factor or recoding):
+            yield ScaleFinding(name, own, reference, factor, recoding, current_factor)
+            return
+    for reference in filter(None, (others, agreed)):
+        if is_far_off(values, reference):
+            yield ScaleFinding(name, own, reference, _ratio_of_sizes(own, reference), {}, current_factor)
+            return
+
+
+def _ratio_of_sizes(own: Scale, reference: Scale) -> float | None:
+    """Return the ratio of the means, unless the spreads contradict it, as they do for units with an offset."""
+    if own[0] * reference[0] <= 0:
+        return None
+    ratio = reference[0] / own[0]
+    return ratio if 1 / 3 < ratio * own[1] / reference[1] < 3 else None
+
+
+def _shifted_codes(values: Values, reference: Scale) -> dict[str, str]:
+    """Return the others' code for each code of a column, if the others seem to count from another number."""
+    codes = np.unique(values.round(4)) + 0.0  # turns -0.0 into 0.0
+    if not 1 < len(codes) <= _MAX_CODES or (codes != round(codes[0]) + np.arange(len(codes))).any():
+        return {}  # only a few consecutive integers count as codes
+    mean, std = reference
+    has_further_codes = std > 0.7 * (codes[-1] - codes[0])  # the limit is half the range, before rounding
+    if codes[0] - 1e-4 <= mean <= codes[-1] + 1e-4 or has_further_codes:
+        return {}
+    shift = np.floor(mean - codes[0]) if mean < codes[0] else np.ceil(mean - codes[-1])
+    return pair_values([f"{code:g}" for code in codes], [f"{code + shift:g}" for code in codes], is_suspect=True)
+
+
+def constant_column_notes(data: Data, common: TablePreprocessing) -> Iterator[str]:
+    """Yield a note for each column whose only value is far from the agreed mean."""
+    agreed_scales = column_scales(common)
+    for name, values in summable_values(data, agreed_scales).items():
+        mean, std = agreed_scales[name]
+        if len(values) and (values == values[0]).all() and abs(values[0] - mean) > 3 * std:
+            yield printable(
+                f"column {name!r} is always {values[0]:.3g}, but has mean {mean:.3g} (std {std:.3g}) in the network. "
+                f"If that value stands for 'not measured', start this peer with --ignore {shell_quote(name)}."
             )
-            yield ScaleFinding(name, printable(text), mismatch == "error")
 
 
-def fitting_scales(data: Data, scales: Mapping[str, Scale]) -> dict[str, Scale]:
-    """Return the scales from an earlier run, except for columns whose values no longer fit, as after a new unit."""
+def fitting_scales(data: Data, scales: Mapping[str, KeptScale]) -> dict[str, KeptScale]:
+    """Return the scales from a sum, except for columns whose values do not fit, as after a new unit."""
     own = local_scales(data) if scales else {}
     values = summable_values(data, own.keys() & scales.keys())
     return {
         name: scale
         for name, scale in scales.items()
-        if name not in values or not scale_mismatch(values[name], own[name], scale)
+        if name not in values or not scale_mismatch(values[name], own[name], (scale[0], scale[1]))
     }
-
-
-def _coding_advice(name: str, values: npt.NDArray[np.float64], agreed: Scale) -> str:
-    """Return advice if a column holds a few codes that cannot yield the agreed scale, whatever their frequencies."""
-    codes = np.unique(values.round(4)) + 0.0  # turns -0.0 into 0.0
-    mean, std = agreed
-    if (values == values[0]).all() and abs(values[0] - mean) > 3 * std:
-        return f"If its only value stands for 'not measured', start this peer with --ignore {shell_quote(name)}."
-    if not 1 < len(codes) <= _MAX_CODES or (codes != round(codes[0]) + np.arange(len(codes))).any():
-        return ""  # only a few consecutive integers count as codes
-
-    # An agreed mean outside the range of the codes suggests that the other peers count from another number.
-    is_too_wide = std > 0.68 * (codes[-1] - codes[0])  # the limit is half the range, before rounding
-    names = [f"{code:g}" for code in codes]
-    if not codes[0] <= mean <= codes[-1] and not (is_too_wide and std > len(codes) / 2):
-        shift = np.floor(mean - codes[0]) if mean < codes[0] else np.ceil(mean - codes[-1])
-        shifted = [f"{code + shift:g}" for code in codes]
-        advice = recode_advice(name, pair_values(names, shifted, is_suspect=True), "this peer")
-        return f"Its codes are {', '.join(names)}, but other peers seem to use {', '.join(shifted)}. {advice}"
-    if is_too_wide and len(values) >= 50 and std < len(codes) / 2:
-        return f"Its codes are {', '.join(names)}, but another peer has other values. Align the codes with --recode."
-    return ""
-
-
-def _unit_advice(name: str, mean: float, agreed: Scale, current: float) -> str:
-    """Return advice on converting a column, with the usual factor that is closest to the ratio of the means."""
-    factors = _CONVERSIONS | {f"a factor of {10.0**power:g}": 10.0**power for power in (-3, -2, -1, 1, 2, 3)}
-    ratio = agreed[0] / mean if agreed[0] * mean > 0 else 1.0
-    conversion = min(factors, key=lambda key: abs(log(factors[key] / ratio)))
-    is_close = abs(log(factors[conversion] / ratio)) < 0.15
-    # --factor replaces the current factor.
-    option = shell_quote(f"{name}={factors[conversion] * current:g}" if is_close else f"{name}=NUMBER")
-    if is_close and conversion in _CONVERSIONS:
-        option += f" ({conversion})"
-    return (
-        f"If the units differ, convert the column with --factor {option}. "
-        "If they are the same, declare that unit for the column in the --preparation file of each peer."
-    )

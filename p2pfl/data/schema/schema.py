@@ -14,7 +14,7 @@ import torch
 from msgspec import UNSET, UnsetType
 
 from p2pfl.data.examples import Data, Task
-from p2pfl.data.scales import Scale
+from p2pfl.data.scales import KeptScale, Scale
 from p2pfl.data.tables.declarations.column import Column
 from p2pfl.data.tables.declarations.specification import (
     CategoricalColumn,
@@ -29,6 +29,7 @@ from p2pfl.limits import MIN_ROWS
 from p2pfl.specs.matching import respell
 
 MAX_SCHEMA_BYTES = 1 << 16  # maximum size of an encoded schema
+MAX_COLUMNS_BYTES = MAX_SCHEMA_BYTES * 3 // 4  # fits about 800 columns, and leaves room for other members' additions
 
 # The fields of an encoded column that only `auto` sets, and those among them that version 2 of its encoding adds.
 SECOND_TRAITS = ("has_time", "from_text", "has_words", "is_long")
@@ -115,6 +116,8 @@ class PeerSchema(msgspec.Struct, frozen=True, omit_defaults=True):
         spare_texts: The names of the ignored columns that the peer can use if another member does.
         target_shape: "nonnegative" if the target is never negative, or "skewed" if it also has a long tail.
         features: The indices of the inputs in a LIBSVM file.
+        packed_scales: With `many`, the scales of all columns if they were requested. See the module `packed_scales`.
+        summed_rows: In a binding schema, the value that `NetworkFacts` had in the earlier run.
     """
 
     kind: Literal["table", "image", "array", "text"]
@@ -124,7 +127,7 @@ class PeerSchema(msgspec.Struct, frozen=True, omit_defaults=True):
     columns: tuple[InputColumnSchema, ...] = ()
     target: str = ""
     scales: dict[str, Scale] = {}
-    kept: dict[str, Scale] = {}
+    kept: dict[str, KeptScale] = {}
     dealt: bool = False
     decided: bool = False
     many: bool = False
@@ -143,6 +146,8 @@ class PeerSchema(msgspec.Struct, frozen=True, omit_defaults=True):
     spare_texts: tuple[str, ...] = ()
     target_shape: str = ""
     features: FeatureRange | UnsetType = UNSET
+    packed_scales: str = ""
+    summed_rows: tuple[Annotated[int, msgspec.Meta(ge=0)], ...] = ()
 
     def without_traits(self, unwanted: Sequence[str]) -> "PeerSchema":
         """Return the schema without some traits of its columns."""
@@ -160,11 +165,13 @@ class NetworkFacts(msgspec.Struct, frozen=True, omit_defaults=True):
         is_auto: Whether the network uses the encoding and the current choices of `auto`.
         class_counts: The number of training samples of each class over the members, if a secure sum has yielded them.
         has_split_classes: Whether each initial member's table lacks a class of another. Only set for `auto`.
+        summed_rows: The number of values behind each of the `column_scales`, or 0 if it is not from a sum.
     """
 
     is_auto: bool = False
     class_counts: tuple[Annotated[int, msgspec.Meta(ge=0)], ...] = ()
     has_split_classes: bool = False
+    summed_rows: tuple[Annotated[int, msgspec.Meta(ge=0)], ...] = ()
 
 
 class TensorSchema(msgspec.Struct, frozen=True, tag_field="kind", tag="tensors"):
@@ -268,7 +275,7 @@ def decode_peer_schema(encoded: bytes) -> PeerSchema:
     except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError) as error:
         raise ProtocolError("malformed message", f"invalid data schema: {error}") from error
     scales = (*schema.scales.values(), *schema.kept.values())
-    if not all(isfinite(mean) and isfinite(std) and std > 0 for mean, std in scales):
+    if not all(len(scale) in (2, 3) and all(map(isfinite, scale)) and min(scale[1:]) > 0 for scale in scales):
         raise ProtocolError("malformed message", "the data schema contains an invalid mean or standard deviation")
     return schema
 
@@ -292,6 +299,13 @@ def decode_network_facts(encoded: bytes) -> NetworkFacts:
         return msgspec.json.decode(encoded or b"{}", type=NetworkFacts)
     except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError) as error:
         raise ProtocolError("malformed message", f"invalid data schema: {error}") from error
+
+
+def decode_summed_rows(encoded: bytes) -> dict[str, int]:
+    """Return the number of values behind each scale of an agreed schema that comes from a sum."""
+    common = decode_agreed_schema(encoded)
+    names = column_scales(common) if isinstance(common, TablePreprocessing) else ()
+    return {name: rows for name, rows in zip(names, decode_network_facts(encoded).summed_rows, strict=False) if rows}
 
 
 def with_names[Value](by_column: Mapping[str, Value], names: Sequence[str]) -> dict[str, Value]:

@@ -18,6 +18,7 @@ from p2pfl.data.from_python import to_data
 from p2pfl.data.images.specification import DEFAULT_SHAPE, declared_shape, has_shape, image_preprocessing
 from p2pfl.data.load_request import LoadRequest
 from p2pfl.data.partition import Indices, split_samples
+from p2pfl.data.source_rows import Reading
 from p2pfl.data.sources.builtin import NAMES, find_builtin_data, is_builtin_name, is_shadowed
 from p2pfl.data.sources.data_functions import load_from_function
 from p2pfl.data.sources.frames import frame_as_file
@@ -165,6 +166,9 @@ def load_data(
     unload_modified_files()  # loading the data marks the start of a run
     _check_arguments(missing, task, part, alpha)
     data = _load(name, request)
+    if data.train.origin:
+        none = Examples(torch.empty(0, 1), torch.empty(0, 1))
+        data.train.reading = data.test.reading = Reading(replace(data, train=none, test=none), part is not None)
     return data if part is None else part_of(data, part, alpha, seed)
 
 

@@ -21,7 +21,7 @@ from p2pfl.events import RunEvent, Started
 from p2pfl.extensions.initial_weights.protocol import WeightSelection
 from p2pfl.extensions.initial_weights.redrawing import is_constant, redraw_weights
 from p2pfl.learning.learner import DEFAULT_RNG_LOCK, Learner
-from p2pfl.learning.training.learner_builder import LearnerBuilder
+from p2pfl.learning.training.peer_data import PeerData
 from p2pfl.learning.training.torch_learner import TorchLearner
 from p2pfl.live.driver.computation import device_lock
 from p2pfl.live.driver.learner_setup import LearnerSetup
@@ -149,8 +149,8 @@ def _with_substitute(prepared: Prepared, learner: Learner, module: nn.Module, se
 
 def check_initial_model(setup: LearnerSetup, recipe: NetworkRecipe) -> tuple[bool, str]:
     """Return whether the weights of `init` suit the schema of the last build, and a warning about differences."""
-    model = setup.model
-    if not (isinstance(model, LearnerBuilder) and model.earlier and model.earlier.is_init and model.loaded):
+    model = setup.schema_source
+    if not (isinstance(model, PeerData) and model.earlier and model.earlier.is_init and model.loaded):
         return True, ""
     return model.earlier.check_fit(model.loaded, may_send=model.earlier.may_send(recipe))
 

@@ -157,7 +157,7 @@ class Comparison:
         self, stopped: Callable[[], bool], on_round: Callable[[int], None], validation: float = 0.0
     ) -> TorchLearner:
         """Train the run's recipe on this peer's data. `validation` is a fraction to hold out if the run has none."""
-        setup, recipe = self.config.training, build_network_recipe(self.settings)
+        setup, recipe = self.config.training.with_converted_data(), build_network_recipe(self.settings)
         if isinstance(setup.model, LearnerBuilder):
             builder = copy.copy(setup.model)
             builder.validation, builder.is_fresh = validation or builder.validation, bool(validation)
@@ -171,7 +171,7 @@ class Comparison:
         if setup.init and setup.init.exists():
             from p2pfl.extensions.initial_weights.live import check_initial_model, read_initial_weights
 
-            if check_initial_model(setup, recipe)[0]:
+            if check_initial_model(self.config.training, recipe)[0]:
                 load = read_initial_weights(setup.init, learner, prepared, self.warn, may_send=False).load
                 assert load is not None
                 load(True)

@@ -288,7 +288,7 @@ def _has_different_scale(values: Floats, other_moments: Exact) -> bool:
     if scatter <= 0:  # the others' values are constant, so they have no scale
         return False
     std = (scatter / row_count_of(other_moments)) ** 0.5
-    return bool(scale_mismatch(values, (values.mean(), values.std()), (mean, std)))
+    return scale_mismatch(values, (values.mean(), values.std()), (mean, std))
 
 
 def _suspicious_values(rows: LocalRows, table: LocalTable) -> Iterator[Notice]:

@@ -8,6 +8,8 @@ from msgspec.structs import replace
 
 from p2pfl.data.schema.agreement import (
     ColumnConflict,
+    classes_option,
+    find_renamed_classes,
     merge_column,
     ranges_suggest_different_units,
     recode_options,
@@ -78,6 +80,27 @@ def coding_warnings(entries: "Iterable[DatasetCard]", names: Sequence[str] | Non
             if column.categories and (names is None or find_name(column.name, names)):
                 by_name[column.name][owner] = column
     return [warning for name, columns in by_name.items() if (warning := _coding_warning(name, columns))]
+
+
+def describe_renamed_classes(entries: "Iterable[DatasetCard]", confirmed: Sequence[str]) -> str:
+    """Describe the owners that seem to have other names for classes, or return "" if `confirmed` lists all classes."""
+    schemas = _schemas_by_owner(entries)
+    lists = {owner: schema.labels for owner, schema in schemas.items()}
+    if all(find_name(label, confirmed) for labels in lists.values() for label in labels):
+        return ""
+    target = next(iter(schemas.values())).target
+    renamed = find_renamed_classes([*lists.values()], is_table=bool(target))
+    if not renamed:
+        return ""
+    fixes = [f"ask {[*lists][index]} to {_recoding_fix(target, pairs)}" for index, pairs in renamed.items()]
+    return printable(
+        f"the owners seem to have different names for a class ({_describe_property('classes', lists)}). If they mean "
+        f"the same, {', and '.join(fixes)}. If the classes differ, add {classes_option([*lists.values()])}."
+    )
+
+
+def _recoding_fix(column: str, pairs: Mapping[str, str]) -> str:
+    return f"run p2pfl dataset update with {recode_options(column, pairs)}" if column else "rename its classes"
 
 
 def describe_range_mismatch(entries: "Iterable[DatasetCard]", name: str) -> str:
@@ -187,7 +210,7 @@ def _coding_warning(name: str, columns: Mapping[str, Column]) -> str:
         if pairs := suggest_recoding(column, reference):
             lists = {each: version.categories or () for each, version in columns.items()}
             difference = _describe_property(f"column {name!r}" if name else "classes", lists)
-            fix = f"run p2pfl dataset update with {recode_options(name, pairs)}" if name else "rename its classes"
+            fix = _recoding_fix(name, pairs)
             return printable(
                 f"{difference}. These count as different values. If they mean the same, ask {owner} to {fix}."
             )

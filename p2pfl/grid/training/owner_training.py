@@ -21,7 +21,7 @@ from p2pfl.grid.policy.queue import RequestQueue, TrainingRequest
 from p2pfl.grid.training.approved_dataset import get_approved_dataset
 from p2pfl.grid.training.contributions import AveragingCounter, uses_pairwise_averaging
 from p2pfl.grid.training.owner_loop import CheckedTraining, run_settings
-from p2pfl.grid.training.table_preprocessing import load_proposal_data
+from p2pfl.grid.training.table_preprocessing import check_proposal_units, load_proposal_data
 from p2pfl.grid.training.training_records import DIVERGED, TrainingRecord, read_training
 from p2pfl.learning.learner import Evaluation
 from p2pfl.learning.training.converged import train_alone
@@ -62,6 +62,9 @@ async def run_approved_training(job: TrainJob, emit: Callable[[RunEvent], None],
     approved = ApprovedRun(queue, request.id, request.proposal, request.proposer, len(data.train))
     progress = _ProgressRecorder(request, len(data.test))
     stopped = Flag()
+    is_resumed = any((progress.training.folder / CHECKPOINTS_DIR).glob("*"))
+    if not is_resumed and build_network_recipe(request.proposal.recipe).privacy is None:
+        check_proposal_units(request.proposal, data, published.name)
 
     def sink(event: RunEvent) -> None:
         emit(event)
@@ -78,7 +81,7 @@ async def run_approved_training(job: TrainJob, emit: Callable[[RunEvent], None],
         interface=job.interface,
         forward=False,  # the node forwards, if its owner allows that
         out=progress.training.folder,
-        resume=any((progress.training.folder / CHECKPOINTS_DIR).glob("*")),
+        resume=is_resumed,
         sinks=(sink,),
         facts=lambda: msgspec.structs.replace(data.model_metadata(), data=""),  # keep the owner's data path private
         dataset=request.data,

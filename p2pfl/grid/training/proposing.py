@@ -4,7 +4,7 @@ import hashlib
 import secrets
 import time
 import warnings
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import TypeAlias
 
@@ -17,7 +17,12 @@ from p2pfl.budget.module_origin import add_origin, check_may_leave, file_origin,
 from p2pfl.data.tables.declarations.column import Range
 from p2pfl.errors import ModelError, ProposalWarning, RecipeError, SuspectData, UsageError
 from p2pfl.grid.catalog.cards import DatasetCard
-from p2pfl.grid.catalog.comparison import DIFFERENCE_FIXES, coding_warnings, schema_differences
+from p2pfl.grid.catalog.comparison import (
+    DIFFERENCE_FIXES,
+    coding_warnings,
+    describe_renamed_classes,
+    schema_differences,
+)
 from p2pfl.grid.catalog.schema_inference import Moments
 from p2pfl.grid.catalog.schemas import Schema
 from p2pfl.grid.node.session import Session
@@ -40,6 +45,7 @@ from p2pfl.printable import format_names, without_period
 from p2pfl.protocol.rounds.neighborhood import why_cannot_start
 from p2pfl.recipe.from_settings import RequestedSettings, build_network_recipe
 from p2pfl.recipe.protocol_rules import build_protocol_rules
+from p2pfl.recipe.read_options import option_entries
 from p2pfl.safe_graph.export import export, export_loss
 from p2pfl.storage.models.model_files import read_model_metadata
 from p2pfl.telemetry.run_folder.outcome import Outcome
@@ -257,7 +263,9 @@ def propose(
     else:
         matches = data
         data = ", ".join(sorted({entry.name for entry in matches}))
-    online, entries, schema = _select_datasets(session, matches, data)
+    confirmed_classes = option_entries(settings.get("classes") or ())
+    settings = {name: value for name, value in settings.items() if name != "classes"}  # the schema has the classes
+    online, entries, schema = _select_datasets(session, matches, data, confirmed_classes)
     chosen = _largest_per_owner(entries)
 
     # Fill in the automatic choices and the defaults, and validate the settings.
@@ -399,7 +407,7 @@ def get_proposed_run(session: Session, id: str) -> ProposedRun:
 
 
 def _select_datasets(
-    session: Session, matches: FoundDatasets, data: str
+    session: Session, matches: FoundDatasets, data: str, confirmed_classes: Sequence[str] = ()
 ) -> tuple[list[DatasetCard], list[DatasetCard], Schema]:
     """Select the datasets for a proposal from search results, and return a schema that covers them.
 
@@ -428,7 +436,9 @@ def _select_datasets(
     for entry in matches:
         if entry.owner in matches.away and (merged := compatible_schema([*entries, entry])) is not None:
             entries, schema = [*entries, entry], merged
-    for warning in coding_warnings(entries):
+    if renamed := describe_renamed_classes(entries, confirmed_classes):
+        raise UsageError(renamed)
+    for warning in coding_warnings(entries, [column.name for column in schema.columns]):
         warnings.warn(warning, SuspectData, stacklevel=5)
     return online, entries, schema
 

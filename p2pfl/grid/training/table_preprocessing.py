@@ -62,6 +62,27 @@ def load_proposal_data(proposal: Proposal, published: PublishedDataset) -> "Data
     return data if data.labels == labels else relabel(data, labels)
 
 
+def check_proposal_units(proposal: Proposal, data: "Data", dataset: str) -> None:
+    """Raise `DataError` if an owner's columns seem to have other units than the scales of an approved proposal.
+
+    The scientist chooses the scales and learns the outcome, so this must run neither before approval nor with noise.
+    """
+    from p2pfl.data.schema.own_schema import summable_values
+    from p2pfl.data.schema.scale_check import ScaleFinding, UnitCheck, check_values, describe_findings
+
+    if data.train.rows is None:
+        return
+    readings = {column.name: column for column in data.train.rows.schema.columns}
+    findings: list[ScaleFinding] = []
+    for name, values in summable_values(data, proposal.moments).items():
+        reading = readings.get(find_name(name, readings) or name)
+        if reading is not None and not reading.confirmed:
+            findings += check_values(name, values, proposal.moments[name], UnitCheck(), reading.factor)
+    if findings:
+        update = f"Pass the option to {command_line('dataset update', dataset)}, and ask for a new proposal."
+        raise DataError("\n".join([*describe_findings(findings), update]))
+
+
 async def measure_moments(
     node: "GridNode", entries: Sequence[DatasetCard], schema: Schema, ranges: Mapping[str, Range], *, is_private: bool
 ) -> dict[str, Moments]:

@@ -182,6 +182,10 @@ def predict(model: SavedModel, inputs: torch.Tensor, top: int, task: str) -> lis
         return [{"value": row[0] if len(row) == 1 else row} for row in values.tolist()]
     if outputs.ndim != 2:
         raise ModelError(f"{name} does not produce one output per class. Check the --model option.")
+    if labels and model.facts.preparation and not model.facts.model:
+        # The user has chosen the outputs before the peers agreed on the classes.
+        is_one_logit = outputs.shape[1] == 1 and len(labels) == 2
+        outputs = torch.cat([torch.zeros_like(outputs), outputs], 1) if is_one_logit else outputs[:, : len(labels)]
     names = list(labels) or [str(index) for index in range(outputs.shape[1])]
     if len(names) != outputs.shape[1]:
         raise ModelError(

@@ -6,7 +6,7 @@ from functools import lru_cache, partial
 
 import msgspec
 
-from p2pfl.data.scales import Scale
+from p2pfl.data.scales import KeptScale
 from p2pfl.data.schema.merge import merge_schemas
 from p2pfl.data.schema.own_schema import build_peer_schema, local_scales
 from p2pfl.data.schema.scale_check import fitting_scales
@@ -21,6 +21,7 @@ from p2pfl.data.schema.schema import (
     without_scales,
 )
 from p2pfl.data.sources.load import Data
+from p2pfl.data.tables.declarations.specification import TablePreprocessing
 from p2pfl.errors import DataError
 from p2pfl.learning.decision import class_counts, uses_decision_weights
 from p2pfl.limits import MIN_ROWS
@@ -37,8 +38,9 @@ class SchemaConditions:
     is_declared: bool  # the encoding does not depend on the samples
     is_private: bool  # no statistics of the data may be sent
     is_partitioned: bool  # every peer has the full dataset, and trains on one partition
+    has_decision_weights: bool  # the model can get a threshold from the sizes of the classes
     asks_for_auto: bool
-    kept_scales: Callable[[], Mapping[str, Scale]]  # returns the scales that the network has agreed on so far
+    kept_scales: Callable[[], Mapping[str, KeptScale]]  # returns the scales that the network has agreed on so far
 
 
 def build_local_schema(
@@ -58,19 +60,20 @@ def build_local_schema(
     is_fixed = conditions.is_decided or (conditions.is_declared and is_table)
 
     rows = len(data.train) if is_table else sum(class_counts(data.train))
-    has_counts = rows >= MIN_ROWS and not conditions.is_partitioned
+    has_counts = rows >= MIN_ROWS and conditions.has_decision_weights and not conditions.is_partitioned
     counts = decode_network_facts(agreed_schema).class_counts if conditions.is_decided else ()
     known = {CLASS_COUNT + label: (float(count), 1.0) for label, count in zip(data.labels, counts, strict=False)}
     wishes: dict[str, object] = {
         "is_auto": conditions.asks_for_auto,
         "sums_classes": has_counts and uses_decision_weights(request),
     }
-    if (
-        conditions.is_decided
-        and agreed_schema
-        and isinstance(saved := decode_agreed_schema(agreed_schema), TensorSchema)
-    ):
-        wishes["features"] = saved.features  # whether the schema has them must not depend on who resumes the run
+    if conditions.is_decided and agreed_schema:  # the schema must not depend on who resumes the run
+        saved = decode_agreed_schema(agreed_schema)
+        wishes["summed_rows"] = decode_network_facts(agreed_schema).summed_rows
+        if isinstance(saved, TensorSchema):
+            wishes["features"] = saved.features
+        elif isinstance(saved, TablePreprocessing) and not saved.width:  # it has only the digest of its columns
+            wishes["packed_scales"] = saved.packed_scales or ""
 
     def describe(columns: tuple[str, ...]) -> PeerSchema:
         kept = {} if is_fixed else fitting_scales(data, conditions.kept_scales())
@@ -96,7 +99,7 @@ def build_local_schema(
 
 
 def _schema_encoder(
-    describe: Callable[[tuple[str, ...]], PeerSchema], known: Mapping[str, Scale]
+    describe: Callable[[tuple[str, ...]], PeerSchema], known: Mapping[str, KeptScale]
 ) -> Callable[[tuple[str, ...], Scales], bytes]:
     """Return `LocalSchema.encode`, which adds the results of secure sums to those `known` from a checkpoint."""
 

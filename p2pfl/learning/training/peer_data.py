@@ -12,17 +12,26 @@ from p2pfl.data.examples import JSON, Examples
 from p2pfl.data.from_python import with_stream_length
 from p2pfl.data.images.specification import DRAFT, image_preprocessing
 from p2pfl.data.lazy_examples import LazyExamples
-from p2pfl.data.scales import Scale
-from p2pfl.data.schema.convert import ConvertedData, convert_to_schema, left_out_note, renumber_classes, validation_keys
+from p2pfl.data.scales import KeptScale
+from p2pfl.data.schema.convert import (
+    ConvertedData,
+    check_class_names,
+    convert_to_schema,
+    left_out_note,
+    renumber_classes,
+    validation_keys,
+)
 from p2pfl.data.schema.numeral_codes import numeral_codes, with_codes_as_numbers
 from p2pfl.data.schema.own_schema import summable_values
 from p2pfl.data.schema.public_schema import undeclared_schema_error, with_public_schema
+from p2pfl.data.schema.scale_check import UnitCheck, fitting_scales
 from p2pfl.data.schema.schema import (
     AUTO_TRAITS,
     TensorSchema,
     column_scales,
     decode_agreed_schema,
     decode_network_facts,
+    decode_summed_rows,
 )
 from p2pfl.data.schema.second_version import needs_second_version
 from p2pfl.data.sources.builtin import BUNDLED, is_builtin_data
@@ -61,14 +70,13 @@ class PeerData:
     reports_file_notes: bool = False  # whether `notes` includes those from reading the data
     loaded: Data | None = field(default=None, init=False)
     local_schema: LocalSchema | None = field(default=None, init=False)  # the schema of the local data
-    kept: Mapping[str, Scale] = field(default_factory=dict, init=False)  # scales that the network agreed on earlier
+    kept: Mapping[str, KeptScale] = field(default_factory=dict, init=False)  # scales that the network agreed on earlier
     notes: tuple[str, ...] = field(default=(), init=False)  # notes about the last conversion of the data
     schema_notes: tuple[str, ...] = field(default=(), init=False)  # those of `notes` that depend on the schema
     earlier: EarlierModel | None = field(default=None, init=False)  # the model that the run continues from
     record: TrainingRecord | None = field(default=None, init=False)  # the rows that this model was trained on
     record_rows: Callable[..., None] | None = field(default=None, init=False)  # adds the loaded rows to a record
     is_fresh: bool = field(default=False, init=False)  # whether any training row may serve for validation
-    _suspect_columns: tuple[str, ...] = field(default=(), init=False)  # see `ConvertedData`
     _full_dataset: Data | None = field(default=None, init=False)
     _encoding: Mapping[str, JSON] | None = field(default=None, init=False)  # the initial model's preprocessing
     _is_private: bool = field(default=False, init=False)  # with privacy noise, the schema must not be inferred
@@ -83,7 +91,16 @@ class PeerData:
     @property
     def _is_declared(self) -> bool:
         """Whether the user has declared the encoding of the data, and not only described a table's file."""
-        return "preparation" in self.options and "columns" not in self.read().measured
+        is_loaded_table = isinstance(self.data, Data) and self.data.train.rows is not None
+        return ("preparation" in self.options or is_loaded_table) and "columns" not in self.read().measured
+
+    @property
+    def _is_partitioned(self) -> bool:
+        return self.part is not None
+
+    @property
+    def _has_decision_weights(self) -> bool:
+        return True
 
     @property
     def _reading_version(self) -> ReadingVersion:
@@ -322,17 +339,22 @@ class PeerData:
                 is_decided=decided,
                 is_declared=self._is_private or self._is_declared,
                 is_private=self._is_private,
-                is_partitioned=self.part is not None,
+                is_partitioned=self._is_partitioned,
+                has_decision_weights=self._has_decision_weights,
                 asks_for_auto=self._asks_for_auto and not (is_text and privacy),  # `auto` keeps a GRU under noise
                 kept_scales=lambda: self.kept,
             ),
         )
 
-    def scales(self, columns: Collection[str]) -> dict[str, Scale]:
+    def scales(self, columns: Collection[str]) -> dict[str, KeptScale]:
         """Return the agreed scales of the given columns, except for those that the local values do not fit."""
-        common = decode_agreed_schema(self.local_schema.common) if self.local_schema is not None else None
-        scales = column_scales(common) if isinstance(common, TablePreprocessing) else {}
-        return {name: scales[name] for name in columns if name in scales and name not in self._suspect_columns}
+        if self.local_schema is None:
+            return {}
+        common = decode_agreed_schema(self.local_schema.common)
+        scales: dict[str, KeptScale] = {**column_scales(common)} if isinstance(common, TablePreprocessing) else {}
+        for name, rows in decode_summed_rows(self.local_schema.common).items():
+            scales[name] += (float(rows),)
+        return fitting_scales(self.read(), {name: scales[name] for name in columns if name in scales})
 
     def column_values(self, columns: Collection[str]) -> dict[str, npt.NDArray[np.float64]]:
         """Return the numeric values of the given columns for all training rows."""
@@ -355,8 +377,8 @@ class PeerData:
             profile, is_current=profile.is_current and facts.is_auto, has_split_classes=facts.has_split_classes
         )
 
-    def _prepare(self, recipe: NetworkRecipe) -> tuple[Data, Examples | None]:
-        """Return this peer's data in the agreed schema, and the validation samples that were held out of it."""
+    def _convert(self, recipe: NetworkRecipe) -> tuple[Data, Data]:
+        """Return this peer's data in the agreed schema, and in its own."""
         self._set_privacy(recipe.privacy, keeps_schema=self._is_resumed and self.local_schema is None)
         public = self._with_public_schema(
             self.load(recipe), recipe.class_names, self.local_schema.common if self.local_schema else b""
@@ -364,10 +386,15 @@ class PeerData:
         data = public.data
         self.notes += (data.notes if self.reports_file_notes else ()) + public.notes
         if self.local_schema is not None:
-            converted = convert_to_schema(data, decode_agreed_schema(self.local_schema.common))
+            common = decode_agreed_schema(self.local_schema.common)
             is_subset = bool(recipe.class_names) or self._is_private  # the user has chosen the classes
+            is_new_run = self.earlier is None or self.earlier.is_init
+            if is_new_run and not is_subset:
+                check_class_names(data, common.labels)
+            is_strict = is_new_run and not self._is_partitioned  # the partitions of one file have the same units
+            units = UnitCheck(decode_summed_rows(self.local_schema.common), is_strict)
+            converted = convert_to_schema(data, common, units)
             data = replace(converted.data, left_out=None) if is_subset else converted.data
-            self._suspect_columns = converted.suspect_columns
             self.schema_notes = (*converted.notes, *filter(None, [left_out_note(data)]))
             self.notes += self.schema_notes
             is_declared = self._is_declared and data.preparation.get("kind") == "table"
@@ -375,6 +402,11 @@ class PeerData:
                 self.notes += (
                     "the preprocessing declared by another peer is used instead of the one declared on this peer",
                 )
+        return data, public.data
+
+    def _prepare(self, recipe: NetworkRecipe) -> tuple[Data, Examples | None]:
+        """Return this peer's data in the agreed schema, and the validation samples that were held out of it."""
+        data, local = self._convert(recipe)
         is_default = self._is_private and not self._is_declared and "image_size" not in self.options
         if self._has_fixed_shape and (is_default or data.input_shape != self.read().input_shape):
             self.notes += (
@@ -388,7 +420,7 @@ class PeerData:
                 f"{data.train.reason}. Remove --validation."
             )
         if fraction := validation_fraction(data.train, self.validation, recipe):
-            keys = validation_keys(data.train, public.data, data)
+            keys = validation_keys(data.train, local, data)
             train, validation_set = split_train_validation(data.train, fraction, recipe.seed_for("data"), keys)
             if self.record_rows is not None and not self.is_fresh:
                 train, validation_set = self._keep_sides(train, validation_set, "validation")

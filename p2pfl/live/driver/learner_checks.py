@@ -7,6 +7,7 @@ from p2pfl.learning.learner import (
     Learner,
 )
 from p2pfl.learning.step_correction import SupportsStepCorrection
+from p2pfl.learning.training.module_data import MEASURED_COLUMNS_ERROR
 from p2pfl.learning.training.torch_learner import TorchLearner
 from p2pfl.printable import pluralize
 from p2pfl.recipe.recipe import NetworkRecipe
@@ -15,10 +16,7 @@ from p2pfl.recipe.recipe import NetworkRecipe
 def check_public_encoding(learner: TorchLearner) -> None:
     """Raise `RecipeError` if p2pfl has encoded a module's samples with what it has measured on the private ones."""
     if any(part.has_measured_columns for part in loaded_examples(learner.own_examples, learner.training_examples)):
-        raise RecipeError(
-            "this run uses differential privacy, but load_data has computed the scales and categories of the table "
-            "from its rows, which epsilon does not cover. Declare them with load_data(…, preparation=FILE)."
-        )
+        raise RecipeError(MEASURED_COLUMNS_ERROR)
     if learner.local_class_names:
         raise RecipeError(
             "this run uses differential privacy, but the targets are strings, whose numbering would depend on the "

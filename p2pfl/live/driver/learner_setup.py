@@ -25,7 +25,7 @@ from p2pfl.averaging.shares.shared_tensors import select_shared_tensors
 from p2pfl.data.examples import Data, Examples
 from p2pfl.data.from_python import to_learner_datasets
 from p2pfl.data.lazy_examples import LazyExamples
-from p2pfl.data.scales import Scale
+from p2pfl.data.scales import KeptScale
 from p2pfl.data.schema.schema import decode_agreed_schema, have_same_meaning
 from p2pfl.data.validation import split_train_validation
 from p2pfl.errors import ModelError, RecipeError, UnsharedStatistics, UsageError
@@ -47,7 +47,9 @@ from p2pfl.learning.training.converged import validation_fraction
 from p2pfl.learning.training.custom_metrics import CustomMetric
 from p2pfl.learning.training.default_lr import TableShape, limit_default_lr, table_shape
 from p2pfl.learning.training.learner_builder import LearnerBuilder
+from p2pfl.learning.training.module_data import ModuleData
 from p2pfl.learning.training.neighbor_loss import check_supports_local_loss
+from p2pfl.learning.training.peer_data import PeerData
 from p2pfl.learning.training.peer_metrics import attach_metrics
 from p2pfl.learning.training.torch_learner import TorchLearner
 from p2pfl.live.driver.defaults import add_peer_defaults, can_measure_loss, profile_of_rows, relies_on_loss
@@ -87,7 +89,7 @@ class HasSchema(Protocol):
 
     local_schema: LocalSchema | None
     notes: tuple[str, ...]
-    kept: Mapping[str, Scale]
+    kept: Mapping[str, KeptScale]
 
     def apply_schema(
         self,
@@ -100,7 +102,7 @@ class HasSchema(Protocol):
 
     def disable_schema(self) -> None: ...
 
-    def scales(self, columns: Collection[str]) -> Mapping[str, Scale]: ...
+    def scales(self, columns: Collection[str]) -> Mapping[str, KeptScale]: ...
 
     def column_values(self, columns: Collection[str]) -> Mapping[str, Values]: ...
 
@@ -213,10 +215,7 @@ class LearnerSetup:
     """The local inputs for building a peer's learner: the model, the data, and any initial weights or checkpoint."""
 
     model: nn.Module | Build
-    datasets: tuple[DatasetLike | None, DatasetLike | None] = (
-        None,
-        None,
-    )  # training and test data, if `model` is a module
+    datasets: tuple[DatasetLike | None, DatasetLike | None] = (None, None)  # a module's training and test data
     learner_options: LearnerOptions = field(default_factory=LearnerOptions)  # used if `model` is a module
     seat: str = "0"
     init: Path | None = None
@@ -227,7 +226,20 @@ class LearnerSetup:
     validation: float = 0.0  # fraction of the training samples to hold out, if `model` is a module
     restores_device: bool = False  # whether the module returns to its original device, because the user chose none
     has_live_defaults: bool = True  # whether open settings get the choices of `auto`, or the defaults of a simulation
+    module_data: ModuleData | None = None  # converts `datasets` if they come from `load_data`
+    is_schema_final: bool = True  # otherwise, a module that does not fit the schema waits for the other members
     _learners: WeakSet[TorchLearner] = field(default_factory=WeakSet, compare=False)  # shared with modified copies
+
+    @property
+    def schema_source(self) -> HasSchema | ModuleData | None:
+        """The part of this setup that agrees on a schema with the other peers, if there is one."""
+        return self.model if isinstance(self.model, HasSchema) else self.module_data
+
+    def with_converted_data(self) -> "LearnerSetup":
+        """Return a setup that keeps a module's samples as the last build has converted them."""
+        if self.module_data is None:
+            return self
+        return replace(self, datasets=self.module_data.datasets, module_data=None)
 
     def stop_workers(self) -> None:
         """Stop the DataLoader workers of all learners that were built."""
@@ -322,8 +334,8 @@ class LearnerSetup:
         if has_defaults:
             settings = add_peer_defaults(settings, peers, abilities)
         recipe = build_network_recipe(settings)
-        if isinstance(self.model, HasSchema):
-            self._select_schema(self.model, agreed_schema, recipe)
+        if self.schema_source is not None:
+            self._select_schema(self.schema_source, agreed_schema, recipe)
         if uses_auto:
             return resolve_auto(settings, self._profile() if isinstance(self.model, LearnerBuilder) else None, peers)
         if has_defaults and recipe.privacy is not None and (profile := self._profile()) is not None:
@@ -417,7 +429,7 @@ class LearnerSetup:
             examples=sample_count,
             count_examples=partial(_sample_count, learner, recipe) if isinstance(learner, OpenEndedBuilder) else None,
             relayed=averaging.forwarded_neighbors,
-            local_schema=self.model.local_schema if isinstance(self.model, HasSchema) else None,
+            local_schema=None if self.schema_source is None else self.schema_source.local_schema,
             frozen=frozen,
             code=self._code_digests(recipe),
         )
@@ -427,14 +439,18 @@ class LearnerSetup:
         """Create the learner for a recipe, and check that it can train on the local data as the recipe requires."""
         local_recipe = _with_random_seed(recipe) if self.has_real_data and recipe.secure else recipe
         if isinstance(self.model, nn.Module):
-            train, test, validation_data = self._split_validation(recipe)
+            module, options = self.model, self.learner_options
+            if (samples := self.module_data) is not None:
+                module = samples.prepare(module, recipe, is_final=self.is_schema_final)
+                options = {**options, "metrics": {**samples.metrics(options.get("loss")), **options.get("metrics", {})}}
+            train, test, validation_data = self.with_converted_data()._split_validation(recipe)
             learner: Learner = TorchLearner(
-                self.model,
+                module,
                 train,
                 test,
                 seat=self.seat,
                 **local_recipe.learner_kwargs,
-                **self.learner_options,
+                **options,
             )
         else:
             learner = self.model(local_recipe)
@@ -444,6 +460,8 @@ class LearnerSetup:
             if self.has_real_data and recipe.privacy is not None and not isinstance(self.model, HasSchema):
                 check_public_encoding(learner)
         _set_proximal_term(learner, recipe)
+        if self.module_data is not None and self.module_data.is_provisional:
+            return learner
         is_builtin = isinstance(self.model, HasSchema) and not is_function_reference(recipe.model)
         is_known_compatible = is_builtin and recipe.loss == AUTO  # so that no trial batch is needed
         if isinstance(learner, TorchLearner) and not is_known_compatible:
@@ -493,12 +511,12 @@ class LearnerSetup:
         train, validation_data = split_train_validation(data.train, fraction, recipe.seed_for("data"))
         return train, data.test, validation_data
 
-    def _select_schema(self, model: "HasSchema", agreed_schema: bytes, recipe: NetworkRecipe) -> None:
+    def _select_schema(self, model: HasSchema | ModuleData, agreed_schema: bytes, recipe: NetworkRecipe) -> None:
         """Set the schema for building the model: the network's schema if there is one, or else the checkpoint's."""
-        if isinstance(model, LearnerBuilder):
+        if isinstance(model, PeerData):
             model.follow(recipe, agreed_schema or (self.resumed[0].meaning.encode() if self.resumed else b""))
         if self.resumed is None:
-            saved = model.initial_schema(recipe) if isinstance(model, LearnerBuilder) else b""
+            saved = model.initial_schema(recipe) if isinstance(model, PeerData) else b""
             model.apply_schema(agreed_schema or saved, recipe.class_names, decided=bool(saved), privacy=recipe.privacy)
         elif self.resumed[0].meaning:
             saved = self.resumed[0].meaning.encode()

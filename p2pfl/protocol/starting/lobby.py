@@ -67,6 +67,7 @@ class Lobby:
         self._summed_columns: tuple[str, ...] = ()  # this and the next two attributes are passed to `Prepare`
         self._shares_frozen_parameters = False
         self._common_schema = b""  # schema of the model that is built or being built; empty for the local schema
+        self._is_schema_final = False
         self._present: list[PeerId] = []
         self._last_change_time = 0.0  # time at which a peer last joined or left
         self._startable_since: float | None = None  # time since which enough peers have been ready
@@ -231,11 +232,12 @@ class Lobby:
         if prepared.local_schema is None:
             return set()
         order = [member.peer for member, _ in members]
+        has_enough_peers = len(members) >= prepared.rules.min_peers and not is_delayed
         step = self.schema_negotiation.negotiate(
             prepared.local_schema,
             order.index(self._me),
             members,
-            has_enough_peers=len(members) >= prepared.rules.min_peers and not is_delayed,
+            has_enough_peers=has_enough_peers,
             is_stable=now >= self._last_change_time + QUIET_PERIOD_S,
         )
         if step.should_wait:
@@ -244,8 +246,10 @@ class Lobby:
             return LobbyConflict(step.refusal)
         if step.sum_request is not None:
             return step.sum_request
-        if step.common_schema not in (b"", prepared.local_schema.common):
+        needs_final_model = prepared.local_schema.is_provisional and has_enough_peers
+        if step.common_schema and (step.common_schema != prepared.local_schema.common or needs_final_model):
             self._common_schema, self.prepared = step.common_schema, None
+            self._is_schema_final = has_enough_peers
             self._summed_columns = self.schema_negotiation.summed_columns
             return self._build_request(peers.settings)
         if (updated_ready := self.ready_message(prepared)) != peers.ready[self._me]:
@@ -361,7 +365,8 @@ class Lobby:
 
     def _build_request(self, settings: Settings, *, is_final: bool = False) -> Prepare:
         self._deferred = None
-        return Prepare(settings, self._common_schema, self._summed_columns, self._shares_frozen_parameters, is_final)
+        request = Prepare(settings, self._common_schema, self._summed_columns, self._shares_frozen_parameters, is_final)
+        return replace(request, is_schema_final=self._is_schema_final and bool(self._common_schema))
 
     def defer_model(self, deferred: PrepareDeferred) -> None:
         """Wait without a model until the settings change, enough peers are present, or the time is up."""
@@ -497,6 +502,8 @@ class Lobby:
     @staticmethod
     def _model_matches_run(prepared: Prepared, running: RunDescriptor) -> bool:
         """Return whether a built model matches the recipe, the data schema and the shared parameters of a run."""
+        if prepared.local_schema is not None and prepared.local_schema.is_provisional:
+            return False
         schema = (
             prepared.local_schema.common if prepared.local_schema is not None and running.meaning else running.meaning
         )

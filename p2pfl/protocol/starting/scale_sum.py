@@ -94,7 +94,7 @@ class ScaleSum:
             return False  # a peer sent an invalid contribution
         scales = dict(self.scales)
         for name, total in totals.items():
-            scales[name] = _mean_and_std(name, total)
+            scales[name] = _summed_scale(name, total)
         self.scales = tuple(scales.items())
         return True
 
@@ -123,8 +123,8 @@ def _names_by_column(
     return by_column
 
 
-def _mean_and_std(name: str, total: ExactColumnTotals) -> tuple[float, float]:
+def _summed_scale(name: str, total: ExactColumnTotals) -> tuple[float, ...]:
     if name.startswith(CLASS_COUNT):
         return float(MIN_ROWS // 2 if 0 < total.sum < MIN_ROWS else total.sum), 1.0  # model files reveal the total
     mean, std = float(total.mean), sqrt(total.variance)
-    return mean, std if std > _MIN_RELATIVE_STD * abs(mean) else 1.0
+    return (mean, std, float(total.rows)) if std > _MIN_RELATIVE_STD * abs(mean) else (mean, 1.0)

@@ -54,9 +54,10 @@ class SchemaNegotiation:
         """
         # Do not hash local scales. A rounded scale has few digits and could be recovered from its hash by brute force.
         is_local_schema = local_schema.common == local_schema.standalone != self._agreed_schema
+        built_for = local_schema.unscaled if is_local_schema else local_schema.common
         return (
             local_schema.encode(self._requested_columns, self._scale_sum.scales),
-            schema_digest(local_schema.unscaled if is_local_schema else local_schema.common),
+            schema_digest(b"" if local_schema.is_provisional else built_for),
             self._scale_sum.contribution,
         )
 

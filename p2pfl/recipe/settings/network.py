@@ -389,10 +389,10 @@ class NetworkSettings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_
     classes: Annotated[
         str,
         SettingInfo(
-            "Classes to predict, such as no,yes. Defaults to the union of all peers' classes. Applies to "
-            "live peers only.",
+            "Classes to predict, such as no,yes. Defaults to the union of all peers' classes. Simulations and "
+            "proposals only use it to confirm similar names.",
             DATA,
-            (*SIMULATION_COMMANDS, "start"),
+            (*SIMULATION_COMMANDS, "start", "propose"),
             unused_if=(CLASSES_FROM_DATA,),
         ),
     ] = ""

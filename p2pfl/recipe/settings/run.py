@@ -133,7 +133,10 @@ class RunSettings(NetworkSettings, frozen=True, kw_only=True, forbid_unknown_fie
         str, _reading("Replacements for the values of a column, such as diagnosis:B=benign,M=malignant.", listed=True)
     ] = ""
     factor: Annotated[
-        str, _reading("Factor that converts a column to another unit, such as weight=0.4536.", "COLUMN=X", listed=True)
+        str,
+        _reading(
+            "Factor that converts a column's unit, such as weight=0.4536. 1 confirms it.", "COLUMN=X", listed=True
+        ),
     ] = ""
     if_present: Annotated[
         bool,

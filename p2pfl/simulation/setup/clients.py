@@ -221,7 +221,7 @@ def _are_client_ids(given: Any) -> bool:
 
 def _pool(source: _Source, clients: Sequence[Client]) -> ClientData:
     """Join the clients' own files or datasets."""
-    from p2pfl.data.clients.pooling import pool_datasets
+    from p2pfl.data.clients.pooling import PoolingRules, pool_datasets, pool_loaded
 
     recipe = source.recipe
     if all(is_path(client.train) or isinstance(client.train, Data) for client in clients):
@@ -232,23 +232,47 @@ def _pool(source: _Source, clients: Sequence[Client]) -> ClientData:
         raise RecipeError(_FOLD_MESSAGE)
     select = partial(select_fields, hidden=option_entries(recipe.ignore), target=recipe.target)
     selected = [Client(client.name, select(client.train), select(client.test)) for client in clients]
-    pooled = pool_datasets(selected, select(source.test), _POOLED_NAME)
+    test = select(source.test)
+    pooled = None
+    if source.reading_version.applies_corrections:
+        pooled = pool_loaded(selected, test, _POOLED_NAME, PoolingRules(classes=recipe.class_names))
+    pooled = pooled or pool_datasets(selected, test, _POOLED_NAME)
     return replace(pooled, source_paths=loaded_paths(*(client.train for client in clients)))
 
 
 def _pool_client_files(source: _Source, clients: Sequence[Client]) -> ClientData:
     """Load each client's file, unless it is already loaded, and join the files into one dataset."""
-    from p2pfl.data.clients.pooling import pool_files
+    from p2pfl.data.clients.pooling import PoolingRules, pool_files
 
     recipe = source.recipe
     if source.test is not None:
         raise DataError("the clients' files provide the test samples. Remove test, or give each client a test file.")
     is_auto = recipe.auto_encoding or recipe.encoding_version > 0 or implies_encoding(msgspec.structs.asdict(recipe))
-    files = [_load_file(recipe, client, source.reading_version) for client in clients]
-    pooled = pool_files([client.name for client in clients], files, _POOLED_NAME, is_auto=is_auto)
+    names = [client.name for client in clients]
+    files = [_load_file(_for_client(recipe, client.name, names), client, source.reading_version) for client in clients]
+    are_paths = all(is_path(client.train) for client in clients)
+    rules = PoolingRules(is_auto, source.reading_version.applies_corrections, recipe.class_names, are_paths)
+    pooled = pool_files(names, files, _POOLED_NAME, rules)
     if note := describe_trained_test_data(pooled.names):
         pooled = replace(pooled, data=replace(pooled.data, notes=(note, *pooled.data.notes)))
     return pooled
+
+
+def _for_client(recipe: Recipe, name: str, names: Sequence[str]) -> Recipe:
+    """Return the recipe with the conversions that name no client, and those that name this one, without its name."""
+    from p2pfl.data.clients.pooling import CLIENT_SEPARATOR
+
+    def select(entries: str) -> str:
+        selected = []
+        for entry in option_entries(entries):
+            client, separator, rest = entry.partition(CLIENT_SEPARATOR)
+            if not separator or client not in names:
+                selected.append(entry)
+            elif client == name:
+                selected.append(rest)
+        return join_names(selected)
+
+    return msgspec.structs.replace(recipe, factor=select(recipe.factor), recode=select(recipe.recode))
 
 
 def _load_file(recipe: Recipe, client: Client, reading_version: ReadingVersion) -> Data:

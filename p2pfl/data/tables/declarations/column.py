@@ -28,6 +28,7 @@ class Column(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
         kind: The type of the values, or None to infer it.
         unit: The unit after multiplying by `factor`. Peers compare their units.
         factor: The number that every value is multiplied by, such as 0.4536 from lb to kg.
+        confirmed: Whether the user has confirmed the unit and the codes, so that peers do not compare the values.
         missing_codes: The values that stand for an empty cell.
         recode: The replacement for each value that this site spells differently.
         match_case: Whether values that differ only in letter case are different categories.
@@ -45,6 +46,7 @@ class Column(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     kind: Literal["number", "bool", "category"] | None = None
     unit: Annotated[str, msgspec.Meta(max_length=32)] = ""
     factor: float = 1.0
+    confirmed: bool = False
     missing_codes: tuple[Cell, ...] = ()
     recode: dict[str, Cell] = {}
     match_case: bool = False

@@ -193,9 +193,11 @@ def column_options(options: ReadOptions, column_names: Callable[[], list[str]] =
     for entry in option_entries(options.get("factor", ())):
         for name, text in _pairs("factor", entry, entry):
             try:
-                yield ColumnOption("--factor", name, {"factor": Column(name=name, factor=float(text)).factor})
+                factor = Column(name=name, factor=float(text)).factor
             except ValueError as error:
                 raise _malformed_error("factor", entry) from error
+            changes = {"factor": factor, "confirmed": True} if factor == 1 else {"factor": factor}
+            yield ColumnOption("--factor", name, changes)
     for entry in option_entries(options.get("missing_code", ())):
         if "=" in entry:
             name, codes = split_column(entry, "=")

@@ -96,6 +96,7 @@ class TablePreprocessing(msgspec.Struct, frozen=True, tag_field="kind", tag="tab
     target_std: float = 1.0
     units: tuple[tuple[str, str], ...] | msgspec.UnsetType = msgspec.UNSET  # (column, unit) that the members declared
     is_skewed: bool | msgspec.UnsetType = msgspec.UNSET  # whether the target is never negative and has a long tail
+    packed_scales: str | msgspec.UnsetType = msgspec.UNSET  # only in an agreed schema; see `schema.packed_scales`
 
     @property
     def names(self) -> tuple[str, ...]:
