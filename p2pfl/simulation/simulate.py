@@ -35,11 +35,10 @@ from p2pfl.printable import format_names
 from p2pfl.recipe.auto import AUTOMATIC_SETTINGS, describe_choices, explicit_settings, is_auto
 from p2pfl.recipe.from_settings import build_run_recipe, check_attackers, recipe_to_settings
 from p2pfl.recipe.read_options import AUTO_OPTIONS, read_options
-from p2pfl.recipe.recipe import AVERAGED_STATISTICS_NOTE, Recipe, RecipeWithDefaultLr, with_default_lr
+from p2pfl.recipe.recipe import AVERAGED_STATISTICS_NOTE, Recipe, with_default_lr
 from p2pfl.recipe.toml import (
     Sweep,
     is_sweep_file,
-    read_explicit_settings,
     read_recipe,
     read_sweep,
     without_default_seed,
@@ -66,6 +65,7 @@ from p2pfl.simulation.setup.engine_interface import Engine
 from p2pfl.simulation.setup.noise_seed import may_seed_noise
 from p2pfl.simulation.setup.problem import OWN, Problem
 from p2pfl.simulation.setup.resolve import resolve
+from p2pfl.simulation.setup.stated_settings import RecipeSource, is_set, saved_defaults
 from p2pfl.simulation.setup.unused_settings import simulation_facts
 from p2pfl.simulation.single_run import SimulationOptions, load_run_missing_baselines, run_problem
 from p2pfl.simulation.state.checkpoints import stored_reading_version
@@ -80,8 +80,6 @@ from p2pfl.types import Setting
 
 if TYPE_CHECKING:
     import pandas as pd
-
-type _RecipeSource = Recipe | Mapping[str, Any] | str | Path | None
 
 _STOPPING_MESSAGE = "stopping after this round and saving progress (press Ctrl-C again to quit immediately)"
 
@@ -185,7 +183,7 @@ def simulate(
     inputs = {"train": train, "test": test, "clients": clients, "schedule": schedule, "model": model}
     inputs |= {"topology": topology, "engine": engine, "metrics": metrics, "loss": loss}
     settings, objects = _split_inputs(recipe, given, inputs)
-    if isinstance(objects.get("topology"), Topology | Schedule) and not resume and not _is_set("peers", recipe):
+    if isinstance(objects.get("topology"), Topology | Schedule) and not resume and not is_set("peers", recipe):
         settings.setdefault("peers", objects["topology"].nodes)
     full_recipe = _resumed_recipe(recipe, settings, folder) if resume else _new_recipe(recipe, settings, objects)
     _check_unused(full_recipe, settings, objects.get("train"), address)
@@ -246,7 +244,7 @@ def _uses_private_noise(problem: Problem) -> bool:
     return problem.recipe.privacy is not None and (bool(problem.files) or not is_builtin_data(problem.data))
 
 
-def _new_recipe(recipe: _RecipeSource, settings: Mapping[str, Any], objects: Mapping[str, Any]) -> Recipe:
+def _new_recipe(recipe: RecipeSource, settings: Mapping[str, Any], objects: Mapping[str, Any]) -> Recipe:
     """Return the recipe of a new run. If no argument gives a model, check that the default suits the data."""
     merged = merge_recipe(recipe, settings)
     has_model = "model" in settings or "model" in objects or isinstance(recipe, Recipe)
@@ -256,33 +254,13 @@ def _new_recipe(recipe: _RecipeSource, settings: Mapping[str, Any], objects: Map
     return merged
 
 
-def _resumed_recipe(recipe: _RecipeSource, settings: Mapping[str, Any], folder: Path | None) -> Recipe:
+def _resumed_recipe(recipe: RecipeSource, settings: Mapping[str, Any], folder: Path | None) -> Recipe:
     """Return the recipe of a resumed run, which is the saved one unless the caller gives another."""
     if recipe is None:
         merged = merge_recipe(_read_saved_recipe(folder), settings)
     else:
         merged = merge_recipe(recipe, {**saved_defaults(recipe, settings, folder), **settings})
     return _with_saved_choices(merged, _read_saved_recipe(folder)) if is_auto(merged.model) else merged
-
-
-def saved_defaults(recipe: _RecipeSource, settings: Mapping[str, Any], folder: Path | None) -> dict[str, Any]:
-    """Return what the run to resume has used for the unset settings whose defaults depend on its data or release."""
-    if folder is None or not (folder / RECIPE_FILE).exists():
-        return {}
-    saved = RunFolder(folder).read_settings()
-    names = saved.keys() & {"lr", "fair_baselines"}
-    return {name: saved[name] for name in names if not _is_set(name, recipe, settings)}
-
-
-def _is_set(name: str, recipe: _RecipeSource, settings: Collection[str] = ()) -> bool:
-    """Return whether the user has set a setting. A `Recipe` sets all of them."""
-    if name in settings:
-        return True
-    if isinstance(recipe, str | Path):
-        return name in read_explicit_settings(Path(recipe))
-    if isinstance(recipe, Recipe):
-        return name != "lr" or not isinstance(recipe, RecipeWithDefaultLr)
-    return name in (recipe or {})
 
 
 def _complete_problem(
@@ -314,7 +292,7 @@ def _combine_arguments(
     recipe: Recipe | Sweep | Mapping[str, Any] | str | Path | None,
     keywords: Mapping[str, Any],
     settings: Mapping[str, Any],
-) -> tuple[_RecipeSource, dict[str, Any]]:
+) -> tuple[RecipeSource, dict[str, Any]]:
     """Move the objects in `recipe` to the keyword arguments, which take precedence. Return both, without any None.
 
     Args:
@@ -414,10 +392,10 @@ def merge_recipe(
     Raises:
         RecipeError, UsageError: The file or a setting is invalid.
     """
-    has_lr = _is_set("lr", recipe, settings)
+    has_lr = is_set("lr", recipe, settings)
     if isinstance(recipe, str | Path):
         from_file = recipe_to_settings(read_recipe(Path(recipe)))
-        if not _is_set("peers", recipe):
+        if not is_set("peers", recipe):
             from_file.pop("peers", None)
         recipe = from_file
     if isinstance(recipe, Recipe):

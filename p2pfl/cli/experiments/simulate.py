@@ -132,7 +132,8 @@ def command(
         from p2pfl.recipe.unused import given_settings
         from p2pfl.simulation.results.progress import DisplayCallback
         from p2pfl.simulation.setup.noise_seed import may_seed_noise
-        from p2pfl.simulation.simulate import merge_recipe, saved_defaults, simulate
+        from p2pfl.simulation.setup.stated_settings import saved_defaults
+        from p2pfl.simulation.simulate import merge_recipe, simulate
 
     if recipe is not None:
         settings |= table_setting_overrides(recipe, settings)
