@@ -324,7 +324,8 @@ def _complete_from_data(
         recipe = build_run_recipe(settings)
         has_default_lr = "lr" not in settings
     if has_default_lr:
-        recipe = Recipe(**msgspec.structs.asdict(recipe) | {"lr": limit_default_lr(recipe, table_shape(data))})
+        lr = limit_default_lr(recipe, table_shape(data))
+        recipe = msgspec.structs.replace(Recipe(**msgspec.structs.asdict(recipe)), lr=lr)
     recipe = msgspec.structs.replace(recipe, validation=validation_fraction(data.train, recipe.validation, recipe))
     data = replace(data, train=with_stream_length(data.train, recipe.peers * recipe.steps * recipe.batch_size))
     if loader_note := batch_size_note(data.train, recipe.batch_size):
