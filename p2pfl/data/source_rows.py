@@ -38,6 +38,7 @@ class SourceRows:
         rules: The `tables.declarations.reading_rules.ReadingRules` that the table was read with, if they are known.
         numeral_codes: The columns that contain only numbers, but were read as text because they hold codes.
         spare_texts: The columns that `auto` ignores unless another member uses them.
+        table_always_trained: A mask of the rows in `table` that are never held out, or None if there are none.
     """
 
     table: "pd.DataFrame"
@@ -48,6 +49,7 @@ class SourceRows:
     rules: Any = None
     numeral_codes: tuple[str, ...] = ()
     spare_texts: tuple[str, ...] = ()
+    table_always_trained: npt.NDArray[np.bool_] | None = None
 
     @property
     def frame(self) -> "pd.DataFrame":

@@ -29,6 +29,8 @@ def validation_mask(examples: Examples, fraction: float, seed: int) -> npt.NDArr
         is_validation = latest_mask(examples.rows.times, fraction)
     else:
         keys = np.array(_selection_keys(examples, seed), dtype=np.int64)
+        if examples.rows is not None and examples.rows.table_always_trained is not None:
+            keys[examples.rows.table_always_trained[examples.rows.positions]] = _KEY_RANGE - 1
         is_validation = keys < fraction * _KEY_RANGE
         if len(keys) and not is_validation.any():
             is_validation = keys == keys.min()

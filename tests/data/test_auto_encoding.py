@@ -15,6 +15,7 @@ from p2pfl.data.tables.declarations.specification import decode_table_preprocess
 from p2pfl.data.tables.encoding.features import text_key
 from p2pfl.data.tables.encoding.manual_row import parse_manual_row
 from p2pfl.data.tables.interpreting.times import parse_times
+from p2pfl.data.validation import split_train_validation
 from p2pfl.errors import DataError
 from tests.support.messages import mentions, naming
 
@@ -182,6 +183,14 @@ def test_measurements_and_unrelated_ids_are_no_groups(load, has_classes):
     columns = {f"shop {size}": np.arange(600) // size for size in range(2, 30)} | {"area": (40 * X).round().astype(int)}
     outcome = X + NOISE / 5
     assert load(columns | {"y": outcome > 1 if has_classes else outcome}).train.rows.groups is None
+
+
+def test_unusually_frequent_products_are_always_trained_on(load):
+    product = np.concatenate([np.arange(300) // 20, 15 + np.arange(300) // 2])
+    data = load({"product": [f"p{each}" for each in product], "y": NOISE[product]})
+    train, validation = split_train_validation(data.train, 0.2, 0)
+    assert min(len(validation), len(data.test)) > 30
+    assert {*range(300)} <= {*train.rows.positions}
 
 
 @pytest.mark.slow

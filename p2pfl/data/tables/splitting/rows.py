@@ -88,6 +88,7 @@ def split_rows(
     elif groups is not None:
         classes = cells[schema.target] if has_class_target(schema, cells) else None
         train, test = split.split_by_mask(order, split.is_stratified_test_group(group, groups, classes))
+        rows = replace(rows, table_always_trained=split.in_large_group(groups))
 
     may_have_group = (private or not version.detects_groups) and not group and schema.detect_group
     if may_have_group and (name := find_group_column(cells, cells.columns)):

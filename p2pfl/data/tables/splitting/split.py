@@ -22,6 +22,7 @@ if TYPE_CHECKING:
 
 _TEST_FRACTION = 0.2
 _MIN_GROUPS = 5
+_MAX_RELATIVE_SIZE = 4  # of a usual group, relative to the median
 
 
 def row_contents(file: TableFile, rows: Iterable[int], columns: Sequence[int]) -> Iterable[bytes]:
@@ -69,18 +70,25 @@ def is_stratified_test_group(
     """Return a mask of the rows of 20% of the groups of each class. A group has the class of its first row.
 
     Of 20 groups, `is_test_group` often selects only one or two, or groups of one class. It applies if no class has
-    enough groups.
+    enough groups. Groups that `in_large_group` marks are not selected.
     """
     by_chance = is_test_group(name, groups)
     distinct, first_rows = np.unique(groups, return_index=True)
     train, test = hold_back(b"%d" % key for key in distinct.tolist())
     order = np.concatenate([test, train])
+    order = order[~in_large_group(groups)[first_rows[order]]]
     strata = np.zeros(len(order)) if classes is None else classes.factorize()[0][first_rows[order]]
     chosen: list[int] = []
     for stratum in np.unique(strata):
         members = distinct[order[strata == stratum]].tolist()
         chosen += members[: round(_TEST_FRACTION * len(members))]
     return np.isin(groups, chosen) if chosen else by_chance
+
+
+def in_large_group(groups: npt.NDArray[np.int64]) -> npt.NDArray[np.bool_]:
+    """Return a mask of the rows of unusually large groups, such as a bestseller, which a model must not miss."""
+    _, indices, sizes = np.unique(groups, return_inverse=True, return_counts=True)
+    return np.asarray(sizes[indices] > _MAX_RELATIVE_SIZE * np.median(sizes))
 
 
 def earliest_in_group(times: npt.NDArray[np.float64], groups: npt.NDArray[np.int64]) -> npt.NDArray[np.float64]:
