@@ -15,13 +15,9 @@ from torch import nn
 
 from p2pfl.averaging.peer_averaging import PeerAverager
 from p2pfl.averaging.shares.frozen_weights import (
-    complete_layout,
-    frozen_buffers,
-    frozen_buffers_digest,
     frozen_parameters_digest,
     without_frozen,
 )
-from p2pfl.averaging.shares.shared_tensors import select_shared_tensors
 from p2pfl.data.examples import Data, Examples
 from p2pfl.data.from_python import to_learner_datasets
 from p2pfl.data.lazy_examples import LazyExamples
@@ -39,9 +35,7 @@ from p2pfl.learning.learner import (
     Metric,
     OptimizerFactory,
     ScheduleFactory,
-    SupportsExcludingFrozen,
 )
-from p2pfl.learning.models.pretrained import hub_revision
 from p2pfl.learning.step.proximal_term import ProximalTerm
 from p2pfl.learning.training.converged import validation_fraction
 from p2pfl.learning.training.custom_metrics import CustomMetric
@@ -53,6 +47,7 @@ from p2pfl.learning.training.peer_data import PeerData
 from p2pfl.learning.training.peer_metrics import attach_metrics
 from p2pfl.learning.training.torch_learner import TorchLearner
 from p2pfl.live.driver.defaults import add_peer_defaults, can_measure_loss, profile_of_rows, relies_on_loss
+from p2pfl.live.driver.frozen_setup import exclude_frozen, with_frozen_buffers
 from p2pfl.live.driver.learner_checks import (
     check_noise,
     check_public_encoding,
@@ -63,7 +58,6 @@ from p2pfl.live.driver.learner_checks import (
 from p2pfl.optimization.losses import AUTO
 from p2pfl.privacy.aggregation.totals import Values
 from p2pfl.privacy.differential import PrivacySettings
-from p2pfl.protocol.frozen_weights import QUANTIZED, FrozenWeights
 from p2pfl.protocol.messages import Settings
 from p2pfl.protocol.prepared import Prepared
 from p2pfl.protocol.schema_types import LocalSchema
@@ -77,7 +71,7 @@ from p2pfl.recipe.user_code.loading import PLUGIN_SETTINGS, import_user_function
 from p2pfl.specs import is_function_reference, plugins
 from p2pfl.storage.models.checkpoint import CheckpointContents, CheckpointFiles
 from p2pfl.storage.models.model_files import CheckpointMetadata
-from p2pfl.vectors.layout import ModelLayout, Vector, vector_digest
+from p2pfl.vectors.layout import Vector, vector_digest
 from p2pfl.vectors.state import Stateful
 
 Build: TypeAlias = Callable[[NetworkRecipe], Learner]  # called in a worker thread once the network's recipe is known
@@ -138,43 +132,6 @@ def _set_proximal_term(learner: Learner, recipe: NetworkRecipe) -> None:
             f"with reset_optimizer, prox is a term of the loss, which this peer's {type(learner).__name__} does not "
             "support. Use a TorchLearner without DP-SGD, or remove prox or reset_optimizer."
         )
-
-
-def _exclude_frozen(learner: Learner, recipe: NetworkRecipe, include_frozen: bool, is_builtin: bool) -> FrozenWeights:
-    """Exclude frozen parameters from the shared model where possible, and return a description of them.
-
-    Frozen parameters stay included if other peers need them, they may be trained later, or the user chose the shared
-    layers.
-
-    Args:
-        include_frozen: Whether other peers need the frozen parameters.
-        is_builtin: Whether the learner was built by p2pfl rather than by a custom function.
-    """
-    if not isinstance(learner, SupportsExcludingFrozen):
-        return FrozenWeights()
-    if recipe.share:
-        learner.leave_out_frozen(False)
-        return FrozenWeights()
-    may_change = not (is_builtin or learner.layout.frozen) or getattr(learner, "may_change_frozen", False)
-    learner.leave_out_frozen()
-    if not learner.layout.frozen:
-        return FrozenWeights()
-    trained_layout = select_shared_tensors(learner.layout, "", recipe.buffers).layout
-    full_layout = complete_layout(trained_layout, learner.layout)
-    if include_frozen:
-        learner.leave_out_frozen(False)
-    return FrozenWeights(
-        full_layout.digest if may_change else trained_layout.digest, full_layout.digest, full_layout.framed_bytes
-    )
-
-
-def _with_frozen_buffers(frozen: FrozenWeights, learner: Learner, shared_layout: ModelLayout) -> FrozenWeights:
-    """Add what identifies the unshared parts of the base model: its buffers, and its revision on the Hub."""
-    if isinstance(learner, TorchLearner):
-        buffers = frozen_buffers(learner.model, shared_layout, learner.layout)
-        return replace(frozen, buffers=frozen_buffers_digest(buffers), revision=hub_revision(learner.model))
-    quantized = getattr(learner, "quantized_digest", "")
-    return replace(frozen, buffers=f"{QUANTIZED}:{quantized}") if quantized else frozen
 
 
 def _sample_count(learner: Learner, recipe: NetworkRecipe) -> int:
@@ -391,7 +348,7 @@ class LearnerSetup:
         learner = self._create_learner(recipe)
         check_secure_aggregation(learner, recipe, self.encrypted)
         sample_count = _sample_count(learner, recipe)
-        frozen = _exclude_frozen(learner, recipe, include_frozen, isinstance(self.model, nn.Module | HasSchema))
+        frozen = exclude_frozen(learner, recipe, include_frozen, isinstance(self.model, nn.Module | HasSchema))
         averaging = build_averaging(recipe, learner.layout, self.seat, num_samples=sample_count)
         check_step_correction(learner, recipe, averaging)
 
@@ -407,7 +364,7 @@ class LearnerSetup:
         shared = averaging.shared  # other peers see only the shared layers, and the rest may differ
         if not include_frozen:  # the frozen weights now come from the checkpoint, if there is one
             frozen = replace(frozen, digest=frozen_parameters_digest(learner.layout.frozen))
-        frozen = _with_frozen_buffers(frozen, learner, shared.layout)
+        frozen = with_frozen_buffers(frozen, learner, shared.layout)
 
         prepared = Prepared(
             settings=settings,
