@@ -266,7 +266,7 @@ def test_resume_uses_frozen_parameters_from_checkpoint(
     uninterrupted = resumed_peers.train_three_peers(None, 8)
     with monkeypatch.context() as earlier:
         if frozen_sent:
-            earlier.setattr(learner_setup, "_exclude_frozen", lambda *args: FrozenWeights())
+            earlier.setattr(learner_setup, "exclude_frozen", lambda *args: FrozenWeights())
         resumed_peers.train_three_peers(tmp_path, 4)
     monkeypatch.setattr(resumed_peers, "dropout_model", partial(half_frozen, build_model, 2))
     resumed = resumed_peers.train_three_peers(tmp_path, 8, resume=True)
