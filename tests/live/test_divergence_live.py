@@ -67,7 +67,7 @@ def test_live_and_simulated_peers_exclude_diverged_model_and_warn_once(
     simulated, _ = run(setup)
     events_by_peer: list[list[RunEvent]] = [[] for _ in range(4)]
     keys = ("topology", "rounds", "lr", "batch_size", "algorithm")
-    network = LocalNetwork(**{key: getattr(setup.recipe, key) for key in keys})
+    network = LocalNetwork(common_model=False, **{key: getattr(setup.recipe, key) for key in keys})
     for peer in range(4):
         part = setup.examples(peer)
         sink: Callable[[RunEvent], None] = events_by_peer[peer].append

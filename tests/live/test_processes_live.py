@@ -448,7 +448,7 @@ def test_interrupt_in_lobby_exits_cleanly(live: Live) -> None:
 
 def test_resumed_peer_stopped_in_lobby_keeps_earlier_summary(live: Live) -> None:
     flags = ["--data", "tests.support.live:row_one", "--model", "tests.support.live:small_model", "--steps", "1"]
-    assert live.start("one", *flags, "--rounds", "2", "--min-peers", "1").wait_for_exit() == 0
+    assert live.start("one", *flags, "--rounds", "2", "--min-peers", "1", "--no-common-model").wait_for_exit() == 0
     file = live.folder / "one" / "summary.json"
     before = json.loads(file.read_text(encoding="utf-8"))
     assert before["loss"] is not None
