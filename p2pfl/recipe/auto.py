@@ -37,7 +37,7 @@ _GROUPS = (
 AUTOMATIC_SETTINGS = tuple(dict.fromkeys(name for group in _GROUPS for name in group))
 # The choices that suit any model. The round length, batch size and weighting belong to the model that `auto` chooses.
 _PEER_GROUPS = (("topology",), ("rollback",), ("stop_after", "rounds", "personalize"), ("common_model",))
-PEER_DEFAULTS = ("model", "topology", "rounds", "rollback", "common_model")  # with other defaults than in a simulation
+PEER_DEFAULTS = ("model", "topology", "rounds", "lr", "rollback", "common_model")  # which live peers may choose
 MAX_COMPLETE_PEERS = 12  # with more peers, sending every model to every peer costs more than it gains
 VALIDATION_FRACTION = 0.15  # the fraction of the training samples that a run with `stop_after` holds out by default
 _MIN_PHOTO_SIDE = 64  # pixels; smaller images lack the detail that a pretrained backbone looks for

@@ -340,6 +340,10 @@ class RecipeWithDefaultLr(Recipe, frozen=True, kw_only=True, forbid_unknown_fiel
     """A recipe whose `lr` the user has not set. Resolving it gives a plain recipe with a rate for the data."""
 
 
+class RecipeWithDefaultClip(RecipeWithDefaultLr, frozen=True, kw_only=True, forbid_unknown_fields=True):
+    """A recipe whose `lr` and `clip` the user has not set, so that a private table gets those of `auto`."""
+
+
 def with_default_lr(recipe: Recipe) -> RecipeWithDefaultLr:
     """Return the same settings, marked as having a learning rate that the user has not set."""
     return RecipeWithDefaultLr(**msgspec.structs.asdict(recipe))

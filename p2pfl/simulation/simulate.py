@@ -35,7 +35,7 @@ from p2pfl.printable import format_names
 from p2pfl.recipe.auto import AUTOMATIC_SETTINGS, describe_choices, explicit_settings, is_auto
 from p2pfl.recipe.from_settings import build_run_recipe, check_attackers, recipe_to_settings
 from p2pfl.recipe.read_options import AUTO_OPTIONS, read_options
-from p2pfl.recipe.recipe import AVERAGED_STATISTICS_NOTE, Recipe, with_default_lr
+from p2pfl.recipe.recipe import AVERAGED_STATISTICS_NOTE, Recipe, RecipeWithDefaultClip, with_default_lr
 from p2pfl.recipe.toml import (
     Sweep,
     is_sweep_file,
@@ -393,6 +393,7 @@ def merge_recipe(
         RecipeError, UsageError: The file or a setting is invalid.
     """
     has_lr = is_set("lr", recipe, settings)
+    has_clip = is_set("clip", recipe, settings)
     if isinstance(recipe, str | Path):
         from_file = recipe_to_settings(read_recipe(Path(recipe)))
         if not is_set("peers", recipe):
@@ -412,7 +413,9 @@ def merge_recipe(
     unload_modified_files()
     plugins.forget_components()
     built = build_run_recipe(register_custom_functions(with_peer_count(merged)))
-    return built if has_lr else with_default_lr(built)
+    if has_lr:
+        return built
+    return with_default_lr(built) if has_clip else RecipeWithDefaultClip(**msgspec.structs.asdict(built))
 
 
 def _with_saved_choices(recipe: Recipe, saved: Recipe) -> Recipe:
@@ -466,6 +469,10 @@ def _report_setup(requested: Recipe, problem: Problem, say: Callable[[str], None
     """Report the settings that `auto` chose, and how the data was read and split."""
     if is_auto(requested.model):
         say(describe_choices(recipe_to_settings(problem.recipe)))
+    elif problem.recipe.clip != requested.clip:
+        say(
+            f"note: the clipping norm is {problem.recipe.clip:g} and the learning rate {problem.recipe.lr:g}, which suit this table."
+        )
     elif problem.recipe.lr < requested.lr and (table := table_shape(problem.data)):
         say(f"note: {describe_lowered_lr(problem.recipe.lr, table)}")
     if problem.recipe.buffers != requested.buffers:

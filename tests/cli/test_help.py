@@ -69,7 +69,7 @@ def test_hidden_flag_is_offered_by_shell_completion(output_of: OutputOf, monkeyp
 
 
 def test_long_example_stays_on_one_line(output_of: OutputOf) -> None:
-    example = " p2pfl start --network lab --data scans/ --secure --topology complete --min-peers 4\n"
+    example = " p2pfl start --network lab --data rows.csv --target price --peer 192.168.1.20:7470\n"
     assert example in output_of("start", "--help")
 
 

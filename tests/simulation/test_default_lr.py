@@ -134,3 +134,16 @@ def test_sweep_of_an_earlier_release_keeps_its_runs_and_its_defaults(settings, t
         assert (frame["folder"][0], frame["wall_s"][0]) == (stored["folder"][0], stored["wall_s"][0])
         recipe = p2pfl.load_run(frame["folder"][seeds[-1]]).recipe
         assert (recipe.lr, recipe.fair_baselines) == (0.1, False)
+
+
+@pytest.mark.slow
+def test_private_table_gets_a_clipping_norm_that_keeps_the_mean_risk(tmp_path):
+    draw = np.random.default_rng(0)
+    rows = pd.DataFrame(draw.normal(size=(4000, 3)).round(2), columns=[*"abc"])
+    is_ill = draw.random(4000) < 1 / (1 + np.exp(2.8 - 0.8 * rows.a))
+    rows.assign(ill=np.where(is_ill, "yes", "no")).to_csv(tmp_path / "rows.csv", index=False)
+    settings = {"data": str(tmp_path / "rows.csv"), "target": "ill", "peers": 2, "noise": 1.0, "seed": 1}
+    p2pfl.simulate(out=tmp_path / "run", rounds=8, **settings)
+    risks = p2pfl.load_model(tmp_path / "run" / "models" / "mean.safetensors").predict_proba(rows)[:, 1]
+    assert risks.mean() == pytest.approx(is_ill.mean(), rel=0.25)
+    assert p2pfl.simulate(clip=1.0, rounds=1, **settings).recipe.clip == 1

@@ -353,7 +353,8 @@ class TorchLearner:
         initial = self._flat.vector.clone() if is_peer_level or self._outgoing_hook is not None else None
         with DEFAULT_RNG_LOCK:  # time spent waiting for other peers in this process does not count toward the budget
             attempt = partial(self._train_round, round, budget_s, stopped, even or self._drops_last)
-            result = attempt() if self._rollback is None else self._rollback.train(attempt, self.spread_loss)
+            typical_loss = partial(self.own_loss, is_spread=True)  # the first of sorted samples are untypical
+            result = attempt() if self._rollback is None else self._rollback.train(attempt, typical_loss)
         if self._private_training is not None:
             self._private_training.finish_round(round, result.steps, initial, self._flat.vector)
         if self._outgoing_hook is not None and initial is not None:
@@ -476,15 +477,9 @@ class TorchLearner:
             return self.evaluate_on(examples)
         return Evaluator(self._training_loss, examples, self._batch_size, self._eval_batch_size)(self._metrics)
 
-    def own_loss(self) -> float:
-        """Return the loss of the current model on a fixed subset of the local training samples."""
-        return self._local_loss(stride=1)
-
-    def spread_loss(self) -> float:
-        """Return the loss on fixed samples from the whole training set. The first of sorted samples are untypical."""
-        return self._local_loss(stride=max(1, self.examples // LOCAL_LOSS_SAMPLES))
-
-    def _local_loss(self, stride: int) -> float:
+    def own_loss(self, *, is_spread: bool = False) -> float:
+        """Return the current model's loss on the first training samples, or on samples spread over the whole set."""
+        stride = max(1, self.examples // LOCAL_LOSS_SAMPLES) if is_spread else 1
         if stride not in self._local_evaluators:
             samples = self.local_samples(stride)
             if self._poison_labels is not None:

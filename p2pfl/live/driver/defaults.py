@@ -47,7 +47,7 @@ def can_measure_loss(learner: Learner) -> bool:
     if getattr(learner.training_examples, "is_stream", False):
         return False
     try:
-        return isfinite(learner.spread_loss())
+        return isfinite(learner.own_loss(is_spread=True))
     except Exception:  # the user's module may work only in training mode, as detection models do
         return False
 

@@ -56,9 +56,9 @@ from p2pfl.migrations.table_reading import (
 )
 from p2pfl.optimization.losses import NamedLoss, loss_for_model, named_loss
 from p2pfl.printable import format_names, pluralize
-from p2pfl.recipe.auto import is_auto
+from p2pfl.recipe.auto import is_auto, private_table_defaults
 from p2pfl.recipe.from_settings import DP_SGD_DEFAULTS, build_run_recipe, recipe_to_settings, resolve_auto
-from p2pfl.recipe.recipe import Recipe, RecipeWithDefaultLr, may_average_statistics
+from p2pfl.recipe.recipe import Recipe, RecipeWithDefaultClip, RecipeWithDefaultLr, may_average_statistics
 from p2pfl.recipe.size_limits import check_simulation_size
 from p2pfl.recipe.topology_files import TopologyLike, load_schedule, load_topology
 from p2pfl.recipe.user_code.fresh_state import StateMark
@@ -323,6 +323,9 @@ def _complete_from_data(
         settings |= {"auto_encoding": is_encoded, "encoding_version": data.encoding_version if is_encoded else 0}
         recipe = build_run_recipe(settings)
         has_default_lr = "lr" not in settings
+    elif isinstance(recipe, RecipeWithDefaultClip) and data.train.origin and data.preparation.get("kind") == "table":
+        stated = {name: value for name, value in msgspec.structs.asdict(recipe).items() if name not in ("clip", "lr")}
+        recipe = msgspec.structs.replace(recipe, **private_table_defaults(stated, data_profile(data)))
     if has_default_lr:
         lr = limit_default_lr(recipe, table_shape(data))
         recipe = msgspec.structs.replace(Recipe(**msgspec.structs.asdict(recipe)), lr=lr)

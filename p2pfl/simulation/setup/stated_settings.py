@@ -4,7 +4,7 @@ from collections.abc import Collection, Mapping
 from pathlib import Path
 from typing import Any
 
-from p2pfl.recipe.recipe import Recipe, RecipeWithDefaultLr
+from p2pfl.recipe.recipe import Recipe, RecipeWithDefaultClip, RecipeWithDefaultLr
 from p2pfl.recipe.toml import read_explicit_settings
 from p2pfl.storage.run_layout import RECIPE_FILE
 from p2pfl.telemetry.run_folder.folder import RunFolder
@@ -17,7 +17,7 @@ def saved_defaults(recipe: RecipeSource, settings: Mapping[str, Any], folder: Pa
     if folder is None or not (folder / RECIPE_FILE).exists():
         return {}
     saved = RunFolder(folder).read_settings()
-    names = saved.keys() & {"lr", "fair_baselines"}
+    names = saved.keys() & {"lr", "clip", "fair_baselines"}
     return {name: saved[name] for name in names if not is_set(name, recipe, settings)}
 
 
@@ -28,5 +28,6 @@ def is_set(name: str, recipe: RecipeSource, settings: Collection[str] = ()) -> b
     if isinstance(recipe, str | Path):
         return name in read_explicit_settings(Path(recipe))
     if isinstance(recipe, Recipe):
-        return name != "lr" or not isinstance(recipe, RecipeWithDefaultLr)
+        marker = {"lr": RecipeWithDefaultLr, "clip": RecipeWithDefaultClip}.get(name)
+        return marker is None or not isinstance(recipe, marker)
     return name in (recipe or {})
