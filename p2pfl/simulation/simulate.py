@@ -470,9 +470,7 @@ def _report_setup(requested: Recipe, problem: Problem, say: Callable[[str], None
     if is_auto(requested.model):
         say(describe_choices(recipe_to_settings(problem.recipe)))
     elif problem.recipe.clip != requested.clip:
-        say(
-            f"note: the clipping norm is {problem.recipe.clip:g} and the learning rate {problem.recipe.lr:g}, which suit this table."
-        )
+        say(f"note: this table gets the clipping norm {problem.recipe.clip:g} and learning rate {problem.recipe.lr:g}.")
     elif problem.recipe.lr < requested.lr and (table := table_shape(problem.data)):
         say(f"note: {describe_lowered_lr(problem.recipe.lr, table)}")
     if problem.recipe.buffers != requested.buffers:

@@ -68,7 +68,7 @@ def test_random_dataset_is_read_in_each_epoch(
 def test_random_dataset_gives_same_bits_as_live_peers(noise: str, tmp_path: Path) -> None:
     (tmp_path / "noisy.py").write_text(DATA_FILE.format(noise=noise))
     train, build = Augmented(NOISES[noise], 12), CASES["mlp"].build
-    network = p2pfl.LocalNetwork(topology="ring", common_model=False, **SETTINGS)
+    network = p2pfl.LocalNetwork(common_model=False, **SETTINGS)
     runs = [
         p2pfl.simulate(model=build(), peers=3, dtype="float64", engine="event", **data, **SETTINGS)
         for data in ({"train": train}, {"data": f"{tmp_path}/noisy.py:load"})
