@@ -301,8 +301,8 @@ class LearnerSetup:
 
     def _profile(self) -> DataProfile | None:
         """Return the shape of the data, or None if only the user's code knows it."""
-        if isinstance(self.model, LearnerBuilder):
-            return self.model.profile()
+        if isinstance(self.schema_source, PeerData):
+            return self.schema_source.profile()
         return profile_of_rows(to_learner_datasets(*self.datasets).train) if isinstance(self.model, nn.Module) else None
 
     def _build_chosen(self, requested: Settings, chosen: Settings, include_frozen: bool) -> tuple[Prepared, Learner]:
