@@ -39,6 +39,7 @@ class SourceRows:
         numeral_codes: The columns that contain only numbers, but were read as text because they hold codes.
         spare_texts: The columns that `auto` ignores unless another member uses them.
         table_always_trained: A mask of the rows in `table` that are never held out, or None if there are none.
+        has_detected_rules: Whether the split or a declared column's missing-value codes were inferred from the rows.
     """
 
     table: "pd.DataFrame"
@@ -50,6 +51,7 @@ class SourceRows:
     numeral_codes: tuple[str, ...] = ()
     spare_texts: tuple[str, ...] = ()
     table_always_trained: npt.NDArray[np.bool_] | None = None
+    has_detected_rules: bool = False
 
     @property
     def frame(self) -> "pd.DataFrame":

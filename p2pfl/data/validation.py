@@ -71,7 +71,6 @@ def _selection_keys(examples: Examples, seed: int) -> list[int]:
 
 
 def _sample_key(inputs: torch.Tensor, seed: int) -> int:
-    digest = hashlib.blake2b(
-        (inputs.float() if inputs.dtype == torch.float64 else inputs).contiguous().numpy().tobytes(), digest_size=16
-    )
+    values = inputs.float() if inputs.dtype in (torch.float64, torch.bfloat16) else inputs
+    digest = hashlib.blake2b(values.contiguous().numpy(force=True).tobytes(), digest_size=16)
     return derive_seed(seed, "validation part", digest.hexdigest())

@@ -9,8 +9,9 @@ import torch
 from torch import nn
 
 import p2pfl
+from p2pfl.data.examples import Examples
 from p2pfl.errors import TrainingDiverged
-from p2pfl.learning.training.default_lr import TableShape, limit_default_lr
+from p2pfl.learning.training.default_lr import TableShape, limit_default_lr, table_shape
 from p2pfl.recipe.from_settings import build_network_recipe
 
 COLUMNS = 30
@@ -41,6 +42,16 @@ def test_rate_is_stable_for_perfectly_correlated_columns(columns, optimizer, gai
 @pytest.mark.parametrize(("given", "lr"), [({}, 0.1), ({"optimizer": "adam"}, 0.001), ({"epsilon": 4.0}, 1.0)])
 def test_classes_in_a_narrow_table_keep_the_default(given, lr):
     assert limit_default_lr(build_network_recipe(given), TableShape(30, is_regression=False)) == lr
+
+
+def test_rate_suits_normalized_embeddings_unless_they_are_private():
+    def rate(scale, **given):
+        rows = Examples(torch.full((8, 400), scale), torch.zeros(8, 1))
+        return limit_default_lr(build_network_recipe(given), table_shape(rows))
+
+    assert rate(1.0) < 1 / 400
+    assert 0.02 <= rate(0.05) <= 0.1  # rows of norm 1
+    assert rate(0.05, epsilon=4.0) == rate(1.0, epsilon=4.0)
 
 
 def test_default_rate_fits_correlated_columns_and_is_stored(settings, tmp_path):
@@ -100,6 +111,41 @@ def test_high_loss_of_unscaled_targets_is_no_divergence():
     run = p2pfl.simulate(train=(x, 1000 * x), test=(x, 1000 * x), model=nn.Linear(1, 1), peers=2, rounds=1, lr=0.001)
     assert run.outcome.end == "completed"
     assert run.outcome.mean("loss") > 1e5
+
+
+class GaussianOutput(nn.Linear):
+    """Has a standard deviation, which its loss rejects if all weights are 0."""
+
+    def __init__(self):
+        super().__init__(1, 1)
+        self.std = nn.Parameter(torch.ones(1))
+
+    def forward(self, x):
+        return torch.cat([super().forward(x), self.std.expand(len(x), 1)], 1)
+
+
+def gaussian_loss(outputs, targets):
+    return -torch.distributions.Normal(outputs[:, :1], outputs[:, 1:]).log_prob(targets).mean()
+
+
+class TrainingOnly(nn.Linear):
+    def __init__(self):
+        super().__init__(1, 1)
+
+    def forward(self, x):
+        assert self.training
+        return super().forward(x)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("module", "loss"), [(GaussianOutput, gaussian_loss), (TrainingOnly, None)])
+def test_model_with_a_high_loss_is_saved_if_it_cannot_be_checked(module, loss, tmp_path):
+    network = p2pfl.LocalNetwork(out=tmp_path, lr=1e-5)
+    for name, x in zip("ab", torch.linspace(-1, 1, 64)[:, None].chunk(2), strict=True):
+        network.add(name, module(), (x, 100 * x), loss=loss)
+    for result in network.run(1).values():
+        assert result.history[-1].train_loss > 100
+        assert result.file.is_file()
 
 
 @pytest.mark.slow

@@ -138,7 +138,8 @@ def load_data(
         root: The folder for torchvision's files. None uses `data` in the current directory.
         fold: The cross-validation fold to hold out instead of the default test set. None uses the default.
         private: Whether the data is loaded for training with differential privacy. If so, a folder of images without
-            `preparation` gets a fixed shape, and table rows are dropped if `preparation` does not list their class.
+            `preparation` gets a fixed shape, and table rows are dropped if `preparation` does not list their class. No
+            split or missing-value code is inferred from the rows.
         whole: Whether to return all samples as the test set, unless the source has its own test set.
         auto_encoding: For tables and texts, whether to use the encoding of `model="auto"`. See the manual page "Data
             formats".

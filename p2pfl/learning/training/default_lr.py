@@ -2,11 +2,14 @@
 
 Gradient descent on a squared error is stable below the inverse of the largest eigenvalue of the inputs' second moments.
 With d standardized columns, that eigenvalue is at most d + 1, which perfectly correlated columns reach. The limit
-therefore needs no rows. It follows from the schema and the settings, which all peers share.
+therefore needs no rows. It follows from the schema and the settings, which all peers share. Only arrays are not
+standardized, so short rows, such as normalized embeddings, raise their limit unless the run is private.
 """
 
-from math import sqrt
+from math import ceil, inf, isfinite, log2, sqrt
 from typing import NamedTuple
+
+import torch
 
 from p2pfl.data.examples import Data, Examples
 from p2pfl.data.feature_ranges import FIRST_INDEX
@@ -20,6 +23,7 @@ from p2pfl.recipe.recipe import NetworkRecipe
 _MARGIN = 0.5  # for the noise of batches
 _HIDDEN_COLUMNS = 20  # a hidden layer adds about as much curvature as this many columns
 _CLASS_FACTOR = 200  # the cross-entropy has less curvature than the squared error, and its gradient is bounded
+_NORM_ROWS = 1000
 
 
 class TableShape(NamedTuple):
@@ -27,6 +31,7 @@ class TableShape(NamedTuple):
 
     columns: int
     is_regression: bool
+    squared_norm: float = inf  # a coarse upper bound of the mean over the rows of an array, which bounds the eigenvalue
 
 
 def table_shape(data: Data | Examples) -> TableShape | None:
@@ -41,14 +46,24 @@ def table_shape(data: Data | Examples) -> TableShape | None:
     if isinstance(data, LazyExamples) or data.inputs.ndim != 2:
         return None
     has_one_number = data.targets.is_floating_point() and data.targets.shape[1] == 1
-    return TableShape(data.inputs.shape[1], is_regression=True) if has_one_number else None
+    if not has_one_number:
+        return None
+    return TableShape(data.inputs.shape[1], is_regression=True, squared_norm=_bound_squared_norm(data.inputs))
+
+
+def _bound_squared_norm(rows: torch.Tensor) -> float:
+    """Return a power of two that is at least twice the mean squared norm. Other peers learn the resulting rate."""
+    sample = rows[:: 1 + len(rows) // _NORM_ROWS]
+    mean = float(sample.float().square().sum(1).mean())
+    return 2.0 ** ceil(log2(2 * mean)) if isfinite(mean) and mean > 0 else inf
 
 
 def limit_default_lr(recipe: NetworkRecipe, table: TableShape | None) -> float:
     """Return the recipe's default learning rate, or a lower one with two digits if the table needs that."""
     if table is None or ignores_lr(recipe.optimizer):
         return recipe.lr
-    limit = _MARGIN / (table.columns + _HIDDEN_COLUMNS)
+    curvature = min(table.columns, table.squared_norm) if recipe.privacy is None else table.columns
+    limit = _MARGIN / (curvature + _HIDDEN_COLUMNS)
     if recipe.privacy is not None and recipe.dp_unit == "sample":
         if not table.is_regression:
             return recipe.lr

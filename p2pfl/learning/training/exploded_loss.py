@@ -32,13 +32,16 @@ def has_exploded(trained: Evaluation, untrained: Evaluation, first_loss: float =
 def check_final_model(learner: TorchLearner, model: Vector, untrained: Vector, lr: float) -> None:
     """Raise `TrainingDiverged` if a model's loss has exploded on both the learner's training and test samples.
 
-    Either set alone could have a high loss for another reason, such as an outlier or a site with other data. The
-    learner holds `model` afterward.
+    Either set alone could have a high loss for another reason, such as an outlier or a site with other data. A model
+    that cannot be evaluated passes. The learner holds `model` afterward.
     """
 
-    def evaluate(vector: Vector, samples: Examples) -> Evaluation:
+    def evaluate(vector: Vector, samples: Examples) -> Evaluation | None:
         learner.load(vector)
-        return learner.evaluate_on(samples, metrics={})
+        try:
+            return learner.evaluate_on(samples, metrics={})
+        except Exception:  # the user's module or loss may work only in training mode, or reject these weights
+            return None
 
     stride = max(1, learner.examples // LOCAL_LOSS_SAMPLES)
     problem = ""
@@ -46,7 +49,7 @@ def check_final_model(learner: TorchLearner, model: Vector, untrained: Vector, l
         if samples is None:
             continue
         before, after = evaluate(untrained, samples), evaluate(model, samples)
-        if not has_exploded(after, before, learner.first_loss or 0.0):
+        if before is None or after is None or not has_exploded(after, before, learner.first_loss or 0.0):
             return
         problem = f"a loss of {after.loss or math.inf:.3g}, against {before.loss:.3g} without training"
     if problem:

@@ -49,6 +49,7 @@ from p2pfl.learning.training.torch_learner import TorchLearner
 from p2pfl.live.driver.defaults import add_peer_defaults, can_measure_loss, profile_of_rows, relies_on_loss
 from p2pfl.live.driver.frozen_setup import exclude_frozen, with_frozen_buffers
 from p2pfl.live.driver.learner_checks import (
+    check_independent_rows,
     check_noise,
     check_public_encoding,
     check_secure_aggregation,
@@ -414,8 +415,11 @@ class LearnerSetup:
             check_noise(learner, recipe, self.has_real_data)
         if isinstance(learner, TorchLearner):
             self._learners.add(learner)
-            if self.has_real_data and recipe.privacy is not None and not isinstance(self.model, HasSchema):
-                check_public_encoding(learner)
+            if self.has_real_data and recipe.privacy is not None:
+                if not isinstance(self.model, HasSchema):
+                    check_public_encoding(learner)
+                if recipe.privacy.unit != "peer":
+                    check_independent_rows(learner)
         _set_proximal_term(learner, recipe)
         if self.module_data is not None and self.module_data.is_provisional:
             return learner

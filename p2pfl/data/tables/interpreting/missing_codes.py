@@ -98,6 +98,15 @@ def _find_codes(
     return by_encoding, by_column
 
 
+def has_inferred_codes(codes: CodeCounts, schema: TableSchema, encoding: TablePreprocessing | None) -> bool:
+    """Return whether a code follows from the other cells of its column, although the table has an encoding."""
+    if encoding is None:
+        return False
+    scales = _encoded_numbers(encoding)
+    columns = [column for column in schema.columns if column.name in codes]
+    return any(codes[each.name].keys() - _codes_outside(scales.get(each.name), each.factor) for each in columns)
+
+
 def _describe_read_codes(codes: CodeCounts) -> str:
     """Return the note on codes that were read as empty cells."""
     return OptionHint(

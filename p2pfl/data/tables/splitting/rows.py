@@ -12,6 +12,7 @@ from p2pfl.data.folds import Fold
 from p2pfl.data.partition import Indices
 from p2pfl.data.source_rows import SourceRows
 from p2pfl.data.tables.declarations.schema_file import NO_GROUP, NO_TIME, TableSchema
+from p2pfl.data.tables.interpreting.missing_codes import has_inferred_codes
 from p2pfl.data.tables.interpreting.personal import find_group_column
 from p2pfl.data.tables.interpreting.reading import Table
 from p2pfl.data.tables.interpreting.times import parse_start, parse_times
@@ -70,6 +71,7 @@ def split_rows(
         order,
         groups,
         rules=table.rules,
+        has_detected_rules=schema != table.schema or has_inferred_codes(table.missing_codes, schema, table.encoding),
         numeral_codes=table.numeral_codes,
         spare_texts=table.spare_texts,
     )

@@ -1,0 +1,50 @@
+"""Tests that a private peer refuses samples whose reading one row could have changed."""
+
+import numpy as np
+import pandas as pd
+import pytest
+from torch import nn
+
+from p2pfl import load_data
+from p2pfl.errors import RecipeError
+from p2pfl.live.driver.learner_setup import LearnerSetup
+
+pytestmark = pytest.mark.slow
+
+DECLARED = {
+    "kind": "table",
+    "target": "ill",
+    "task": "classification",
+    "labels": ["0", "1"],
+    "columns": [{"kind": "number", "name": "dose", "mean": 50, "std": 30}],
+}
+
+
+def write_table(folder, fault):
+    draw = np.random.default_rng(0)
+    rows = pd.DataFrame({"dose": draw.uniform(1, 5, 200).round(3), "ill": draw.integers(0, 2, 200)})
+    if fault == "time order":
+        rows["date"] = pd.date_range("2020-01-01", periods=len(rows))
+    else:
+        rows.loc[:2, "dose"] = fault
+    rows.to_csv(folder / "rows.csv", index=False)
+    return folder / "rows.csv"
+
+
+def build_private(data):
+    setup = LearnerSetup(nn.Linear(1, 2), datasets=(data.train, None), has_real_data=True)
+    return setup.build({"noise": 1.0, "rounds": 1})[1]
+
+
+@pytest.mark.parametrize("fault", ["time order", 99])
+def test_detected_split_or_code_is_refused(fault, tmp_path):
+    file = write_table(tmp_path, fault)
+    with pytest.raises(RecipeError, match="private=True"):
+        build_private(load_data(file, preparation=DECLARED))
+    assert build_private(load_data(file, preparation=DECLARED, private=True)).plan.noise == 1
+
+
+def test_code_outside_the_declared_scale_is_accepted(tmp_path):
+    data = load_data(write_table(tmp_path, -999), preparation=DECLARED)
+    assert data.train.inputs.min() > -2
+    assert build_private(data).plan.noise == 1
