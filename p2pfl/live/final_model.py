@@ -167,8 +167,9 @@ def _find_divergence(
     if run.history:
         losses += [run.history[-1].train_loss, run.history[-1].test_loss]
     if may_have_exploded(losses):
+        is_table = run.config.output.facts().preparation.get("kind") == "table"
         try:  # the initial weights are gone, and an untrained model's outputs are near 0 too
-            check_final_model(learner, vector, torch.zeros_like(vector), recipe.lr)
+            check_final_model(learner, vector, torch.zeros_like(vector), recipe.lr, is_table=is_table)
         except TrainingDiverged as error:
             return error
     return None

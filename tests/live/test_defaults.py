@@ -10,6 +10,7 @@ from torch import nn
 from torch.utils.data import IterableDataset
 
 import p2pfl
+from p2pfl.learning.training.learner_builder import LearnerBuilder
 from p2pfl.live.driver.learner_setup import LearnerSetup
 from p2pfl.recipe.from_settings import pin_open_choices
 
@@ -62,6 +63,15 @@ def test_defaults_yield_to_settings_and_models(settings, arguments, differences)
 
 def test_module_that_only_works_in_training_mode_keeps_fixed_rounds():
     assert choose({}, TrainsOnly(3, 2)).items() >= UNMEASURED.items()
+
+
+@pytest.mark.slow
+def test_auto_by_default_never_lowers_a_stated_rate(tmp_path):
+    pd.DataFrame(INPUTS.numpy()).add_prefix("x").assign(y=ROWS[1].numpy()).to_csv(tmp_path / "rows.csv", index=False)
+    builder = LearnerBuilder(str(tmp_path / "rows.csv"), options={"target": "y"}, own_model="auto")
+    assert choose({}, builder)["rollback"]
+    stated = choose({"lr": 0.003}, builder)
+    assert (stated["model"], stated["lr"], stated["rollback"]) == ("tabm", 0.003, False)
 
 
 def test_peer_without_a_checkpoint_keeps_the_settings_of_a_stored_run():

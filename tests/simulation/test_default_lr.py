@@ -113,6 +113,17 @@ def test_high_loss_of_unscaled_targets_is_no_divergence():
     assert run.outcome.mean("loss") > 1e5
 
 
+@pytest.mark.slow
+def test_site_with_smaller_targets_saves_the_common_model(tmp_path):
+    x = torch.linspace(-1, 1, 64)[:, None]
+    network = p2pfl.LocalNetwork(out=tmp_path)
+    network.add("a", nn.Linear(1, 1), (x, x), (x, x))
+    network.add("b", nn.Linear(1, 1), (x, x + 12), (x, x + 12))
+    result = network.run(40)["a"]
+    assert result.loss > 20
+    assert result.file.is_file()
+
+
 class GaussianOutput(nn.Linear):
     """Has a standard deviation, which its loss rejects if all weights are 0."""
 

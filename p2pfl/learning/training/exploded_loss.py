@@ -13,6 +13,8 @@ from p2pfl.vectors.layout import Vector
 # Relative to an untrained model, whose loss counts as at least 1. A useful classifier can have a high loss if it is
 # overconfident.
 _MAX_GROWTH, _MAX_CLASSIFIER_GROWTH = 10.0, 100.0
+# Only a table's target is standardized. Otherwise, a sound model of all sites can be far off at one with small targets.
+_MAX_UNSCALED_GROWTH = 1000.0
 
 
 def may_have_exploded(losses: Iterable[float | None]) -> bool:
@@ -21,15 +23,17 @@ def may_have_exploded(losses: Iterable[float | None]) -> bool:
     return not known or not all(loss <= _MAX_GROWTH for loss in known)
 
 
-def has_exploded(trained: Evaluation, untrained: Evaluation, first_loss: float = 0.0) -> bool:
+def has_exploded(trained: Evaluation, untrained: Evaluation, first_loss: float = 0.0, *, is_table: bool) -> bool:
     """Return whether a loss is far above that of an untrained model on the same samples, and above `first_loss`."""
     if untrained.loss is None:
         return False
-    growth = _MAX_GROWTH if trained.accuracy is None else _MAX_CLASSIFIER_GROWTH
+    growth = _MAX_GROWTH if is_table else _MAX_UNSCALED_GROWTH
+    if trained.accuracy is not None:
+        growth = _MAX_CLASSIFIER_GROWTH
     return trained.loss is None or trained.loss > growth * max(abs(untrained.loss), first_loss, 1.0)
 
 
-def check_final_model(learner: TorchLearner, model: Vector, untrained: Vector, lr: float) -> None:
+def check_final_model(learner: TorchLearner, model: Vector, untrained: Vector, lr: float, *, is_table: bool) -> None:
     """Raise `TrainingDiverged` if a model's loss has exploded on both the learner's training and test samples.
 
     Either set alone could have a high loss for another reason, such as an outlier or a site with other data. A model
@@ -49,11 +53,13 @@ def check_final_model(learner: TorchLearner, model: Vector, untrained: Vector, l
         if samples is None:
             continue
         before, after = evaluate(untrained, samples), evaluate(model, samples)
-        if before is None or after is None or not has_exploded(after, before, learner.first_loss or 0.0):
+        if before is None or after is None:
+            return
+        if not has_exploded(after, before, learner.first_loss or 0.0, is_table=is_table):
             return
         problem = f"a loss of {after.loss or math.inf:.3g}, against {before.loss:.3g} without training"
     if problem:
         raise TrainingDiverged(
-            f"training diverged: the final model has {problem}, so it was not saved. Set --lr below {lr:g}, or check "
-            "the data for extreme values."
+            f"training diverged: the final model has {problem}, so it was not saved. Lower --lr, which was {lr:g}, or "
+            "check the data for extreme values."
         )

@@ -289,6 +289,8 @@ class LearnerSetup:
         uses_auto = self.uses_auto(requested)
         has_defaults = self.has_live_defaults and self.resumed is None and not uses_auto
         settings = {"model": AUTO, **requested} if uses_auto else resolve_auto(requested, None, peers)
+        if uses_auto and "model" not in requested and "lr" in requested:  # a default never changes a stated rate
+            settings = {"rollback": False, **settings}
         if has_defaults:
             settings = add_peer_defaults(settings, peers, abilities)
         recipe = build_network_recipe(settings)

@@ -55,7 +55,8 @@ def check_final_models(record: SimulationRecorder, ending: FinalState, layout: M
         learner = problem.make_learner(peer, layout.torch_dtype, problem.scoring_device)
         learner.leave_out_frozen(layout.whole is not None)
         untrained = module_to_vector(problem.build(), layout)
-        check_final_model(learner, ending.vectors[peer], untrained, problem.recipe.lr)
+        is_table = problem.data.preparation.get("kind") == "table"
+        check_final_model(learner, ending.vectors[peer], untrained, problem.recipe.lr, is_table=is_table)
 
 
 def _replace_scores(record: SimulationRecorder, last: RoundReport, ending: FinalState, layout: ModelLayout) -> None:
