@@ -74,6 +74,22 @@ def test_auto_by_default_never_lowers_a_stated_rate(tmp_path):
     assert (stated["model"], stated["lr"], stated["rollback"]) == ("tabm", 0.003, False)
 
 
+@pytest.mark.slow
+def test_initial_model_from_another_machine_gets_a_warning(tmp_path, monkeypatch, caplog):
+    table = pd.DataFrame(INPUTS.numpy()).add_prefix("x").assign(y=ROWS[1].numpy())
+    table.to_csv(tmp_path / "rows.csv", index=False)
+
+    def train(home, **arguments):
+        monkeypatch.setenv("P2PFL_HOME", str(tmp_path / home))
+        network = p2pfl.LocalNetwork(out=tmp_path / f"run of {home}")
+        for name in "ab":
+            network.add(name, "logistic", tmp_path / "rows.csv", target="y", **arguments)
+        return network.run(1)["a"].file
+
+    train("second", init=train("first"))
+    assert "no record of the rows" in caplog.text
+
+
 def test_peer_without_a_checkpoint_keeps_the_settings_of_a_stored_run():
     chosen = choose(pin_open_choices({"steps": 2}))
     assert chosen.items() >= {"topology": "ring", **UNMEASURED}.items()

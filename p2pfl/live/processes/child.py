@@ -228,6 +228,7 @@ def _train_baseline(job: BaselineJob, stopped: threading.Event) -> ChildResult |
     from p2pfl.learning.training.converged import train_alone
     from p2pfl.learning.training.fine_tuning import personalize
     from p2pfl.live.state.peer_files import file_stem
+    from p2pfl.migrations.table_reading import CURRENT_READING
     from p2pfl.recipe.from_settings import build_network_recipe
     from p2pfl.recipe.user_code.loading import register_custom_functions
     from p2pfl.storage.models.model_files import save_model
@@ -247,7 +248,8 @@ def _train_baseline(job: BaselineJob, stopped: threading.Event) -> ChildResult |
         learner.load(vector := better)
     result = learner.evaluate()
     if spec.out is not None and not job.pooled:
-        facts = msgspec.structs.replace(builder.facts(), peer=spec.name, round=learner.rounds, split="current")
+        split = CURRENT_READING.model_split
+        facts = msgspec.structs.replace(builder.facts(), peer=spec.name, round=learner.rounds, split=split)
         file, record = (
             RunFolder(Path(spec.out)).local_baseline_file(file_stem(spec.name)),
             TrainingRecord(lambda _: None),

@@ -20,7 +20,7 @@ class RunRecorder:
         self._earlier, earlier = TrainingRecord(warn), config.earlier
         if earlier is not None and not self._earlier.include_model(earlier.file, earlier.metadata):
             model, is_builtin = earlier.metadata, earlier.metadata.data.partition(":")[0] in NAMES
-            if model.split == "current" and model.preparation and not is_builtin:
+            if model.reading_version.cleans_cells and model.preparation and not is_builtin:
                 warn(
                     f"this machine has no record of the rows that {earlier.file} was trained on. If this peer has "
                     "some of them, they may be in the test set, and the test scores may be too high."
