@@ -1,5 +1,7 @@
 """Tests how runs end, with and without a common model, on the virtual network."""
 
+import re
+
 import msgspec
 import pytest
 import torch
@@ -293,7 +295,7 @@ def test_run_without_the_setting_reports_whether_the_models_differ(peers, is_sam
     for result in map(outcome, net.nodes):
         assert not result["required"]
         assert (result["same_at"] == peers) == is_same
-        assert mentions(result["text"], "--common-model") != is_same
+        assert mentions(result["text"], "differ") != is_same
 
 
 @pytest.mark.slow
@@ -303,7 +305,7 @@ def test_each_side_of_a_split_run_without_the_setting_reports_the_other():
     net.links.partition(net[0])
     net.run()
     assert [(outcome(node)["same_at"], outcome(node)["members"]) for node in net.nodes] == [(1, 3), (2, 3), (2, 3)]
-    assert all(mentions(outcome(node)["text"], "--common-model") for node in net.nodes)
+    assert all(re.search("differ|could be compared", outcome(node)["text"]) for node in net.nodes)
 
 
 def test_last_member_of_a_run_without_the_setting_reports_that_the_others_left():

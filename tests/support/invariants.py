@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections import defaultdict
 from itertools import pairwise
 from typing import TYPE_CHECKING
@@ -123,7 +124,7 @@ def _check_report(play: Play, node: VirtualPeer) -> None:
                 if other not in play.lost and other.rounds():
                     distance = torch.dist(other.core.final_model.vector, final.vector)
                     assert distance <= 1e-4 * final.vector.norm(), "a real difference is reported as rounding"
-        elif "--common-model" not in report.get("text", "") and not report.get("required"):
+        elif not re.search("differ|could be compared", report.get("text", "")) and not report.get("required"):
             ends = {
                 _weights_hash(n) for n in play.net.nodes[: play.scenario.peers] if n not in play.lost and n.rounds()
             }
