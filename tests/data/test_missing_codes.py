@@ -27,10 +27,13 @@ def read_cells(data):
 @pytest.mark.parametrize(
     ("codes", "others", "is_missing"),
     [
-        *(([code] * 3, AGES, True) for code in (-999, -1, 99, 9999, 99999.9, -666, 5555, -997)),
+        *(([code] * 3, AGES, True) for code in (-999, -1, 999, 9999, 99999.9, -666, 5555, -997)),
         ([-999, -888], AGES, True),
         ([9] * 3, [0, 1] * 10, True),
         ([99], AGES, False),
+        ([9] * 9, [1, 2, 3, 4, 5] * 4, True),
+        ([99] * 9, [1, 2, 3, 4, 5] * 4, True),
+        ([999] * 3, [10, 20, 50] * 7, True),
         ([-1] * 3, [0, 1] * 10, False),
         ([-1] * 3, [*range(30)], False),
         ([9] * 3, [*range(1, 9)] * 3, False),
@@ -41,6 +44,36 @@ def test_only_outlying_codes_are_missing(codes, others, is_missing):
     data = load([*others, *codes])
     assert read_cells(data) == (others if is_missing else others + codes)
     assert line_mentions("\n".join(data.notes), "'x'", "--missing-code off") == is_missing
+
+
+@pytest.mark.sampled(2)
+@pytest.mark.parametrize(
+    ("codes", "others"),
+    [
+        ([99], [19, 29, 49]),
+        ([99], [10, 20, 30]),
+        ([999], [199, 299, 499]),
+        ([999], [0, 19, 49]),
+        ([99.99], [4.99, 14.99, 19.99]),
+        ([-99], [-19, -29, -49]),
+        ([95, 96, 97, 98, 99], [*range(8)]),
+        ([99], AGES),
+    ],
+)
+def test_code_that_may_be_a_real_value_is_kept_and_named(codes, others):
+    cells = [*others, *codes] * 6
+    data = load(cells)
+    assert read_cells(data) == cells
+    assert f"--missing-code x={codes[0]}" in " ".join(data.notes)
+
+
+@pytest.mark.sampled(1)
+@pytest.mark.parametrize(
+    ("classes", "task"),
+    [([19, 29, 49, 99], None), ([0, 1, 99], None), ([-9, 0, 1], None), ([*range(25), 999], "classification")],
+)
+def test_class_that_looks_like_a_code_is_kept(classes, task):
+    assert load(classes * 10, target="x", task=task).labels == tuple(map(str, classes))
 
 
 @pytest.mark.slow
@@ -69,9 +102,9 @@ def test_rows_with_a_clear_code_as_their_class_are_dropped(label, labels):
 
 def test_one_row_never_changes_how_others_are_read_under_differential_privacy():
     declared = {"target": "y", "labels": ["0", "1"], "columns": [{"name": "x", "low": 0, "high": 120}]}
-    for last in (45, 120, -999):
-        data = load([*AGES, 99, 99, 99, -999, last], preparation=declared, private=True)
-        assert read_cells(data)[:33] == [*AGES, 99, 99, 99]
+    for last in (45, 900, -999):
+        data = load([*AGES, 888, 888, 888, -999, last], preparation=declared, private=True)
+        assert read_cells(data)[:33] == [*AGES, 888, 888, 888]
         assert -999 not in read_cells(data)
 
 
@@ -85,10 +118,10 @@ def patients(seed, code=None, count=20):
 def test_model_of_any_site_reads_the_code_of_one_site_as_missing(tmp_path):
     network = p2pfl.LocalNetwork()
     network.add("alice", "logistic", patients(0), target="ill", out=tmp_path)
-    network.add("bob", "logistic", patients(1, code=99), target="ill")
+    network.add("bob", "logistic", patients(1, code=888), target="ill")
     model = p2pfl.load_model(network.run(1)["alice"].file)
     with pytest.warns(UserWarning):  # noqa: PT030
-        probabilities = torch.as_tensor(model.predict_proba(pd.DataFrame({"pressure": [None, 99, -999, 77]})))
+        probabilities = torch.as_tensor(model.predict_proba(pd.DataFrame({"pressure": [None, 888, -999, 77]})))
     assert [row.equal(probabilities[0]) for row in probabilities] == [True, True, True, False]
 
 

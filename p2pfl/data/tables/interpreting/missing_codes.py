@@ -1,9 +1,10 @@
 """Reads outlying codes such as -999 as empty cells."""
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, TypeAlias
 
 import numpy as np
+import numpy.typing as npt
 
 from p2pfl.data.tables.declarations.column import KEEP_CODES, Column
 from p2pfl.data.tables.declarations.schema_file import TableSchema
@@ -12,6 +13,7 @@ from p2pfl.data.tables.parsing.notes import OptionHint
 from p2pfl.data.tables.parsing.rows import MAX_COLUMNS_LISTED
 from p2pfl.migrations.table_reading import ReadingVersion
 from p2pfl.printable import format_names, pluralize, shell_quote
+from p2pfl.types import Task
 
 if TYPE_CHECKING:
     import pandas as pd
@@ -30,6 +32,10 @@ _MIN_OTHER_CELLS = 10
 _MAX_LEVELS = 10  # a column with more distinct numbers is a measurement rather than an ordinal scale
 _MAX_CLASSES = 20
 _MIN_DEVIATIONS = 10  # the distance of a clear code from the mean of a known scale
+# How many times larger than all other values a certain code is. A short list of amounts may grow in large steps.
+_MEASUREMENT_FACTOR = 3
+_LIST_FACTOR = 10
+_TWO_DIGIT_YEARS = frozenset(range(96, 100))
 
 
 def empty_missing_codes(
@@ -42,7 +48,7 @@ def empty_missing_codes(
     is_saved: bool,
     private: bool,
 ) -> CodeCounts:
-    """Empty the cells of outlying codes in place, and return these codes. Codes that must be kept get a warning.
+    """Empty the cells of outlying codes in place, and return these codes. Codes that are kept get a warning.
 
     Args:
         is_saved: Whether the encoding is that of a model, whose inputs are read alike in every file.
@@ -51,13 +57,19 @@ def empty_missing_codes(
     if KEEP_CODES in schema.missing_codes or not version.cleans_cells:
         return {}
     by_encoding, by_column = _find_codes(frame, schema, encoding, is_saved)
-    found = {name: {**by_encoding.get(name, {}), **by_column.get(name, {})} for name in (*by_encoding, *by_column)}
-    corrected: CodeCounts = found
-    kept: CodeCounts = {}
-    if not version.applies_corrections:
-        corrected, kept = {}, found
-    elif private:
-        corrected, kept = by_encoding, by_column
+    corrected: dict[str, dict[float, int]] = {}
+    kept: dict[str, dict[float, int]] = {}
+    for name in {**by_encoding, **by_column}:
+        known = by_encoding.get(name, {})
+        suspects = by_column.get(name, {})
+        certain = [*known]
+        if suspects and not private:
+            values = np.setdiff1d(frame[name].dropna().to_numpy(np.float64), [*known, *suspects])
+            has_classes = name == schema.target and _are_classes(values, schema.task)
+            certain += _certain_codes(suspects, values, has_classes)
+        for code, count in {**known, **suspects}.items():
+            side = corrected if version.applies_corrections and code in certain else kept
+            side.setdefault(name, {})[code] = count
 
     for name, counts in corrected.items():
         frame[name] = frame[name].mask(frame[name].isin([*counts]))
@@ -98,6 +110,34 @@ def _find_codes(
     return by_encoding, by_column
 
 
+def _are_classes(values: npt.NDArray[np.float64], task: Task | None) -> bool:
+    """Return whether the distinct values of a target are classes."""
+    if task is not None:
+        return task == "classification"
+    return len(values) <= _MAX_CLASSES and not (values % 1).any()
+
+
+def _certain_codes(suspects: Collection[float], values: npt.NDArray[np.float64], has_classes: bool) -> list[float]:
+    """Return the outlying codes that cannot be real values, given the column's other values in ascending order."""
+    if has_classes or not len(values):  # 99 or 999 may be the class "other"
+        return [code for code in suspects if code <= -99]
+
+    is_list = len(values) <= _MAX_LEVELS
+    is_rating = is_list and values[0] <= 1 and (np.diff(values) == 1).all()
+    are_prices = all(f"{value:.12g}".endswith("9") for value in values if value)
+    are_years = _TWO_DIGIT_YEARS.issubset(suspects)
+    factor = _LIST_FACTOR if is_list else _MEASUREMENT_FACTOR
+
+    def is_certain(code: float) -> bool:
+        if code < 0:
+            return bool(is_rating or code <= factor * values[0])
+        if are_prices or (are_years and code < 100):
+            return False
+        return bool(is_rating or code >= factor * values[-1])
+
+    return [code for code in suspects if is_certain(code)]
+
+
 def has_inferred_codes(codes: CodeCounts, schema: TableSchema, encoding: TablePreprocessing | None) -> bool:
     """Return whether a code follows from the other cells of its column, although the table has an encoding."""
     if encoding is None:
@@ -116,7 +156,7 @@ def _describe_read_codes(codes: CodeCounts) -> str:
 
 
 def _describe_kept_codes(codes: CodeCounts) -> str:
-    """Return the warning about codes that a private run, or a run of an earlier release, uses as numbers."""
+    """Return the warning about codes that may be real values, or that a private or stored run uses as numbers."""
     flags = " ".join(f"--missing-code {shell_quote(entry)}" for entry in code_entries(codes)[:MAX_COLUMNS_LISTED])
     return OptionHint(f"outlying codes are used as numbers: {_list_codes(codes)}. If they mean 'missing', add {flags}.")
 
