@@ -8,6 +8,8 @@ import pytest
 import torch
 
 import p2pfl
+from p2pfl.data.tables.declarations.specification import decode_table_preprocessing
+from p2pfl.data.tables.encoding.samples import encode_dataset
 from p2pfl.errors import DataError
 from tests.support.messages import line_mentions
 
@@ -123,6 +125,25 @@ def test_model_of_any_site_reads_the_code_of_one_site_as_missing(tmp_path):
     with pytest.warns(UserWarning):  # noqa: PT030
         probabilities = torch.as_tensor(model.predict_proba(pd.DataFrame({"pressure": [None, 888, -999, 77]})))
     assert [row.equal(probabilities[0]) for row in probabilities] == [True, True, True, False]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("off", ["off", "pressure=off"])
+def test_off_overrides_the_code_of_another_site(off, tmp_path):
+    agreed = p2pfl.load_data(patients(1, code=888), target="ill").preparation
+    own = patients(0, code=888)
+    options = {"target": "ill", "missing_code": off}
+    converted = encode_dataset(p2pfl.load_data(own, **options), decode_table_preprocessing(agreed))
+    for data in (converted, p2pfl.load_data(own, encoding=agreed, **options)):
+        assert data.train.inputs.max() > 100  # standard deviations
+
+    network = p2pfl.LocalNetwork()
+    network.add("alice", "logistic", patients(0), out=tmp_path, **options)
+    network.add("bob", "logistic", patients(1, code=888), target="ill")
+    model = p2pfl.load_model(network.run(1)["alice"].file)
+    with pytest.warns(UserWarning):  # noqa: PT030
+        empty, number = model.predict_proba(pd.DataFrame({"pressure": [None, 888]})).tolist()
+    assert empty != number
 
 
 @pytest.mark.slow

@@ -82,9 +82,10 @@ def load_table(path: Path, request: LoadRequest) -> Data:
         notes += giveaway_warnings(inspected, encoding.target, has_classes=bool(encoding.labels))
 
     parts = []
+    own_encoding = table.rules.without_kept_codes(encoding)
     for rows in (train, test):
         cells = frame.iloc[rows.positions]
-        inputs = encode_inputs(cells, encoding, "refuse" if request.all_columns else table.schema.missing)
+        inputs = encode_inputs(cells, own_encoding, "refuse" if request.all_columns else table.schema.missing)
         examples = Examples(torch.from_numpy(inputs), torch.from_numpy(encode_targets(cells, encoding)))
         examples.rows = rows
         parts.append(examples)

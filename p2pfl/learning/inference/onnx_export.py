@@ -6,6 +6,7 @@ import json
 from collections.abc import Iterator
 from typing import Any
 
+import msgspec
 import numpy as np
 import pandas as pd
 import torch
@@ -14,6 +15,7 @@ from torch import nn
 from torch.onnx.ops import symbolic
 
 from p2pfl.data.images.decoding import prepare_image
+from p2pfl.data.tables.declarations.reading_rules import ReadingRules
 from p2pfl.data.tables.declarations.specification import InputColumn
 from p2pfl.data.tables.encoding import preprocessing
 from p2pfl.data.tables.encoding.features import list_features
@@ -176,6 +178,8 @@ def export_onnx(model: predict.SavedModel) -> tuple[bytes, float]:
     if (kind := facts.preparation.get("kind")) not in ("table", "image"):
         raise ModelError(f"only models of tables and images can be exported, and {model.name} is neither. {_ADVICE}")
     table = preprocessing.decode_table_preprocessing(facts.preparation) if kind == "table" else None
+    if table is not None and isinstance(facts.reading, dict):
+        table = msgspec.convert(facts.reading, ReadingRules).without_kept_codes(table)
     feeds, inputs = zip(*(_random_rows(table) if table else _random_images(model)), strict=True)
     expected = [predict.predict(model, torch.from_numpy(each), len(facts.labels), facts.task) for each in inputs]
     pipeline = _Pipeline(model, table, inputs[0].shape[1:]).eval()

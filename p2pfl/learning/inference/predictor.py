@@ -93,6 +93,7 @@ def predict_table(
     completed = with_training_rules(settings, source, Path(model.name), model.facts, notes.append)
     missing = completed.get("missing", "mean")
     read = read_with_schema(source, read_options(completed), table, version=model.facts.reading_version.for_new_files)
+    table = read.rules.without_kept_codes(table)
     place = source if isinstance(source, Path) else read.file.name
     read.check_numbers([name for name in table.numeric_columns if name != table.target], required=True)
     frame = read.frame[[*read.schema.names("input")]]

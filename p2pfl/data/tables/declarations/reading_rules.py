@@ -5,7 +5,8 @@ from collections.abc import Iterable
 import msgspec
 
 from p2pfl.data.tables.declarations.column import KEEP_CODES, Cell, Column, DateOrder
-from p2pfl.data.tables.declarations.specification import try_parse_float
+from p2pfl.data.tables.declarations.specification import NumericColumn, TablePreprocessing, try_parse_float
+from p2pfl.specs.matching import match_key
 from p2pfl.types import Missing
 
 
@@ -22,6 +23,18 @@ class ReadingRules(msgspec.Struct, frozen=True, omit_defaults=True):
         columns = (Column(name=each.name, missing_codes=_numbers(each.missing_codes)) for each in self.columns)
         with_codes = tuple(column for column in columns if column.missing_codes)
         return ReadingRules(self.missing, self.date_order, _numbers(self.missing_codes), with_codes)
+
+    def without_kept_codes(self, table: TablePreprocessing) -> TablePreprocessing:
+        """Return an encoding without the `gap_codes` of the columns whose numbers the user wants to keep."""
+        kept = {match_key(each.name) for each in self.columns if KEEP_CODES in each.missing_codes}
+        columns = []
+        for column in table.columns:
+            is_kept = KEEP_CODES in self.missing_codes or match_key(column.name) in kept
+            if is_kept and isinstance(column, NumericColumn):
+                columns.append(msgspec.structs.replace(column, gap_codes=()))
+            else:
+                columns.append(column)
+        return msgspec.structs.replace(table, columns=tuple(columns))
 
 
 def column_rules(columns: Iterable[Column]) -> tuple[Column, ...]:

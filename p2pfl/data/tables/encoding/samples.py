@@ -38,6 +38,8 @@ def sample_cells(samples: Examples, local: TablePreprocessing, names: Sequence[s
 
 def encode_samples(samples: Examples, local: TablePreprocessing, table: TablePreprocessing) -> Examples:
     """Return the samples as `table` encodes them. A column that they lack counts as empty."""
+    if samples.rows is not None and samples.rows.rules is not None:
+        table = samples.rows.rules.without_kept_codes(table)
     cells = sample_cells(samples, local, table.names)
     inputs, targets = encode_inputs(cells, table, "mean"), encode_targets(cells, table)
     return samples.with_tensors(torch.from_numpy(inputs), torch.from_numpy(targets))

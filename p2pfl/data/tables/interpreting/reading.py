@@ -84,7 +84,7 @@ class Table:
     typed_notes: tuple[str, ...]
     dates: tuple[str, ...] = ()
     numeral_codes: tuple[str, ...] = ()
-    rules: ReadingRules | None = None
+    rules: ReadingRules = field(default_factory=ReadingRules)
     noted_id: str | None = None
     spare_texts: tuple[str, ...] = ()
     missing_codes: CodeCounts = field(default_factory=dict)
