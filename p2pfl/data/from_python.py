@@ -33,7 +33,7 @@ from p2pfl.data.loader_workers import PersistentWorkers
 from p2pfl.data.nested import map_tensors, tensors_in
 from p2pfl.data.scanning import Scan, read_arrays, scan_samples
 from p2pfl.data.tokenized import wrap_tokenizer_output
-from p2pfl.errors import DataError
+from p2pfl.errors import DataError, RecipeError
 from p2pfl.lazy_torch import on_cpu
 from p2pfl.types import JSON
 
@@ -104,6 +104,16 @@ def _with_columns_ordered_like(train: Any, test: Any) -> Any:
 def loaded_paths(*sources: object) -> frozenset[str]:
     """Return the files and folders that `load_data` has read samples from. See `loaded_examples`."""
     return frozenset(examples.origin for examples in loaded_examples(*sources))
+
+
+def check_independent_rows(*sources: object) -> None:
+    """Raise `RecipeError` if one private row could have changed how `load_data` has read or split the others."""
+    parts = loaded_examples(*sources)
+    if any(part.rows is not None and part.rows.has_detected_rules for part in parts):
+        raise RecipeError(
+            "this run uses differential privacy, but load_data has chosen the test rows or the missing-value codes "
+            "from the rows of the table, which epsilon does not cover. Load it with load_data(…, private=True)."
+        )
 
 
 def loaded_examples(*sources: object) -> list[Examples]:

@@ -1,11 +1,11 @@
-"""Tests that a private peer refuses samples whose reading one row could have changed."""
+"""Tests that a private run refuses samples whose reading one row could have changed."""
 
 import numpy as np
 import pandas as pd
 import pytest
 from torch import nn
 
-from p2pfl import load_data
+from p2pfl import load_data, simulate
 from p2pfl.errors import RecipeError
 from p2pfl.live.driver.learner_setup import LearnerSetup
 
@@ -42,6 +42,17 @@ def test_detected_split_or_code_is_refused(fault, tmp_path):
     with pytest.raises(RecipeError, match="private=True"):
         build_private(load_data(file, preparation=DECLARED))
     assert build_private(load_data(file, preparation=DECLARED, private=True)).plan.noise == 1
+
+
+@pytest.mark.parametrize("fault", ["time order", 99])
+def test_simulation_refuses_a_detected_split_or_code(fault, tmp_path):
+    file = write_table(tmp_path, fault)
+    settings = {"model": "logistic", "noise": 1.0, "rounds": 1, "peers": 2, "say": lambda line: None}
+    data = load_data(file, preparation=DECLARED)
+    for samples in ({"train": data}, {"train": data.train}, {"clients": {"a": data, "b": data}}):
+        with pytest.raises(RecipeError, match="private=True"):
+            simulate(**settings, **samples)
+    assert simulate(**settings, train=load_data(file, preparation=DECLARED, private=True)).summary["rounds"] == 1
 
 
 def test_code_outside_the_declared_scale_is_accepted(tmp_path):

@@ -445,6 +445,6 @@ def preprocessing_privacy_warning(data: str, privacy: PrivacySettings | None, ta
     if privacy is None or not is_table_source(data, {"target": target}):
         return ""
     return (
-        "the privacy guarantee (epsilon) does not cover the means, standard deviations and categories that are "
-        "computed from the rows of a .csv file"
+        "the privacy guarantee (epsilon) does not cover the means, standard deviations, categories, missing-value "
+        "codes and test split that are computed from the rows of a .csv file"
     )

@@ -24,16 +24,6 @@ def check_public_encoding(learner: TorchLearner) -> None:
         )
 
 
-def check_independent_rows(learner: TorchLearner) -> None:
-    """Raise `RecipeError` if one private row could have changed how `load_data` has read or split the others."""
-    parts = loaded_examples(learner.own_examples, learner.training_examples)
-    if any(part.rows is not None and part.rows.has_detected_rules for part in parts):
-        raise RecipeError(
-            "this run uses differential privacy, but load_data has chosen the test rows or the missing-value codes "
-            "from the rows of the table, which epsilon does not cover. Load it with load_data(…, private=True)."
-        )
-
-
 def check_noise(learner: Learner, recipe: NetworkRecipe, has_real_data: bool) -> None:
     """Raise `RecipeError` if a custom learner would not add the differential privacy noise that the recipe requires."""
     plan, class_name = getattr(learner, "plan", None), type(learner).__name__

@@ -19,7 +19,7 @@ from p2pfl.averaging.shares.frozen_weights import (
     without_frozen,
 )
 from p2pfl.data.examples import Data, Examples
-from p2pfl.data.from_python import to_learner_datasets
+from p2pfl.data.from_python import check_independent_rows, to_learner_datasets
 from p2pfl.data.lazy_examples import LazyExamples
 from p2pfl.data.scales import KeptScale
 from p2pfl.data.schema.schema import decode_agreed_schema, have_same_meaning
@@ -49,7 +49,6 @@ from p2pfl.learning.training.torch_learner import TorchLearner
 from p2pfl.live.driver.defaults import add_peer_defaults, can_measure_loss, profile_of_rows, relies_on_loss
 from p2pfl.live.driver.frozen_setup import exclude_frozen, with_frozen_buffers
 from p2pfl.live.driver.learner_checks import (
-    check_independent_rows,
     check_noise,
     check_public_encoding,
     check_secure_aggregation,
@@ -421,7 +420,7 @@ class LearnerSetup:
                 if not isinstance(self.model, HasSchema):
                     check_public_encoding(learner)
                 if recipe.privacy.unit != "peer":
-                    check_independent_rows(learner)
+                    check_independent_rows(learner.own_examples, learner.training_examples)
         _set_proximal_term(learner, recipe)
         if self.module_data is not None and self.module_data.is_provisional:
             return learner

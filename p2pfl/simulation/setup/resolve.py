@@ -19,7 +19,7 @@ from p2pfl.data import partition
 from p2pfl.data.clients.forms import ClientData
 from p2pfl.data.clients.keys import group_by_client, read_client_ids
 from p2pfl.data.examples import Data, Examples, is_sequences
-from p2pfl.data.from_python import loaded_paths, to_zero_based_classes, with_stream_length
+from p2pfl.data.from_python import check_independent_rows, loaded_paths, to_zero_based_classes, with_stream_length
 from p2pfl.data.lazy_examples import LazyExamples, batch_size_note
 from p2pfl.data.sources import quadratic
 from p2pfl.data.sources.quadratic_objective import Objective
@@ -118,6 +118,8 @@ def resolve(
     reading_version = ReadingVersion(min(reading_version, recipe.reading_version))
     has_clients = clients is not None or bool(recipe.clients)
     _check_arguments(recipe, model, train, test, has_clients=has_clients)
+    if recipe.privacy is not None and recipe.privacy.unit != "peer":
+        check_independent_rows(train, *_client_samples(clients))
     loss = _resolve_loss(recipe, loss)
     custom_schedule = None if topology is None else load_schedule(topology)
 
@@ -174,6 +176,14 @@ def resolve(
         model_device=fitted.device,
     )
     return pool_peers(problem) if is_pooled else problem
+
+
+def _client_samples(clients: Any) -> list[object]:
+    """Return what each client was given for training, if the clients are listed."""
+    listed = [*clients.values()] if isinstance(clients, Mapping) else clients
+    if not isinstance(listed, list | tuple):
+        return []
+    return [client[0] if isinstance(client, tuple) and client else client for client in listed]
 
 
 class _FittedModel(NamedTuple):

@@ -65,13 +65,14 @@ def split_rows(
     group = schema.split_column("group")
     time = schema.split_column("time")
     groups = split.group_keys(cells[group], split.row_contents(table.file, index, used)) if group else None
+    has_detected_split = schema != table.schema or (group == table.noted_id and group not in schema.names("group"))
     rows = SourceRows(
         cells,
         schema,
         order,
         groups,
         rules=table.rules,
-        has_detected_rules=schema != table.schema or has_inferred_codes(table.missing_codes, schema, table.encoding),
+        has_detected_rules=has_detected_split or has_inferred_codes(table.missing_codes, schema, table.encoding),
         numeral_codes=table.numeral_codes,
         spare_texts=table.spare_texts,
     )
