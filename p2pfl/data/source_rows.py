@@ -40,6 +40,7 @@ class SourceRows:
         spare_texts: The columns that `auto` ignores unless another member uses them.
         table_always_trained: A mask of the rows in `table` that are never held out, or None if there are none.
         has_detected_rules: Whether the split or a declared column's missing-value codes were inferred from the rows.
+        is_corrected: Whether a detected split or missing-value code makes the samples differ from the file as it is.
     """
 
     table: "pd.DataFrame"
@@ -52,6 +53,7 @@ class SourceRows:
     spare_texts: tuple[str, ...] = ()
     table_always_trained: npt.NDArray[np.bool_] | None = None
     has_detected_rules: bool = False
+    is_corrected: bool = False
 
     @property
     def frame(self) -> "pd.DataFrame":

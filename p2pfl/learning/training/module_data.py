@@ -84,6 +84,16 @@ class ModuleData(PeerData):
         else:
             super().apply_schema(agreed_schema, classes, decided=decided, privacy=privacy)
 
+    def check_stored_reading(self) -> None:
+        """Raise `RecipeError` if `load_data` has corrected a table that the resumed run read without corrections."""
+        rows = self.read().train.rows
+        version = self._reading_version
+        if rows is not None and rows.is_corrected and not version.applies_corrections:
+            raise RecipeError(
+                "cannot resume, because load_data now reads or splits this table differently than when the run "
+                f"started. Load it with load_data(…, reading_version={version.value}), or start a new run."
+            )
+
     def prepare(self, module: nn.Module, recipe: NetworkRecipe, *, is_final: bool) -> nn.Module:
         """Set `datasets` to the samples in the agreed schema, and return the module to build the learner from.
 

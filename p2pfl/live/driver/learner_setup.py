@@ -489,6 +489,8 @@ class LearnerSetup:
                 )
             model.apply_schema(agreed_schema or saved, recipe.class_names, decided=True, privacy=recipe.privacy)
         else:  # a checkpoint without a schema was trained on data that each peer scaled by itself
+            if isinstance(model, ModuleData):
+                model.check_stored_reading()
             model.disable_schema()
 
     def _load_initial_state(

@@ -229,10 +229,11 @@ def check_digests(folder: Path, digests: Mapping[str, str]) -> None:
     """Raise `RecipeError` if the training data or topology of a resumed run differs from the saved digests."""
     for name, digest in _read_digests(folder).items():
         if digests.get(name, digest) != digest:
-            raise RecipeError(
-                f"the {name} of the run in {folder} have changed since it started. Restore the originals, or start a "
-                "new run."
-            )
+            problem = f"the {name} of the run in {folder} have changed since it started."
+            version = stored_reading_version(folder)
+            if name == "training examples" and not version.applies_corrections:
+                problem += f" If you pass them from load_data, add reading_version={version.value} to that call."
+            raise RecipeError(f"{problem} Restore the originals, or start a new run.")
 
 
 def stored_reading_version(folder: Path) -> ReadingVersion:

@@ -73,6 +73,7 @@ def split_rows(
         groups,
         rules=table.rules,
         has_detected_rules=has_detected_split or has_inferred_codes(table.missing_codes, schema, table.encoding),
+        is_corrected=has_detected_split or bool(table.missing_codes),
         numeral_codes=table.numeral_codes,
         spare_texts=table.spare_texts,
     )
