@@ -70,8 +70,10 @@ def test_auto_by_default_never_lowers_a_stated_rate(tmp_path):
     pd.DataFrame(INPUTS.numpy()).add_prefix("x").assign(y=ROWS[1].numpy()).to_csv(tmp_path / "rows.csv", index=False)
     builder = LearnerBuilder(str(tmp_path / "rows.csv"), options={"target": "y"}, own_model="auto")
     assert choose({}, builder)["rollback"]
-    stated = choose({"lr": 0.003}, builder)
+    stated = choose({"lr": 0.003, "optimizer": "adamw"}, builder)
     assert (stated["model"], stated["lr"], stated["rollback"]) == ("tabm", 0.003, False)
+    for_sgd = choose({"lr": 0.1}, builder)
+    assert (for_sgd["model"], for_sgd["optimizer"], for_sgd["lr"], for_sgd["rollback"]) == ("mlp", "sgd", 0.1, False)
 
 
 @pytest.mark.slow

@@ -266,7 +266,12 @@ class LearnerSetup:
             return prepared, learner
 
     def uses_auto(self, settings: Settings) -> bool:
-        """Return whether `auto` chooses the model: on request, or by default for the user's own files."""
+        """Return whether `auto` chooses the model: on request, or by default for the user's own files.
+
+        A learning rate without a model or an optimizer is one for plain SGD, which the models of `auto` do not use.
+        """
+        if "model" not in settings and "lr" in settings and "optimizer" not in settings:
+            return False
         default = self.model.own_model if isinstance(self.model, LearnerBuilder) and self.resumed is None else None
         return is_auto(settings.get("model", default))
 
