@@ -294,6 +294,11 @@ def is_auto(model: object) -> bool:
     return isinstance(model, str) and (model == AUTO or model.startswith(_KEEP))
 
 
+def rules_out_default_auto(settings: Mapping[str, Any]) -> bool:
+    """Return whether a learning rate is stated alone. It is meant for plain SGD and the plain default model."""
+    return "lr" in settings and not settings.keys() & {"model", "optimizer"}
+
+
 def without_auto(settings: Mapping[str, Any]) -> dict[str, Any]:
     """Return the settings without a `model` or `rounds` that is "auto"."""
     return {name: value for name, value in settings.items() if name not in ("model", "rounds") or value != AUTO}

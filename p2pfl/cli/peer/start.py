@@ -43,7 +43,7 @@ from p2pfl.errors import ModelError, NetworkError, P2pflError, UsageError
 from p2pfl.events import Sink
 from p2pfl.lazy_torch import import_with_torch
 from p2pfl.printable import format_names, pluralize, printable
-from p2pfl.recipe.auto import suggest_auto, without_auto
+from p2pfl.recipe.auto import rules_out_default_auto, suggest_auto, without_auto
 from p2pfl.recipe.extensions import load_extensions
 from p2pfl.recipe.read_options import read_arguments, read_options
 from p2pfl.recipe.settings import SETTINGS
@@ -273,7 +273,8 @@ class _PeerStart:
         if not has_checkpoint and builder.own_model is None and not is_builtin_name(data):
             self._choose_model_for_own_data()
         if not (has_checkpoint or has_model or recipe.privacy):  # with differential privacy, images have a fixed shape
-            check_default_model({**options.settings, **builder.options, "data": data, "model": builder.own_model})
+            model = None if rules_out_default_auto(options.settings) else builder.own_model
+            check_default_model({**options.settings, **builder.options, "data": data, "model": model})
         with suggest_table_options(data, builder.read_options), self._console.status(f"reading {builder.data} …"):
             builder.check(recipe.privacy, recipe.class_names, resumed=has_checkpoint)
         is_part_auto = self._part and not self._part[0]  # --part auto has the part number 0

@@ -179,7 +179,10 @@ def export_onnx(model: predict.SavedModel) -> tuple[bytes, float]:
         raise ModelError(f"only models of tables and images can be exported, and {model.name} is neither. {_ADVICE}")
     table = preprocessing.decode_table_preprocessing(facts.preparation) if kind == "table" else None
     if table is not None and isinstance(facts.reading, dict):
-        table = msgspec.convert(facts.reading, ReadingRules).without_kept_codes(table)
+        try:
+            table = msgspec.convert(facts.reading, ReadingRules).without_kept_codes(table)
+        except msgspec.ValidationError as error:
+            raise ModelError(f"{model.name} has invalid reading rules ({error}). {_ADVICE}") from error
     feeds, inputs = zip(*(_random_rows(table) if table else _random_images(model)), strict=True)
     expected = [predict.predict(model, torch.from_numpy(each), len(facts.labels), facts.task) for each in inputs]
     pipeline = _Pipeline(model, table, inputs[0].shape[1:]).eval()

@@ -61,7 +61,14 @@ from p2pfl.privacy.differential import PrivacySettings
 from p2pfl.protocol.messages import Settings
 from p2pfl.protocol.prepared import Prepared
 from p2pfl.protocol.schema_types import LocalSchema
-from p2pfl.recipe.auto import DataProfile, LearnerAbilities, choose_topology, is_auto, private_table_defaults
+from p2pfl.recipe.auto import (
+    DataProfile,
+    LearnerAbilities,
+    choose_topology,
+    is_auto,
+    private_table_defaults,
+    rules_out_default_auto,
+)
 from p2pfl.recipe.from_settings import build_network_recipe, effective_settings, resolve_auto
 from p2pfl.recipe.protocol_rules import build_averaging, build_protocol_rules, build_slice_sizes
 from p2pfl.recipe.recipe import NetworkRecipe, may_average_statistics
@@ -266,11 +273,8 @@ class LearnerSetup:
             return prepared, learner
 
     def uses_auto(self, settings: Settings) -> bool:
-        """Return whether `auto` chooses the model: on request, or by default for the user's own files.
-
-        A learning rate without a model or an optimizer is one for plain SGD, which the models of `auto` do not use.
-        """
-        if "model" not in settings and "lr" in settings and "optimizer" not in settings:
+        """Return whether `auto` chooses the model: on request, or by default for the user's own files."""
+        if rules_out_default_auto(settings):
             return False
         default = self.model.own_model if isinstance(self.model, LearnerBuilder) and self.resumed is None else None
         return is_auto(settings.get("model", default))
