@@ -56,6 +56,27 @@ def test_detected_group_is_stored_and_not_published(visits: Path) -> None:
 
 
 @pytest.mark.slow
+def test_run_with_noise_ignores_the_detected_time_split_and_codes(tmp_path: Path) -> None:
+    def read(name: str, last_row: str, **settings: Any) -> dict[str, float]:
+        days = np.datetime64("2024-01-01") + np.arange(200).astype("timedelta64[D]")
+        rows = (f"{day},{99 if row % 10 == 0 else 1 + row % 5},{'BM'[row % 2]}\n" for row, day in enumerate(days))
+        path = tmp_path / f"{name}.csv"
+        path.write_text("date,pain,ill\n" + "".join(rows) + last_row)
+        dataset = publish(path, name, columns={"pain": (0, 100)}, group="none")
+        train = load_proposal_data(proposal(**settings), dataset).train
+        assert len(train) == (dataset.without_detected_rules() if settings else dataset).samples
+        assert train.rows is not None
+        days = train.rows.table["date"].iloc[train.rows.positions]
+        return {day: value for day, value in zip(days, train.inputs[:, 0].tolist(), strict=True) if day < "2025"}
+
+    outlier = "2025-01-01,90,B\n"
+    assert read("a", "") != read("b", outlier)
+    private = read("c", "", noise=1.0)
+    assert private == read("d", outlier, noise=1.0)
+    assert max(private) > max(read("e", ""))
+
+
+@pytest.mark.slow
 def test_declared_id_column_stays_an_input(visits: Path) -> None:
     dataset = publish(visits, columns={"patient_id": (0, 50)})
     assert (dataset.source.reading, dataset.schema.shape) == ({"group": "patient_id:keep"}, (2,))

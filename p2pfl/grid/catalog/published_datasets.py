@@ -17,6 +17,7 @@ from typing import TYPE_CHECKING
 import msgspec
 
 from p2pfl.command_lines import command_line
+from p2pfl.data.tables.declarations.schema_file import NO_TIME
 from p2pfl.errors import DataError, UsageError
 from p2pfl.grid.catalog.cards import MAX_MOCK_BYTES, MAX_NAME_LENGTH, MAX_TOTAL_MOCK_BYTES, DatasetCard, MockSample
 from p2pfl.grid.catalog.schemas import Schema
@@ -147,6 +148,13 @@ class PublishedDataset(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=
                 f"'{command_line('dataset update', self.name)}'."
             )
         return data
+
+    def without_detected_rules(self) -> "PublishedDataset":
+        """Return the dataset for differential privacy, without the time split and the codes that its rows suggested."""
+        if self.source.detected in (None, {}, {"time": NO_TIME}):
+            return self
+        source = msgspec.structs.replace(self.source, detected={"time": NO_TIME})
+        return msgspec.structs.replace(self, source=source, samples=len(source.load().train))
 
     def load_mock(self) -> "Examples":
         """Return the owner's mock samples, or generate some from the schema if the owner provided none.

@@ -57,6 +57,8 @@ def check_proposal(job: CheckProposalJob, queue: RequestQueue, now: datetime) ->
     if published.schema.columns and not published.schema.target:
         raise Denied("not allowed", "the table has no target, so it allows only statistics and fits")
     model_summary = inspect_proposal(proposal, published)
+    if _has_noise(proposal):
+        published = published.without_detected_rules()
     graph, schema = SafeGraph.of_json(proposal.graph), effective_schema(proposal, published.schema)
     weights = parse_weights(job.weights, graph)
     _check_learner(proposal, weights, schema, published.samples)

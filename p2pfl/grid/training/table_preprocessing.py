@@ -24,6 +24,7 @@ from p2pfl.grid.policy.proposal import Proposal
 from p2pfl.grid.questions.scientist import request_statistics
 from p2pfl.grid.training.common_schema import effective_schema
 from p2pfl.printable import format_names, shell_quote
+from p2pfl.recipe.from_settings import build_network_recipe
 from p2pfl.specs.matching import find_name
 
 if TYPE_CHECKING:
@@ -57,6 +58,8 @@ def proposal_preprocessing(proposal: Proposal, schema: Schema) -> "Mapping[str, 
 
 def load_proposal_data(proposal: Proposal, published: PublishedDataset) -> "Data":
     """Load an owner's data with the columns and classes for which the model of a proposal was built."""
+    if build_network_recipe(proposal.recipe).privacy is not None:
+        published = published.without_detected_rules()
     data = published.load_data(proposal_preprocessing(proposal, published.schema))
     labels = effective_schema(proposal, published.schema).labels
     return data if data.labels == labels else relabel(data, labels)
