@@ -12,7 +12,7 @@ import numpy.typing as npt
 import torch
 from torch.utils.data import Dataset
 
-from p2pfl.data.source_rows import Reading, SourceRows
+from p2pfl.data.source_rows import SourceRows
 from p2pfl.errors import DataError
 from p2pfl.printable import html_table, pluralize
 from p2pfl.seeds import derive_seed
@@ -44,6 +44,18 @@ class Batch(NamedTuple):
     inputs: Any
     targets: Any
     size: int
+
+
+class Reading(NamedTuple):
+    """How `load_data` has read samples from a file or folder.
+
+    Attributes:
+        description: The dataset without its samples. It has the classes and the preprocessing.
+        is_partition: Whether the training samples are a partition of a file that all peers have.
+    """
+
+    description: "Data"
+    is_partition: bool
 
 
 class Examples(Dataset[tuple[torch.Tensor, torch.Tensor]]):

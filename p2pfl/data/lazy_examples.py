@@ -12,11 +12,11 @@ from typing import Any, TypeAlias
 import torch
 from torch.utils.data import ConcatDataset, DataLoader, Dataset, IterableDataset, TensorDataset, default_collate
 
-from p2pfl.data.examples import Batch, Examples
+from p2pfl.data.examples import Batch, Examples, Reading
 from p2pfl.data.loader_workers import PersistentWorkers, WorkerSetup, iterate_loader
 from p2pfl.data.model_call import TARGET_NAMES, Fields
 from p2pfl.data.nested import map_tensors, tensors_in
-from p2pfl.data.source_rows import Reading, SourceRows
+from p2pfl.data.source_rows import SourceRows
 from p2pfl.data.tokenized import collate_tokenized, drop_text_columns, is_tokenized
 from p2pfl.errors import DataError
 

@@ -1,27 +1,13 @@
-"""Links samples to the dataset and the table rows that they were encoded from."""
+"""Links samples to the table rows that they were encoded from."""
 
 from dataclasses import dataclass, replace
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import TYPE_CHECKING, Any
 
 import numpy as np
 import numpy.typing as npt
 
 if TYPE_CHECKING:
     import pandas as pd
-
-    from p2pfl.data.examples import Data
-
-
-class Reading(NamedTuple):
-    """How `load_data` has read samples from a file or folder.
-
-    Attributes:
-        description: The dataset without its samples. It has the classes and the preprocessing.
-        is_partition: Whether the training samples are a partition of a file that all peers have.
-    """
-
-    description: "Data"
-    is_partition: bool
 
 
 @dataclass(frozen=True, eq=False)

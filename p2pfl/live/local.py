@@ -11,8 +11,8 @@ from torch import nn
 
 from p2pfl.averaging.method import CustomComponent
 from p2pfl.budget.module_origin import add_origin, join_origins, origin_provenance, read_origin
-from p2pfl.data.loaded_samples import have_same_encoding
 from p2pfl.data.schema.compare import compare_scales
+from p2pfl.data.sources.loaded_samples import have_same_encoding
 from p2pfl.errors import RecipeError, SchemaMismatch, TopologyError, UsageError
 from p2pfl.events import INCOMPATIBLE, RunEvent, Sink, Started, Warned
 from p2pfl.learning.learner import DatasetLike

@@ -12,8 +12,8 @@ from torch.utils.data import default_collate
 
 from p2pfl.budget.gate import ReleasePolicy
 from p2pfl.data.examples import Data
-from p2pfl.data.loaded_samples import find_loaded_samples
 from p2pfl.data.sources.load import to_data
+from p2pfl.data.sources.loaded_samples import find_loaded_samples
 from p2pfl.errors import UsageError
 from p2pfl.graphs.schedule import Schedule
 from p2pfl.learning.devices import DeviceChoice, find_device, try_device

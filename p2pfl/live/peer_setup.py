@@ -11,7 +11,7 @@ from torch import nn
 from p2pfl.averaging.method import CustomComponent
 from p2pfl.budget.source import random_id
 from p2pfl.data.examples import Data
-from p2pfl.data.loaded_samples import find_loaded_samples
+from p2pfl.data.sources.loaded_samples import find_loaded_samples
 from p2pfl.events import DATA_NOTE, GPU_UNUSABLE, Sink
 from p2pfl.learning.devices import DeviceChoice
 from p2pfl.learning.training.custom_metrics import (

@@ -10,8 +10,8 @@ from torch import nn
 from torch.utils.data import DataLoader, Subset
 
 import p2pfl
-from p2pfl.data.loaded_samples import find_loaded_samples
 from p2pfl.data.schema.packed_scales import pack_scales, with_packed_scales
+from p2pfl.data.sources.loaded_samples import find_loaded_samples
 from p2pfl.data.tables.declarations.specification import NumericColumn
 from p2pfl.errors import DataError, ModelError, UsageError
 from p2pfl.storage.models.model_files import read_model_metadata

@@ -158,8 +158,8 @@ def test_commands_include_all_recipe_settings(tmp_path):
         "--no-batched"
     )
     assert live == (
-        "p2pfl start --data digits --part 1/4 --min-peers 4 --topology complete --overlap --model logistic --lr 0.3 "
-        "--alpha 0.1"
+        "p2pfl start --data digits --part 1/4 --min-peers 4 --topology complete --overlap --rounds 15 --model logistic "
+        "--lr 0.3 --alpha 0.1"
     )
 
 

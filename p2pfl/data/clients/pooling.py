@@ -14,13 +14,6 @@ from p2pfl.data.clients.forms import Client, ClientData
 from p2pfl.data.examples import Data, Examples
 from p2pfl.data.from_python import is_array_pair, to_data, to_examples
 from p2pfl.data.lazy_examples import LazyExamples
-from p2pfl.data.loaded_samples import (
-    LoadedSamples,
-    find_loaded_samples,
-    have_same_encoding,
-    with_loader_of,
-    with_test_samples,
-)
 from p2pfl.data.partition import Indices
 from p2pfl.data.scales import KeptScale
 from p2pfl.data.schema.agreement import classes_option, find_renamed_classes, merge_classes, recode_options
@@ -30,6 +23,13 @@ from p2pfl.data.schema.own_schema import build_peer_schema, local_scales, summab
 from p2pfl.data.schema.scale_check import ScaleFinding, UnitCheck, check_scales, describe_findings
 from p2pfl.data.schema.schema import decode_agreed_schema, decode_summed_rows, encode_schema
 from p2pfl.data.sources.fields import sample_fields
+from p2pfl.data.sources.loaded_samples import (
+    LoadedSamples,
+    find_loaded_samples,
+    have_same_encoding,
+    with_loader_of,
+    with_test_samples,
+)
 from p2pfl.data.tables.declarations.specification import TablePreprocessing, decode_table_preprocessing
 from p2pfl.errors import DataError
 from p2pfl.lazy_torch import on_cpu

@@ -12,13 +12,12 @@ from typing import TYPE_CHECKING, Any, TypeAlias, cast, get_args
 import numpy as np
 import torch
 
-from p2pfl.data.examples import JSON, Data, Examples, Task
+from p2pfl.data.examples import JSON, Data, Examples, Reading, Task
 from p2pfl.data.folds import Fold, with_fold
 from p2pfl.data.from_python import to_data
 from p2pfl.data.images.specification import DEFAULT_SHAPE, declared_shape, has_shape, image_preprocessing
 from p2pfl.data.load_request import LoadRequest
 from p2pfl.data.partition import Indices, split_samples
-from p2pfl.data.source_rows import Reading
 from p2pfl.data.sources.builtin import NAMES, find_builtin_data, is_builtin_name, is_shadowed
 from p2pfl.data.sources.data_functions import load_from_function
 from p2pfl.data.sources.frames import frame_as_file

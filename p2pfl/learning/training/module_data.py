@@ -11,8 +11,8 @@ from torch import nn
 from p2pfl.data.examples import Data
 from p2pfl.data.feature_ranges import feature_indices
 from p2pfl.data.from_python import to_examples
-from p2pfl.data.loaded_samples import LoadedSamples, have_same_encoding
 from p2pfl.data.model_call import extract_logits
+from p2pfl.data.sources.loaded_samples import LoadedSamples, have_same_encoding
 from p2pfl.errors import ModelError, RecipeError, suppress_warnings
 from p2pfl.learning.learner import Loss, Metric
 from p2pfl.learning.modules import copy_module, lazy_tensor_names, preserve_rng_state

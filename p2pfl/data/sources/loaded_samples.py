@@ -8,11 +8,10 @@ import msgspec
 import torch
 from torch.utils.data import ConcatDataset, DataLoader, Subset
 
-from p2pfl.data.examples import Data, Examples
+from p2pfl.data.examples import Data, Examples, Reading
 from p2pfl.data.from_python import to_data, unwrap_dataloader
 from p2pfl.data.lazy_examples import LazyExamples
 from p2pfl.data.schema.convert import renumber_classes
-from p2pfl.data.source_rows import Reading
 from p2pfl.data.tables.declarations.specification import decode_table_preprocessing
 from p2pfl.errors import DataError
 from p2pfl.specs.matching import respell
