@@ -51,11 +51,11 @@ def test_lone_loop_explains_its_wait_and_leaves_the_event_unchanged(monkeypatch,
 
 
 @pytest.mark.slow
-def test_outcome_without_common_model_names_the_keyword():
+def test_outcome_without_common_model_names_the_round_and_no_flag():
     loops = Loops(common_model=False)
     peers = results(start(loops.train, Site(0), 2), start(loops.train, Site(1), 6))
     text = peers[0].result.common_model["text"]
-    assert "common_model=True" in text
+    assert "from round 1" in text
     assert "--" not in text
 
 
