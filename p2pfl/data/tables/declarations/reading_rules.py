@@ -27,13 +27,11 @@ class ReadingRules(msgspec.Struct, frozen=True, omit_defaults=True):
     def without_kept_codes(self, table: TablePreprocessing) -> TablePreprocessing:
         """Return an encoding without the `gap_codes` of the columns whose numbers the user wants to keep."""
         kept = {match_key(each.name) for each in self.columns if KEEP_CODES in each.missing_codes}
-        columns = []
-        for column in table.columns:
+        columns = list(table.columns)
+        for index, column in enumerate(table.columns):
             is_kept = KEEP_CODES in self.missing_codes or match_key(column.name) in kept
             if is_kept and isinstance(column, NumericColumn):
-                columns.append(msgspec.structs.replace(column, gap_codes=()))
-            else:
-                columns.append(column)
+                columns[index] = msgspec.structs.replace(column, gap_codes=())
         return msgspec.structs.replace(table, columns=tuple(columns))
 
 
