@@ -405,7 +405,7 @@ def test_plain_peer_loads_no_unused_feature(tmp_path: Path) -> None:
         "averaging.robust": {"apply", "named", "rule"},
         "data.images": {"specification"},
         "data.libsvm": set(),
-        "data.sources": {"builtin", "data_functions", "frames", "load", "npz_files"},
+        "data.sources": {"builtin", "data_functions", "frames", "load", "loaded_samples", "npz_files"},
         "data.tables": {
             *("declarations", "declarations.column", "declarations.declared_preprocessing"),
             *("declarations.specification", "parsing", "parsing.numbers"),
