@@ -232,7 +232,8 @@ def recipe_template(sweep: bool = False) -> str:
             )
             is_automatic = not sweep and name in AUTOMATIC_SETTINGS
             is_unset = not sweep and name == "seed"  # a stated seed would make the privacy noise known
-            prefix = "# " if is_automatic or is_unset else ""
+            depends_on_data = name == "lr"  # a stated rate would not be lowered for a table
+            prefix = "# " if is_automatic or is_unset or depends_on_data else ""
             lines += ["", *text, prefix + tomlkit.dumps({name: value}).strip()]
     return "\n".join(lines) + "\n"
 

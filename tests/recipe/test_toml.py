@@ -34,6 +34,7 @@ def test_sweep_template_has_parameter_grid_and_baselines(tmp_path: Path) -> None
     plan = read_sweep(file)
     assert (set(plan.grid), tuple(plan.references)) == ({"topology", "alpha", "seed"}, ("alone", "pooled"))
     assert len(plan) == 4 * 2 * 3
+    assert "lr" not in plan.base  # so that it is fitted to the data
     recipes = list(plan.recipes())
     assert [(r.topology, r.alpha, r.seed) for r in recipes[:4]] == [
         ("ring", 0.1, 0),
