@@ -91,6 +91,8 @@ def describe(parent: Path, original: dict[str, object]) -> dict[str, object]:
         arguments = stored_files.sweep_arguments(7)
         restored = {"attack": ""}  # which `attackers` needs
         restored |= {name: value for name, value in original.items() if name not in arguments["grid"]}
+        if "fair_baselines" in restored:
+            restored["fair_baselines"] = False  # the default of format 7, as the changelog says
         events = stored_files.sweep_events()
         p2pfl.sweep(**(restored | arguments))
         facts["sweep is recognized"] = stored_files.sweep_events() == events
