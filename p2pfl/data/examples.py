@@ -12,9 +12,10 @@ import numpy.typing as npt
 import torch
 from torch.utils.data import Dataset
 
+from p2pfl.data.sample_counts import sample_counts_html
 from p2pfl.data.source_rows import SourceRows
 from p2pfl.errors import DataError
-from p2pfl.printable import html_table, pluralize
+from p2pfl.printable import pluralize
 from p2pfl.seeds import derive_seed
 from p2pfl.specs import strip_function_directory
 from p2pfl.storage.models.model_files import ModelMetadata
@@ -34,8 +35,6 @@ _TARGET_DIMENSIONS = {torch.int64: (1, 2), torch.float32: (2,), torch.float64: (
 _GATHERED_BYTES = 1 << 17  # batches copied at once: a small copy has overhead, and a round may not use a large one
 _CHUNK_BYTES = 1 << 22
 _TEST_KEY_THRESHOLD = (1 << 63) // 5  # one fifth of the value range of `derive_seed`
-_MAX_CLASSES_SHOWN = 12  # maximum number of class columns in the notebook table
-_MAX_OWNERS_SHOWN = 20  # maximum number of data owner rows per split in the notebook table
 
 
 class Batch(NamedTuple):
@@ -278,7 +277,7 @@ class Data:
         title = f"{self.name}: each input has {' × '.join(map(str, self.input_shape))} {unit}"
         parts = [("training set", self.train), ("test set", self.test)]
         splits = [(name, part.targets, part.held_by) for name, part in parts]
-        return _sample_counts_html(title, splits, self.labels, self.holders)
+        return sample_counts_html(title, splits, self.labels, self.holders)
 
     def model_metadata(self, model: str = "", round: int = 0) -> ModelMetadata:
         """Return the metadata to store in the file of a model trained on this dataset.
@@ -528,35 +527,3 @@ def _to_finite_float32(name: str, role: str, values: npt.NDArray[Any]) -> npt.ND
             "remove these values."
         )
     return array
-
-
-def _sample_counts_html(
-    title: str,
-    parts: Sequence[tuple[str, torch.Tensor, torch.Tensor | None]],
-    labels: Sequence[str],
-    holders: Sequence[str],
-) -> str:
-    """Return an HTML table of sample counts per split, data owner and class.
-
-    Args:
-        title: The caption above the table.
-        parts: For each split, its name, its targets, and the owner of each sample as an index into `holders`.
-        labels: The class names. Empty for regression.
-        holders: The names of the data owners.
-    """
-    by_class = 0 < len(labels) <= _MAX_CLASSES_SHOWN and all(targets.ndim == 1 for _, targets, _ in parts)
-    rows = []
-    for name, targets, held_by in parts:
-        rows.append([name, *_format_counts(targets, len(labels) if by_class else 0)])
-        if held_by is not None:
-            for owner_index, holder in enumerate(holders[:_MAX_OWNERS_SHOWN]):
-                rows.append(
-                    [f"– {holder}", *_format_counts(targets[held_by == owner_index], len(labels) if by_class else 0)]
-                )
-    headings = ["", "samples", *(labels if by_class else ())]
-    return html_table(title, headings, rows)
-
-
-def _format_counts(targets: torch.Tensor, classes: int) -> list[str]:
-    counts = targets.bincount(minlength=classes).tolist() if classes else []
-    return [f"{count:,}" for count in (len(targets), *counts)]

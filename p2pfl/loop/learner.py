@@ -67,7 +67,7 @@ class LoopLearner:
         self._is_written = False  # whether the module has the weights in `_loaded`
         self._anchor: Vector | None = None  # the weights toward which the previous round has trained
         self._gain = 1.0  # the factor for the change of the parameters in this round
-        self._missing_part = 0.0  # the part of this round for which `_anchor` stands in
+        self._missing_part = 0.0  # the fraction of this round's steps that `_anchor` replaces
         self._is_round_trained = False
         self._evaluation = Evaluation()
         self._resumed_at = 0.0

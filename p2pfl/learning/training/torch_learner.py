@@ -544,8 +544,5 @@ class TorchLearner:
         return self._loss.prepare(*self._read_batch(examples))
 
     def placed(self, inputs: Any) -> Any:
-        """Move inputs to the module's device and cast floating-point tensors to the module's dtype.
-
-        Dicts and tuples are processed tensor by tensor.
-        """
+        """Move inputs, also in dicts and tuples, to the module's device, and cast floats to the module's dtype."""
         return self._loss.prepare_inputs(inputs)
