@@ -303,6 +303,8 @@ def convert_types[R: NetworkRecipe](settings: Mapping[str, Any], recipe_type: ty
     settings = as_recipe_fields(settings)
     if "epsilon" in settings or "noise" in settings:  # they exclude each other, so stating one decides both
         settings = {"epsilon": 0.0, "noise": 0.0, **settings}
+    if "epochs" in settings:  # which any number of steps would override
+        settings = {"steps": 0, **settings}
     if not is_auto(settings.get("model")):
         settings = {**dependent_defaults(settings), **settings}
     settings = {name: _to_setting(name, value) for name, value in settings.items()}
