@@ -100,3 +100,14 @@ def test_version_2_statistics_query_is_logged_as_totals(home, capsys) -> None:
     summary = capsys.readouterr().out.splitlines()[0]
     assert "totals" in summary
     assert "model" not in summary
+
+
+@pytest.mark.slow
+def test_json_lists_all_runs_unless_their_number_is_limited(capsys) -> None:
+    for number in range(21):
+        gate = ReleaseGate(ReleaseSource("rows", f"run {number}", "home", "me"))
+        gate.record(0, 1, [ANN], 0)
+        gate.close()
+    for flags, count in (((), 21), (("--last", "2"), 2)):
+        run_log("--json", *flags)
+        assert len(json.loads(capsys.readouterr().out)["runs"]) == count

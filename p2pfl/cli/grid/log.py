@@ -27,6 +27,7 @@ p2pfl log --request ju43 --json
 
 p2pfl log --verify"""
 
+_LAST_SHOWN = 20
 _TRAINING_RELEASE_KINDS = ("snapshot", "model", "accuracy")  # their noise is shown in the request's summary
 
 
@@ -35,7 +36,14 @@ def command(
         str,
         typer.Option(help="Show only the entries of the request whose ID starts with this prefix.", show_default=False),
     ] = "",
-    last: Annotated[int, typer.Option(min=0, help="Number of most recent entries to show, or 0 for all.")] = 20,
+    last: Annotated[
+        int | None,
+        typer.Option(
+            min=0,
+            help="Number of most recent entries to show, or 0 for all.",
+            show_default=f"{_LAST_SHOWN}, or all with --json",
+        ),
+    ] = None,
     verify: Annotated[
         bool,
         typer.Option("--verify", help="Check that the log is unmodified and consistent with the privacy ledger."),
@@ -68,6 +76,8 @@ def command(
     # The models that a run sent are summarized per run instead of listed one by one.
     entries = [item for item in log.entries if item.request.startswith(request.lower()) and not item.is_run_model]
     runs = [] if request else summarize_sent_models(log.entries, run_epsilon)
+    if last is None:
+        last = 0 if json else _LAST_SHOWN
     latest = slice(-last, None)  # selects everything if `last` is 0
 
     report: dict[str, Any] = {"path": str(log.path), "entries": len(log.entries), "head": log.heads[-1].hex()}
