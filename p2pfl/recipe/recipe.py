@@ -301,6 +301,8 @@ class Recipe(NetworkRecipe, RunSettings, frozen=True, kw_only=True, forbid_unkno
     """All settings of a run, including both the network-wide training settings and the simulation settings.
 
     Live peers use only the network-wide settings. The manual page "Settings" describes every setting.
+
+    A recipe states all of them, including `lr`. To leave the learning rate to the data, pass a dict instead.
     """
 
     @property
