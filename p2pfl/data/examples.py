@@ -226,6 +226,7 @@ class Data:
         public_classes: The class folder names or declared classes, if `labels` were inferred.
         left_out: The samples of classes that the network does not use. Its labels continue those of this dataset.
         option_hints: The notes about a table that suggest a command-line option.
+        details: The notes about a table that need no check, such as that spaces around values were removed.
         encoding_version: For a table, the version of the encoding of `auto` that it was read with, or else 0.
     """
 
@@ -246,6 +247,7 @@ class Data:
     public_classes: tuple[str, ...] = ()
     left_out: "Data | None" = None
     option_hints: tuple[str, ...] = ()
+    details: tuple[str, ...] = ()
     encoding_version: int = 0
 
     def for_owner(self, name: str) -> "Data":
@@ -256,6 +258,11 @@ class Data:
             assert part.held_by is not None  # if a dataset has data owners, every sample has an owner
             parts.append(part.subset(torch.nonzero(part.held_by == owner_index)[:, 0]))
         return replace(self, train=parts[0], test=parts[1], holders=())
+
+    @property
+    def main_notes(self) -> tuple[str, ...]:
+        """The notes that are not mere details."""
+        return tuple(note for note in self.notes if note not in self.details)
 
     def __repr__(self) -> str:
         """Summarize the sample counts and classes of the dataset, omitting its preprocessing."""

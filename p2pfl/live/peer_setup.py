@@ -234,7 +234,7 @@ def _prepare_model(given: PeerArguments, metrics: tuple[CustomMetric, ...], read
         restores_device=training.device == "auto",
         module_data=None if loaded is None else ModuleData(loaded.data, samples=loaded),
     )
-    return _LocalModel(setup, device, facts, data_notes=train.notes if isinstance(train, Data) else ())
+    return _LocalModel(setup, device, facts, data_notes=train.main_notes if isinstance(train, Data) else ())
 
 
 def _seat(given: PeerArguments) -> str:

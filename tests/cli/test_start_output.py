@@ -2,10 +2,13 @@
 
 from io import StringIO
 
+import pandas as pd
+import pytest
 from rich.console import Console
 
-from p2pfl.cli.peer.start_output import PeerPrinter
-from p2pfl.events import Listening, PeerGone, PeerJoined, ShareRejected, Started, Told, Warned
+import p2pfl
+from p2pfl.cli.peer.start_output import PeerPrinter, print_data_summary
+from p2pfl.events import Listening, PeerGone, PeerJoined, RoundFinished, ShareRejected, Started, Told, Warned
 from p2pfl.learning.training.learner_builder import LearnerBuilder
 from p2pfl.network.discovery.mdns import NO_INTERFACE_WARNING
 from p2pfl.recipe.from_settings import build_network_recipe
@@ -137,3 +140,65 @@ def test_start_prints_epsilon_without_computing_it_on_the_event_loop(monkeypatch
     printer = PeerPrinter(Console(file=out, width=200), "a", builder, "lab", 1, "p2pfl start", encrypted=True)
     printer.handle_event(Started(peer="a", settings=settings, round=0, members=("a", "b")))
     assert line_mentions(out.getvalue(), "differential privacy", "epsilon")
+
+
+def summarize_patients(folder, *, verbose):
+    """Return the output for a table with many notes, and the number of lines that it leaves."""
+    rows = range(120)
+    table = {
+        "record_id": rows,
+        "patient_id": [f"p{row // 3}" for row in rows],
+        "age": [None if row == 7 else 20 + row % 50 for row in rows],
+        "pulse": [-999 if row % 20 == 0 else 60 + row % 31 for row in rows],
+        "weight": [f"{60 + row % 37}.5 kg" for row in rows],
+        "ward": [(" north", "south", None)[row % 7 % 3] for row in rows],
+        "ill": [("no", "yes")[row % 11 % 2] for row in rows],
+    }
+    pd.DataFrame(table).to_csv(file := folder / "patients.csv", index=False)
+    builder = LearnerBuilder(str(file), options={"target": "ill"}, own_model="auto")
+    out = StringIO()
+    return out, print_data_summary(Console(file=out, width=80), builder, verbose=verbose)
+
+
+@pytest.mark.slow
+def test_summary_has_every_applied_fix_and_details_only_on_request(tmp_path) -> None:
+    short = summarize_patients(tmp_path, verbose=False)[0].getvalue()
+    assert len(short.splitlines()) == 4
+    assert mentions(short, "'ill'", "record_id", "--group none", "-999", "empty cells")
+    verbose = summarize_patients(tmp_path, verbose=True)[0].getvalue()
+    for detail in ("--factor", "categorical"):
+        assert detail in verbose
+        assert detail not in short
+
+
+@pytest.mark.slow
+def test_long_run_of_many_peers_leaves_ten_lines_for_the_result(tmp_path) -> None:
+    out, routine_lines = summarize_patients(tmp_path, verbose=False)
+    printer = PeerPrinter(
+        Console(file=out), "a", LearnerBuilder(), "lab", 15, "p2pfl start", encrypted=True, routine_lines=routine_lines
+    )
+    printer.handle_event(Listening("a", "a", ("10.0.0.1:7470",), peer="me"))
+    for name in "bcdefgh":
+        printer.handle_event(PeerJoined(name, name, name, peer="me"))
+    settings = {"rounds": 200, "stop_after": 15}
+    printer.handle_event(Started(peer="me", settings=settings, round=0, members=tuple("abcdefgh")))
+    for round in range(200):
+        printer.handle_event(RoundFinished(round, steps=1, neighbors=7, missing=0, peer="me", time_s=60.0 * round))
+    lines = out.getvalue().splitlines()
+    assert len(lines) == 9  # and one for the page
+    assert lines[-1] == "round 2/200"
+
+    printer.handle_event(PeerGone("b", "b", "left", peer="me"))
+    printer.handle_event(PeerJoined("b", "b", "b", peer="me"))
+    assert out.getvalue().splitlines()[9:] == ["b has left", "found b"]
+
+
+@pytest.mark.slow
+def test_python_peer_logs_no_details_of_its_table(tmp_path, caplog) -> None:
+    table = pd.DataFrame({"weight": [f"{row}.5 kg" for row in range(60)], "ill": ["no", "yes"] * 30})
+    table.to_csv(file := tmp_path / "rows.csv", index=False)
+    assert p2pfl.load_data(file, target="ill").notes
+    network = p2pfl.LocalNetwork()
+    network.add("a", "logistic", file, target="ill")
+    network.run(rounds=1)
+    assert not caplog.messages

@@ -6,6 +6,7 @@ import numpy as np
 import pandas as pd
 import pytest
 import torch
+from PIL import Image
 from torch import nn
 from torch.utils.data import IterableDataset
 
@@ -13,6 +14,7 @@ import p2pfl
 from p2pfl.learning.training.learner_builder import LearnerBuilder
 from p2pfl.live.driver.learner_setup import LearnerSetup
 from p2pfl.recipe.from_settings import pin_open_choices
+from tests.support.live import TIMEOUT_S
 
 INPUTS = torch.randn(80, 3, generator=torch.Generator().manual_seed(0))
 ROWS = (INPUTS, (INPUTS[:, 0] > 0).long())
@@ -123,17 +125,58 @@ def write_table(path, seed):
     table = pd.DataFrame(rng.normal(size=(150, 3)).round(2), columns=[*"abc"])
     table["ill"] = np.where(table.a + rng.normal(size=150) > 0, "yes", "no")
     table.loc[:5, "c"] = None
-    table.to_csv(path, index=False)
-    return "--data", str(path), "--target", "ill"
+    table["record_id"] = range(1000 * seed, 1000 * seed + 150)
+    table["patient_id"] = [f"p{seed}-{row // 2}" for row in range(150)]
+    table["weight"] = [f"{weight:.1f} kg" for weight in rng.normal(80, 10, 150)]
+    table["ward"] = rng.choice([" north", "south", None], 150)
+    table.to_csv(path.with_suffix(".csv"), index=False)
+    return "--data", str(path.with_suffix(".csv")), "--target", "ill"
 
 
-def test_start_uses_auto_for_own_files_and_prints_20_lines_at_most(live):
+def write_images(path, seed):
+    rng = np.random.default_rng(seed)
+    for number in range(80):
+        (folder := path / ("dark", "light")[number % 2]).mkdir(parents=True, exist_ok=True)
+        pixels = rng.integers(0, 250, (8, 8)) + 5 * (number % 2)
+        Image.fromarray(pixels.astype(np.uint8)).save(folder / f"{number}.png")
+    return "--data", str(path)
+
+
+def take_part(path, seed):
+    return "--data", "digits", "--part", f"{seed + 1}/2"
+
+
+@pytest.mark.parametrize(
+    ("write", "model"),
+    [
+        (write_table, "tabm"),
+        pytest.param(write_images, "scattering", marks=pytest.mark.exhaustive),
+        pytest.param(take_part, "mlp", marks=pytest.mark.exhaustive),
+    ],
+)
+def test_default_start_chooses_a_model_and_prints_20_lines_at_most(live, write, model):
     names = ("alice", "bob")
-    peers = [live.start(name, *write_table(live.folder / f"{name}.csv", seed)) for seed, name in enumerate(names)]
-    for peer in peers:
-        assert peer.wait_for_exit() == 0, peer.output_tail()
-        assert peer.logged("model tabm")
+    peers = [live.start(name, *write(live.folder / f"data of {name}", seed)) for seed, name in enumerate(names)]
+    for name, peer in zip(names, peers, strict=True):
+        assert peer.wait_for_exit(4 * TIMEOUT_S) == 0, peer.output_tail()
+        assert peer.logged(f"model {model}")
+        assert not [line for line in peer.out if line.startswith((f"{name}: ", "warning"))]
         assert peer.out[-1].strip().endswith("the same at 2 of 2 members")
+        assert len(peer.out + peer.err) <= 20, peer.output_tail()
+
+
+@pytest.mark.exhaustive
+def test_printed_command_predicts_with_the_model_that_has_a_threshold_for_a_rare_class(live):
+    peers = {}
+    for seed, name in enumerate(("alice", "bob")):
+        table = pd.DataFrame(np.random.default_rng(seed).normal(size=(400, 2)).round(2), columns=["a", "b"])
+        table["ill"] = np.where(table.a + table.b > 2.3, "yes", "no")
+        table.to_csv(file := live.folder / f"{name}.csv", index=False)
+        peers[name] = live.start(name, "--data", str(file), "--target", "ill")
+    for name, peer in peers.items():
+        assert peer.wait_for_exit(4 * TIMEOUT_S) == 0, peer.output_tail()
+        assert peer.logged("p2pfl predict", live.folder / name / "models" / "tuned" / f"{name}.safetensors")
+        assert peer.logged("common model", live.folder / name / "models" / f"{name}.safetensors")
         assert len(peer.out + peer.err) <= 20, peer.output_tail()
 
 

@@ -218,7 +218,7 @@ Verbose = Annotated[
     typer.Option(
         "--verbose",
         "-v",
-        help="Log on stderr what was rejected or dropped, and why.",
+        help="Print more details, and log on stderr what was rejected or dropped.",
         hidden=True,
         rich_help_panel=OUTPUT,
     ),

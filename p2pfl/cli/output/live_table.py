@@ -1,5 +1,6 @@
 """Shows the progress of a run as a live table in a terminal, or as one line per round otherwise."""
 
+import math
 from dataclasses import dataclass, field
 from types import TracebackType
 from typing import Self
@@ -32,6 +33,7 @@ _STATE_STYLES = {"training": "green", "died": "red"}
 _TEXT_COLUMNS = ("peer", "state")  # non-numeric columns, which are left-aligned
 _RESERVED_LINES = 4  # lines needed for the table header and the progress bar
 MAX_NAMED_MEMBERS = 12  # further members of a run are counted instead of named
+_INTERVAL_GROWTH = 4  # from one limited progress line to the next
 _MAX_PEERS_FOR_DETAILS = 12  # with more peers than this, missing models are counted instead of reported individually
 
 
@@ -84,13 +86,33 @@ class _LastRounds:
             self.epsilons_left.append(event.metrics["epsilon_left"])
 
 
+@dataclass
+class LineBudget:
+    """The number of lines that routine messages may still take, such as arrivals and progress."""
+
+    lines: float = math.inf
+
+    def take(self, keep: int = 0) -> bool:
+        """Use one line if at least `keep` remain afterward, and return whether that was possible."""
+        if self.lines <= keep:
+            return False
+        self.lines -= 1
+        return True
+
+    def lift(self) -> None:
+        """Allow any number of lines from now on."""
+        self.lines = math.inf
+
+
 class LiveTable:
     """A progress display for one or more peers, updated from their events.
 
     In a terminal, the display occupies the bottom of the screen inside the `with` block.
     """
 
-    def __init__(self, console: Console, names: list[str], rounds: int) -> None:
+    def __init__(self, console: Console, names: list[str], rounds: int, *, transient: bool = False) -> None:
+        """Create the display. If it is `transient`, the table disappears at the end of the `with` block."""
+        self.routine_lines = LineBudget()
         self._console = console
         self._rows = {name: _PeerRow(name) for name in names}
         self._warnings = WarningSelector()
@@ -100,7 +122,7 @@ class LiveTable:
         self._last_line_s: float | None = None
         self._budget = 0.0
         self._lost_models = 0  # models that were lost or refused since the last line about a round
-        self._live = Live(console=console, auto_refresh=False, transient=False) if console.is_terminal else None
+        self._live = Live(console=console, auto_refresh=False, transient=transient) if console.is_terminal else None
 
     def __enter__(self) -> Self:
         if self._live is not None:
@@ -136,7 +158,8 @@ class LiveTable:
             case RoundFinished():
                 row.last_round, row.round = event, event.round + 1
             case ViewTaken(members=members, round=round):
-                if round > 0 and self._live is None and name == next(iter(self._rows)):
+                is_news = round > 0 and self._live is None and name == next(iter(self._rows))
+                if is_news and self.routine_lines.take():
                     self.print_message(f"members from round {round + 1}: {format_names(members, MAX_NAMED_MEMBERS)}")
             case Finished():
                 row.state = "done"
@@ -157,7 +180,9 @@ class LiveTable:
         if now < self._last_line_s + self._line_interval_s:
             return False
         self._last_line_s = now
-        return True
+        if math.isfinite(self.routine_lines.lines):
+            self._line_interval_s *= _INTERVAL_GROWTH
+        return self.routine_lines.take()
 
     def _print_warning(self, name: str, event: RunEvent) -> None:
         """Print an event's warning, if it has one. With many peers, missing models are only counted."""

@@ -57,6 +57,7 @@ def print_table(
     *,
     keys: int = 1,
     indent: int = 0,
+    fit: bool = True,
 ) -> None:
     """Print a table. The header is omitted if no column has a title.
 
@@ -65,6 +66,7 @@ def print_table(
     Args:
         keys: The number of leading columns that identify a row. Every part repeats them.
         indent: The number of spaces before each line.
+        fit: Whether to keep to the console's width. Otherwise, each row takes one line.
     """
     rows = list(rows)
     filled = []
@@ -72,7 +74,7 @@ def print_table(
         layout = TableColumn(column) if isinstance(column, str) else column
         cells = [escape_text(row[index]) for row in rows]  # escaped here, so that the widths include the escapes
         filled.append(_FilledColumn(layout, escape_text(layout.title), cells))
-    width = console.width - indent
+    width = console.width - indent if fit else sum(column.full_width + _COLUMN_GAP for column in filled)
     for number, part in enumerate(_split_to_fit(filled, keys, width)):
         if number > 0:
             console.print()

@@ -1,6 +1,7 @@
 """Implements `p2pfl start`, which runs one peer of a network."""
 
 import inspect
+import math
 import socket
 from collections.abc import Callable, Sequence
 from pathlib import Path
@@ -32,17 +33,16 @@ from p2pfl.cli.options.suggested_commands import (
 from p2pfl.cli.options.table_options import suggest_table_options
 from p2pfl.cli.output import printing
 from p2pfl.cli.output.printing import print_json, print_line
-from p2pfl.cli.output.tables import print_column_summary
 from p2pfl.cli.peer.next_machine import NextMachineRecorder, Part, added_min_peers, is_last_part
 from p2pfl.cli.peer.start_extension import CommandExtension
 from p2pfl.cli.peer.start_options import STANDBY_OPTIONS, StartOptions
-from p2pfl.cli.peer.start_output import PeerPrinter
+from p2pfl.cli.peer.start_output import PeerPrinter, print_data_summary
 from p2pfl.cli.peer.start_page import PeerPage, serve_peer_page
 from p2pfl.cli.peer.start_run import EXIT_NEVER_AVERAGED, ForegroundRun, exit_status, print_summary
 from p2pfl.errors import ModelError, NetworkError, P2pflError, UsageError
 from p2pfl.events import Sink
 from p2pfl.lazy_torch import import_with_torch
-from p2pfl.printable import format_names, pluralize, printable
+from p2pfl.printable import format_names, printable
 from p2pfl.recipe.auto import rules_out_default_auto, suggest_auto, without_auto
 from p2pfl.recipe.extensions import load_extensions
 from p2pfl.recipe.read_options import read_arguments, read_options
@@ -51,12 +51,12 @@ from p2pfl.runtime.thread_limits import threads_for_new_libraries
 from p2pfl.service.units import EXIT_TERMINATED
 from p2pfl.specs import is_function_reference
 from p2pfl.storage.files.rotation import Rotation
+from p2pfl.storage.run_layout import PERSONALIZED_DIR
 from p2pfl.storage.run_lock import lock_run_folder
 from p2pfl.telemetry.run_folder.summary import PeerSummary
 from p2pfl.types import AUTO
 
 if TYPE_CHECKING:
-    from p2pfl.data.examples import Data
     from p2pfl.learning.training.learner_builder import LearnerBuilder
     from p2pfl.live.peer import Peer
     from p2pfl.live.result import Result
@@ -102,6 +102,7 @@ class _PeerStart:
     # These are set by the stages of `run`, in this order.
     _network: str
     _builder: "LearnerBuilder"
+    _routine_lines: float
     _folder: Path
     _printer: PeerPrinter
     _files: "RunFolderSink"
@@ -280,7 +281,9 @@ class _PeerStart:
         is_part_auto = self._part and not self._part[0]  # --part auto has the part number 0
         if is_part_auto and not is_builtin_data(builder.read()):
             raise UsageError(f"--part auto only deals built-in datasets, not {data}. Remove it, or pass I/N.")
-        _print_dataset_summary(self._console, builder)
+        self._routine_lines = print_data_summary(self._console, builder, verbose=options.verbose)
+        if options.join:
+            self._routine_lines -= 1  # for the line about the invitation
 
         if options.out is None and not options.service:
             folder = create_run_folder(folder_name)
@@ -317,6 +320,7 @@ class _PeerStart:
         options, settings = self._options, self._options.settings
         min_peers = int(settings.get("min_peers", SETTINGS["min_peers"].default))
         is_last = is_last_part(self._part) or (options.peer and min_peers <= 2)  # a peer with an address is not first
+        is_held = any(extension.decides_start for extension in self._extensions)
         return PeerPrinter(
             self._console,
             self._name,
@@ -325,8 +329,9 @@ class _PeerStart:
             int(without_auto(settings).get("rounds", SETTINGS["rounds"].default)),
             "" if is_last else command_to_join,
             encrypted=not self._insecure_warning,
-            min_peers=1 if any(extension.decides_start for extension in self._extensions) else min_peers,
+            min_peers=1 if is_held else min_peers,
             added_min_peers=self._added_min_peers(),
+            routine_lines=math.inf if is_held else self._routine_lines,
         )
 
     def _create_peer(self, sinks: tuple[Sink, ...]) -> "Peer":
@@ -399,7 +404,10 @@ class _PeerStart:
         options, counts = self._options, self._builder.label_counts
         if peer.resumed_from is not None:
             checkpoint, round = peer.resumed_from
-            self._printer.report_resume(checkpoint, round, has_result=_has_result(checkpoint, peer.model_path))
+            fixed = without_auto(options.settings)
+            adds_rounds = int(fixed.get("rounds", 0)) > round and "stop_after" not in fixed
+            has_result = not adds_rounds and _has_result(checkpoint, peer.model_path)
+            self._printer.report_resume(checkpoint, round, has_result=has_result)
         elif options.resume:
             self._printer.print_message(f"{self._folder} has no checkpoint yet, so a new run starts")
         page.attach_run(peer, self._folder, counts)
@@ -443,15 +451,21 @@ class _PeerStart:
             extension.print_last(summary, result)
 
     def _print_models(self, summary: PeerSummary, result: "Result") -> None:
-        """Print the saved models, and the command that uses the common one."""
-        if summary["model"]:
-            print_line(self._console, f"model: {summary['model']}")
+        """Print the saved models, and the command that uses the one that suits this peer's data."""
+        file = summary["model"] or ""
+        lines = [f"model: {file}"] if file else []
         if result.personalized is not None:
-            print_line(self._console, result.personalization)
+            lines = [f"{result.personalization} (common model: {file})" if file else result.personalization]
+            if file and (tuned := Path(file).parent / PERSONALIZED_DIR / Path(file).name).is_file():
+                file = str(tuned)
         data = self._builder.loaded or self._builder.read()
         kind, model = data.preparation.get("kind"), str(self._options.settings.get("model", ""))
-        if command := predict_command(summary["model"] or "", kind, model, self._reading):
-            print_line(self._console, f"to make predictions:  {command}")
+        if command := predict_command(file, kind, model, self._reading):
+            if result.personalized is None:
+                lines.clear()  # the command names the only model
+            lines.append(f"to make predictions:  {command}")
+        for line in lines:
+            print_line(self._console, line)
 
 
 def _has_result(checkpoint: Path, model: Path | None) -> bool:
@@ -507,33 +521,3 @@ def _print_finished_run(console: Console, folder: Path, model: Path, json: bool)
         console, f"the run in {folder} has already finished all its rounds. To train further, increase --rounds."
     )
     print_line(console, f"model: {model}")
-
-
-def _describe_targets(data: "Data") -> str:
-    if not getattr(data.train, "is_standard", True):
-        return "custom targets"
-    if data.preparation.get("predicts") == "next word":
-        return "the next word"
-    if len(data.labels) == 1:
-        return "1 class (other peers may have more)"
-    if data.labels:
-        return f"{len(data.labels)} classes"
-    return pluralize(data.outputs, "numeric value")
-
-
-def _print_dataset_summary(console: Console, builder: "LearnerBuilder") -> None:
-    """Print a summary of the local dataset before the peer announces itself to the network."""
-    data = builder.read()
-    training = (
-        "a training stream"
-        if getattr(data.train, "is_stream", False)
-        else pluralize(len(data.train), "training sample")
-    )
-    part, parts = builder.part or (0, 0)
-    partition_note = f" (this peer uses part {part}/{parts})" if part else ""
-    sample_counts = f"{training}{partition_note}, {pluralize(len(data.test), 'test sample')}"
-    console.print(Text(f"{data.name}: {sample_counts}, {_describe_targets(data)} to predict"))
-    print_column_summary(console, data)
-    if data.preparation.get("kind") != "table":  # the table summary above already includes the notes
-        for note in data.notes:
-            print_line(console, f"note: {printable(note)}")

@@ -1,12 +1,18 @@
-"""Prints the progress of the peer that `p2pfl start` runs."""
+"""Prints the data and the progress of the peer that `p2pfl start` runs.
 
+A healthy default run prints at most `_MAX_LINES` lines. Notes on the data, arrivals and progress share what the fixed
+lines leave. Warnings are never omitted.
+"""
+
+import math
 from collections import Counter, deque
 from typing import TYPE_CHECKING
 
 from rich.console import Console
 
 from p2pfl.cli.output.live_table import MAX_NAMED_MEMBERS, LiveTable
-from p2pfl.cli.output.printing import OVERLAP_NOTICE
+from p2pfl.cli.output.printing import OVERLAP_NOTICE, print_line, print_prose
+from p2pfl.cli.output.tables import print_column_summary
 from p2pfl.command_lines import command_line
 from p2pfl.events import (
     ATTACKS,
@@ -22,14 +28,68 @@ from p2pfl.events import (
     Warned,
 )
 from p2pfl.network.limits import SenderRateLimiter
-from p2pfl.printable import format_names, pluralize, shell_quote
+from p2pfl.printable import format_names, pluralize, printable, shell_quote
 from p2pfl.types import RoundScores, Setting
 
 if TYPE_CHECKING:
+    from p2pfl.data.examples import Data
     from p2pfl.learning.training.learner_builder import LearnerBuilder
 
 _MEMBER_LINES_PER_S = 0.5  # arrivals and departures beyond this rate are only counted
 _PROGRESS_INTERVAL_S = 30.0
+_MAX_LINES = 20
+_FIXED_LINES = 15  # the data, the page, the address, the next command, the first round, and ten for the result
+_MAX_NOTE_LINES = 3  # the last one takes all further notes
+_MAX_NAMES = 4  # of classes or input columns
+
+
+def print_data_summary(console: Console, builder: "LearnerBuilder", *, verbose: bool) -> float:
+    """Print a summary of the local dataset, and return the number of lines that remain for routine messages."""
+    data = builder.read()
+    is_stream = getattr(data.train, "is_stream", False)
+    training = "a training stream" if is_stream else pluralize(len(data.train), "training sample")
+    part, parts = builder.part or (0, 0)
+    partition_note = f" (this peer uses part {part}/{parts})" if part else ""
+    counts = f"{data.name}: {training}{partition_note}, {pluralize(len(data.test), 'test sample')}"
+    is_table = data.preparation.get("kind") == "table"
+    if is_table and verbose:
+        print_prose(console, counts)
+        print_column_summary(console, data)
+        return math.inf
+
+    description, hints = _describe_table(data) if is_table else (f"{_describe_targets(data)} to predict", [])
+    print_prose(console, printable(f"{counts}, {description}"))
+    notes = [*hints, *sorted(data.main_notes, key=lambda note: note not in data.option_hints)]  # options first
+    if len(notes) > _MAX_NOTE_LINES and not verbose:
+        further = notes[_MAX_NOTE_LINES - 1 :]
+        notes[_MAX_NOTE_LINES - 1 :] = ["; ".join(note.removesuffix(".") for note in further)]
+    for note in notes:
+        print_line(console, f"note: {printable(note)}")
+    return math.inf if verbose else _MAX_LINES - _FIXED_LINES - len(notes)
+
+
+def _describe_table(data: "Data") -> tuple[str, list[str]]:
+    """Return a phrase that names a table's target and inputs, and a hint if the target may be a quantity."""
+    from p2pfl.data.tables.declarations.specification import decode_table_preprocessing
+    from p2pfl.data.tables.summary import QUANTITY_HINT, may_be_quantity
+
+    table = decode_table_preprocessing(data.preparation)
+    kind = f"classes {format_names(table.labels, _MAX_NAMES)}" if table.labels else "a number"
+    inputs = format_names([column.name for column in table.columns], _MAX_NAMES)
+    hints = [QUANTITY_HINT] if may_be_quantity(table.labels) else []
+    return f"to predict {table.target!r} ({kind}) from {inputs}", hints
+
+
+def _describe_targets(data: "Data") -> str:
+    if not getattr(data.train, "is_standard", True):
+        return "custom targets"
+    if data.preparation.get("predicts") == "next word":
+        return "the next word"
+    if len(data.labels) == 1:
+        return "1 class (other peers may have more)"
+    if data.labels:
+        return f"{len(data.labels)} classes"
+    return pluralize(data.outputs, "numeric value")
 
 
 class PeerPrinter:
@@ -47,6 +107,7 @@ class PeerPrinter:
         encrypted: bool,
         min_peers: int = 2,
         added_min_peers: int | None = None,
+        routine_lines: float = math.inf,
     ) -> None:
         """Create the terminal output for a peer.
 
@@ -55,8 +116,11 @@ class PeerPrinter:
                 already running.
             min_peers: The locally configured number of peers needed to start the first round, including this peer.
             added_min_peers: The number of peers that `join_command` asks for instead, if any.
+            routine_lines: The number of lines for arrivals and progress, as long as no member is lost.
         """
-        self.live_table = LiveTable(console, [name], rounds)
+        self.live_table = LiveTable(console, [name], rounds, transient=True)
+        self._routine_lines = self.live_table.routine_lines
+        self._routine_lines.lines = routine_lines
         self._name = name
         self._builder = builder
         self._network = network
@@ -105,9 +169,11 @@ class PeerPrinter:
             case PeerJoined(name=other) if event.other not in self._discovered_peers:
                 self._discovered_peers.add(event.other)
                 self._discovery_hints.clear()
-                self._print_member_change("found {}", other, event.time_s)
+                if self._routine_lines.take(keep=1):  # the start of the run names all members
+                    self._print_member_change("found {}", other, event.time_s)
             case PeerGone(name=other):
                 self._discovered_peers.discard(event.other)
+                self._routine_lines.lift()  # the user needs to see who returns
                 if event.reason == "left":
                     self._print_member_change("{} has left", other, event.time_s)
             case Started(settings=settings, members=members, round=round):
@@ -121,6 +187,10 @@ class PeerPrinter:
                 self.print_message(text)
                 if event.is_waiting:
                     self.print_hints()
+                else:
+                    self._routine_lines.take()
+            case Warned():
+                self._routine_lines.take()
             case _:
                 pass
         self.live_table.refresh()
@@ -180,6 +250,8 @@ class PeerPrinter:
         self.live_table.set_rounds(recipe.rounds)
         if 0 < recipe.stop_after < recipe.rounds:  # such a run often has dozens of short rounds
             self.live_table.set_line_interval(_PROGRESS_INTERVAL_S)
+        else:
+            self._routine_lines.lift()
         self.live_table.set_budget(recipe.epsilon)
         if 0 < recipe.rounds <= round:
             self.print_message(
@@ -195,14 +267,14 @@ class PeerPrinter:
         if recipe.secure:
             parts.append("secure aggregation")
         if self._is_auto:
-            parts += [f"model {model}", recipe.rounds_summary]
+            parts += [f"model {model.partition(':')[0]}", recipe.rounds_summary]
         else:
             parts += [f"model {model}", f"{recipe.rounds_summary} of {round_length}", recipe.optimizer_summary]
             parts += [f"batch size {recipe.batch_size}", f"seed {recipe.seed}", recipe.averaging_summary]
+        if self._builder.used_device != "cpu":
+            parts.append(f"device: {self._builder.used_device}")
         names = format_names(members, MAX_NAMED_MEMBERS)
         self.print_message(f"round {round + 1} starts with {names}: {', '.join(filter(None, parts))}")
-        if self._builder.used_device != "cpu":
-            self.print_message(f"device: {self._builder.used_device}")
         if recipe.buffers == "mix":
             self.print_message(AVERAGED_STATISTICS_NOTE)
         if recipe.overlap:

@@ -38,7 +38,7 @@ from p2pfl.data.tables.interpreting.missing_values import (
 )
 from p2pfl.data.tables.interpreting.personal import person_names_warning
 from p2pfl.data.tables.interpreting.reading import Table, read_with_schema
-from p2pfl.data.tables.parsing.notes import OptionHint, plain_notes
+from p2pfl.data.tables.parsing.notes import Detail, OptionHint, plain_notes
 from p2pfl.data.tables.parsing.rows import MAX_COLUMNS_LISTED
 from p2pfl.data.tables.splitting.leakage import giveaway_warnings
 from p2pfl.data.tables.splitting.rows import split_rows
@@ -101,6 +101,7 @@ def load_table(path: Path, request: LoadRequest) -> Data:
         preparation=msgspec.to_builtins(encoding),
         notes=plain_notes(notes),
         option_hints=plain_notes(note for note in notes if isinstance(note, OptionHint)),
+        details=plain_notes(note for note in notes if isinstance(note, Detail)),
         fold="" if request.fold is None else request.fold.name,
         measured=frozenset(["columns"] if table.encoding is None else []),
         encoding_version=encoding_version(request.options),

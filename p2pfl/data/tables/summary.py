@@ -1,6 +1,6 @@
 """Summarizes how the columns of a table were interpreted."""
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
@@ -25,6 +25,7 @@ if TYPE_CHECKING:
 _MAX_COLUMNS_SHOWN = 12  # maximum number of columns listed per type
 _MAX_CLASSES_SHOWN = 6
 _MAX_NOTES_SHOWN = 12
+QUANTITY_HINT = "--task regression treats the target as a numeric value"
 
 
 @dataclass(frozen=True)
@@ -126,7 +127,6 @@ def summarize_table(data: Data) -> tuple[tuple[str, str], ...]:
     target_description = (
         f"classes {format_names(table.labels, _MAX_CLASSES_SHOWN)}" if table.labels else "a numeric value (regression)"
     )
-    may_be_quantity = len(table.labels) > 2 and all(map(is_number, table.labels))
     lines = [
         ("target", f"{table.target}: {target_description}"),
         ("numeric", format_names(numbers, _MAX_COLUMNS_SHOWN)),
@@ -136,9 +136,14 @@ def summarize_table(data: Data) -> tuple[tuple[str, str], ...]:
     ]
     if len(data.notes) > _MAX_NOTES_SHOWN:
         lines.append(("", f"and {len(data.notes) - _MAX_NOTES_SHOWN} more notes (see p2pfl describe)"))
-    if may_be_quantity:
-        lines.append(("to change", "--task regression treats the target as a numeric value"))
+    if may_be_quantity(table.labels):
+        lines.append(("to change", QUANTITY_HINT))
     return tuple((title, text) for title, text in lines if text)
+
+
+def may_be_quantity(labels: Sequence[str]) -> bool:
+    """Return whether the classes of a target may be the values of a quantity instead."""
+    return len(labels) > 2 and all(map(is_number, labels))
 
 
 def _describe_categorical(column: CategoricalColumn) -> str:

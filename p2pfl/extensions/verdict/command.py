@@ -76,7 +76,7 @@ def print_verdict(console: Console, entry: Mapping[str, Any] | None, settings: M
         return
     verdict = msgspec.convert(entry, Verdict)
     header, *rows = verdict.table()
-    print_table(console, [text_column(""), *map(number_column, header[1:])], rows, keys=1)
+    print_table(console, [text_column(""), *map(number_column, header[1:])], rows, fit=console.is_terminal)
     print_prose(console, " ".join([verdict.sentence, *verdict.findings]))
     if settings and MAJORITY_NOTE in verdict.notes and not any(map(settings.get, ("stop_after", "epsilon", "noise"))):
         alternative = "" if settings.get("class_weight") == "balanced" else " or --class-weight balanced"

@@ -384,7 +384,7 @@ class PeerData:
             self.load(recipe), recipe.class_names, self.local_schema.common if self.local_schema else b""
         )
         data = public.data
-        self.notes += (data.notes if self.reports_file_notes else ()) + public.notes
+        self.notes += (data.main_notes if self.reports_file_notes else ()) + public.notes
         if self.local_schema is not None:
             common = decode_agreed_schema(self.local_schema.common)
             is_subset = bool(recipe.class_names) or self._is_private  # the user has chosen the classes

@@ -84,7 +84,7 @@ def format_metric(metric: str, value: float | None) -> str:
         return "–"
     if metric == MAE:
         return format_digits(value, 4)
-    style = {"AUC": ".3f", "R²": ".3f", "Brier score": ".3f", "O/E ratio": ".2f"}.get(metric)
+    style = {"AUC": ".3f", "R²": "z.3f", "Brier score": ".3f", "O/E ratio": ".2f"}.get(metric)
     return format(value, style) if style else f"{100 * value:.1f} %"
 
 

@@ -19,7 +19,7 @@ from p2pfl.data.tables.interpreting.codes import disclosable_counts, is_clinical
 from p2pfl.data.tables.interpreting.column_types import column_kind
 from p2pfl.data.tables.interpreting.personal import is_person_id, split_column_name
 from p2pfl.data.tables.interpreting.reading import Table
-from p2pfl.data.tables.parsing.notes import OptionHint
+from p2pfl.data.tables.parsing.notes import Detail, OptionHint
 from p2pfl.data.tables.parsing.rows import MAX_COLUMNS_LISTED
 from p2pfl.limits import MIN_ROWS
 from p2pfl.printable import format_names
@@ -118,9 +118,11 @@ def guess_notes(basic: TablePreprocessing, extended: TablePreprocessing) -> Sequ
         for trait, phrase in _GUESS_PHRASES.items()
         if (names := [column.name for column in extended.columns if getattr(column, trait, False)])
     ]
-    notes = [f"the model gets {'; '.join(parts)}"] if parts else []
+    notes: list[str] = [Detail(f"the model gets {'; '.join(parts)}")] if parts else []
     if extended.is_skewed:
-        notes.append(f"the target {basic.target!r} is skewed and never negative, so auto predicts no negative values")
+        notes.append(
+            Detail(f"the target {basic.target!r} is skewed and never negative, so auto predicts no negative values")
+        )
     if basic.task != extended.task:
         notes.append(
             OptionHint(

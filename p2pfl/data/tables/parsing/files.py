@@ -25,7 +25,7 @@ from p2pfl.data.tables.parsing.decoding import (
     read_text,
 )
 from p2pfl.data.tables.parsing.layout import find_labeled_rows, find_summary_rows, find_text_rows
-from p2pfl.data.tables.parsing.notes import OptionHint
+from p2pfl.data.tables.parsing.notes import DetailHint, OptionHint
 from p2pfl.data.tables.parsing.numbers import (
     MISSING_MARKERS,
     DecimalSeparator,
@@ -41,6 +41,7 @@ from p2pfl.specs.matching import find_name
 if TYPE_CHECKING:  # importing pandas is slow, and `--help` does not need it
     import pandas as pd
 
+_NUMBER_WITH_UNIT = re.compile(r"-?\d+(\.\d+)? ?[A-Za-z/]+")
 _BOOLS = frozenset(("True", "TRUE", "true", "False", "FALSE", "false"))
 _THREE_DIGITS = re.compile(r"[-+]?(?:\d{1,3}|[1-9]\d{0,2}\.\d{3})")  # 1.234 means 1234 with a decimal comma
 
@@ -231,10 +232,9 @@ def _clean_table(
     notes = changes.notes
     for name, examples in changes.examples.items():
         read = ", ".join(f"{cell!r} as {str(frame[name][row]).removesuffix('.0')}" for cell, row in examples.items())
-        note = OptionHint(
-            f"column {name!r}: read {read}, and so on. To change that, use --recode, --missing-code or --factor."
-        )
-        notes[name] = (note, *notes.get(name, ()))
+        note = f"column {name!r}: read {read}, and so on. To change that, use --recode, --missing-code or --factor."
+        has_only_unit = all(_NUMBER_WITH_UNIT.fullmatch(cell) for cell in examples)
+        notes[name] = (DetailHint(note) if has_only_unit else OptionHint(note), *notes.get(name, ()))
     errors = {name: message for name, message in table.column_errors.items() if name not in changes.texts}
     return replace(table, frame=frame, column_errors=errors | changes.errors, column_notes=notes)
 

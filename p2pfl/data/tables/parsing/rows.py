@@ -21,6 +21,7 @@ import numpy.typing as npt
 
 from p2pfl.data.tables.parsing.decoding import CELL_SEPARATOR, NA_MARKER, ROW_TERMINATOR, TABLE_EXTENSIONS, TableText
 from p2pfl.data.tables.parsing.dialect import CsvDialect, detect_dialect, strip_trailing_empty
+from p2pfl.data.tables.parsing.notes import Detail
 from p2pfl.errors import DataError
 from p2pfl.printable import format_names, pluralize
 from p2pfl.specs.matching import find_name
@@ -231,7 +232,7 @@ class _RowNormalizer:
             notes.append(
                 f"removed spaces around the values in these columns: {format_names(stripped, MAX_COLUMNS_LISTED)}"
             )
-        return notes
+        return [Detail(note) for note in notes]
 
     def _normalize_row(self, number: int, cells: list[str]) -> list[str] | None:
         """Strip a row's cells and pad the row to the width of the header, or return None if the row is empty.
