@@ -98,8 +98,9 @@ def test_names_and_values_may_contain_separators(tmp_path):
     assert (data.labels, data.input_shape) == (("<=50K", "high"), (1,))
 
 
-def test_stored_scale_is_dropped_after_a_change_of_unit(export):
-    scales = {"age": (50.0, 10.0), "weight": (140.0, 20.0), "height": (170.0, 9.0)}
+@pytest.mark.parametrize("weight", ["weight", "Weight"])
+def test_stored_scale_is_dropped_after_a_change_of_unit(export, weight):
+    scales = {"age": (50.0, 10.0), weight: (140.0, 20.0), "height": (170.0, 9.0)}
     assert fitting_scales(load_data(export, **OPTIONS), scales).keys() == {"age", "height"}
 
 

@@ -21,7 +21,7 @@ from p2pfl.data.schema.units import (
 from p2pfl.data.tables.declarations.column import Column
 from p2pfl.data.tables.declarations.specification import NumericColumn, TablePreprocessing
 from p2pfl.printable import printable, shell_quote
-from p2pfl.specs.matching import respell
+from p2pfl.specs.matching import match_key, respell
 
 _MAX_CODES = 5  # a column of at most this many consecutive integers is taken to hold codes
 _MAX_DESCRIBED = 10
@@ -181,11 +181,16 @@ def constant_column_notes(data: Data, common: TablePreprocessing) -> Iterator[st
 
 
 def fitting_scales(data: Data, scales: Mapping[str, KeptScale]) -> dict[str, KeptScale]:
-    """Return the scales from a sum, except for columns whose values do not fit, as after a new unit."""
+    """Return the scales from a sum, except for columns whose values do not fit, as after a new unit.
+
+    A scale may come from another table with a column of that name, in any spelling.
+    """
     own = local_scales(data) if scales else {}
-    values = summable_values(data, own.keys() & scales.keys())
+    spellings = {match_key(name): name for name in own}
+    columns = {name: name if name in own else spellings.get(match_key(name)) for name in scales}
+    values = summable_values(data, own.keys() & columns.values())
     return {
         name: scale
         for name, scale in scales.items()
-        if name not in values or not scale_mismatch(values[name], own[name], (scale[0], scale[1]))
+        if (column := columns[name]) is None or not scale_mismatch(values[column], own[column], (scale[0], scale[1]))
     }
