@@ -5,10 +5,12 @@ import numpy as np
 import pandas as pd
 import pytest
 
+import p2pfl
 from p2pfl.data.schema.compare import compare_datasets
 from p2pfl.data.schema.own_schema import build_peer_schema
 from p2pfl.data.schema.schema import encode_schema
 from p2pfl.data.sources.load import load_data
+from p2pfl.errors import DataError
 
 ROWS = np.arange(600)
 ICD_9 = ["250.0", "250.00", "038.9", "38.9", "401.1", "428.0"]
@@ -41,6 +43,31 @@ def test_each_code_has_its_own_hash_and_is_no_quantity(load, name, codes):
     data = load({name: codes})
     assert data.preparation["columns"][1]["kind"] == "category"
     assert len(data.train.inputs[:, -2:].unique(dim=0)) == len(codes)
+
+
+@pytest.mark.slow
+def test_named_model_learns_codes_as_categories(tmp_path):
+    """No threshold on the codes as numbers separates the classes."""
+    codes = np.resize([291, 292, 293, 470, 871], 300)
+    network = p2pfl.LocalNetwork()
+    for seed, name in enumerate("ab"):
+        x = np.random.default_rng(seed).normal(size=300).round(3)
+        table = pd.DataFrame({"x": x, "drg": codes, "ill": np.where(np.isin(codes, [292, 470]), "yes", "no")})
+        network.add(name, "logistic", table, target="ill", out=tmp_path / name)
+    model = p2pfl.load_model(network.run(10)["a"].file)
+    assert list(model.predict(table[["x", "drg"]])) == list(table["ill"])
+
+
+@pytest.mark.slow
+def test_named_model_refuses_more_codes_than_it_can_list(load):
+    with pytest.raises(DataError, match=r"'drg'.*ignore.*auto"):
+        load({"drg": range(200, 260)}, auto_encoding=False)
+
+
+@pytest.mark.slow
+def test_stored_run_of_a_named_model_keeps_codes_as_numbers(load):
+    assert load({"icd9": ICD_9}, auto_encoding=False).input_shape == (1 + len(ICD_9),)
+    assert load({"icd9": ICD_9}, auto_encoding=False, reading_version=4).input_shape == (2,)
 
 
 @pytest.mark.slow

@@ -1,6 +1,7 @@
 """Tests that outlying codes such as -999 are read as empty cells, in training and by a saved model."""
 
 import json
+import re
 
 import numpy as np
 import pandas as pd
@@ -19,6 +20,14 @@ AGES = [*range(30, 60)]
 def load(cells, **options):
     frame = pd.DataFrame({"x": cells, "z": np.arange(len(cells)) / 7, "y": np.arange(len(cells)) % 2})
     return p2pfl.load_data(frame, **{"target": "y", **options})
+
+
+def suggested_options(cells, **options):
+    """Return the options of each reading that the refusal of a table suggests."""
+    with pytest.raises(DataError, match="'x'") as refusal:
+        load(cells, **options)
+    suggestions = re.findall(r" add (.*?)\.(?: If|$)", str(refusal.value))
+    return [options | eval(f"dict({arguments})") for arguments in suggestions]
 
 
 def read_cells(data):
@@ -62,11 +71,24 @@ def test_only_outlying_codes_are_missing(codes, others, is_missing):
         ([99], AGES),
     ],
 )
-def test_code_that_may_be_a_real_value_is_kept_and_named(codes, others):
+def test_code_that_may_be_a_real_value_is_refused_with_options_for_each_reading(codes, others):
     cells = [*others, *codes] * 6
-    data = load(cells)
-    assert read_cells(data) == cells
-    assert f"--missing-code x={codes[0]}" in " ".join(data.notes)
+    as_missing, as_numbers = suggested_options(cells)
+    assert read_cells(load(cells, **as_missing)) == others * 6
+    assert read_cells(load(cells, **as_numbers)) == cells
+
+
+@pytest.mark.slow
+def test_certain_code_is_missing_in_both_readings_of_another():
+    cells = [*AGES, 99, 99, 99, -999]
+    as_missing, as_numbers = suggested_options(cells)
+    assert read_cells(load(cells, **as_missing)) == AGES
+    assert read_cells(load(cells, **as_numbers)) == [*AGES, 99, 99, 99]
+
+
+@pytest.mark.slow
+def test_unclear_code_in_an_ignored_column_is_accepted():
+    assert load([*AGES, 99, 99, 99], ignore="x").input_shape == (1,)
 
 
 @pytest.mark.sampled(1)
@@ -74,8 +96,10 @@ def test_code_that_may_be_a_real_value_is_kept_and_named(codes, others):
     ("classes", "task"),
     [([19, 29, 49, 99], None), ([0, 1, 99], None), ([-9, 0, 1], None), ([*range(25), 999], "classification")],
 )
-def test_class_that_looks_like_a_code_is_kept(classes, task):
-    assert load(classes * 10, target="x", task=task).labels == tuple(map(str, classes))
+def test_class_that_looks_like_a_code_is_never_dropped_unasked(classes, task):
+    as_missing, as_numbers = suggested_options(classes * 10, target="x", task=task)
+    assert load(classes * 10, **as_numbers).labels == tuple(map(str, classes))
+    assert len(load(classes * 10, **as_missing).labels) == len(classes) - 1
 
 
 @pytest.mark.slow
@@ -105,9 +129,13 @@ def test_rows_with_a_clear_code_as_their_class_are_dropped(label, labels):
 def test_one_row_never_changes_how_others_are_read_under_differential_privacy():
     declared = {"target": "y", "labels": ["0", "1"], "columns": [{"name": "x", "low": 0, "high": 120}]}
     for last in (45, 900, -999):
-        data = load([*AGES, 888, 888, 888, -999, last], preparation=declared, private=True)
-        assert read_cells(data)[:33] == [*AGES, 888, 888, 888]
+        data = load([*AGES, 888, 888, -999, last], preparation=declared, private=True)
+        assert read_cells(data)[:32] == [*AGES, 888, 888]
         assert -999 not in read_cells(data)
+
+    # A third cell makes 888 a code, which only the user may declare.
+    as_missing, _ = suggested_options([*AGES, 888, 888, 888], preparation=declared, private=True)
+    assert read_cells(load([*AGES, 888, 888, 888], **as_missing)) == AGES
 
 
 def patients(seed, code=None, count=20):

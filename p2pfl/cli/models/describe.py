@@ -121,11 +121,13 @@ def _describe(path: Path, reading: ReadOptions) -> _Description:
     table = read_with_schema(path, reading, detect_group=True)
     data = None
     error = ""
-    if table.schema.target:
-        try:
+    try:
+        if table.schema.target:
             data = load_data(path, **AUTO_OPTIONS | reading, one_class=True)
-        except DataError as problem:
-            error = str(problem)
+        else:
+            table.check_codes(table.schema.names("input"))
+    except DataError as problem:
+        error = str(problem)
     notes += table.notes if data is None else data.notes
     schema = described_schema(table, data)
     return _Description(path, len(table.frame), schema, summarize_columns(table, data), reading, notes, error, data)

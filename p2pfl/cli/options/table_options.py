@@ -30,7 +30,7 @@ def infer_table_options(path: Path, current: ReadOptions, notes: list[str] | Non
     from p2pfl.data.tables.interpreting.personal import person_names_warning
     from p2pfl.data.tables.interpreting.reading import read_with_schema
 
-    table = read_with_schema(path, current, detect_group=True)
+    table = read_with_schema(path, current, detect_group=True, detect_codes=True)
     inputs = table.frame[[*table.schema.names("input")]]
     uses = text_uses(table) if encoding_version(current) > 1 else {}
 

@@ -177,6 +177,7 @@ def _read_columns(
                 f"{path.name} has no column {name!r} ({available}){did_you_mean_suffix(name, frame.columns)}"
             )
         table.check_numbers([found], required=not is_fit)
+        table.check_codes([found], "drop" if missing == "refuse" else None)
         empty_count = table.count_empty(found)
         if empty_count and missing == "refuse":
             raise UsageError(

@@ -69,7 +69,8 @@ def build_peer_schema(
     base = PeerSchema("array", data.task, decided=decided)
     if kind == "table":
         base = replace(base, dealt=dealt, units={} if public else declared_units(data))
-        numerals = () if decided else numeral_codes(data)
+        # Members with `auto` decide together whether to hash such codes. Other models list them as categories.
+        numerals = numeral_codes(data) if data.encoding_version and not decided else ()
         schema = _table_schema(base, with_codes_as_numbers(data, numerals), columns, kept, disclose_all, is_sent)
         schema = _with_second_version(schema, data)
         if public or schema.many:

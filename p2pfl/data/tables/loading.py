@@ -61,6 +61,7 @@ def load_table(path: Path, request: LoadRequest) -> Data:
         DataError: If the file, a column, a cell or the schema is invalid.
     """
     table, uses = _read(path, request)
+    table.check_codes({*table.schema.names("input"), *table.schema.names("target")})
     frame, notes = select_rows(
         table, one_class=request.one_class, skip_other_classes=request.private, version=request.reading_version
     )
@@ -117,8 +118,9 @@ def _read(path: Path, request: LoadRequest) -> tuple[Table, Mapping[str, TextUse
         options = {**options, "group": options.get("group", group)}
     encoding = None if request.encoding is None else decode_table_preprocessing(request.encoding)
     version = request.reading_version
+    detects = not request.private
     table = read_with_schema(
-        path, options, encoding, detect_group=not request.private, private=request.private, version=version
+        path, options, encoding, detect_group=detects, detect_codes=detects, private=request.private, version=version
     )
     uses: Mapping[str, TextUse] = {}
     may_guess = table.encoding is None and not request.private and version.cleans_cells

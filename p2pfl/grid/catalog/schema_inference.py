@@ -175,11 +175,12 @@ def _infer_table_schema(source: DatasetSource) -> tuple[DatasetSource, Schema, l
 
     inputs, public_columns = _describe_inputs(table)
     table = _with_inputs_and_task(table, inputs, task)
+    numeric_inputs = [column.name for column in inputs.values() if column.kind == "number"]
+    table.check_codes(numeric_inputs if declared_classes else [*numeric_inputs, target_name])
     frame, notes = select_rows(table, version=source.reading_version)
     train, test = split_rows(table, frame, notes, version=source.reading_version)
 
     # Only the numeric inputs and the target are fitted, because the categories of the inputs are declared.
-    numeric_inputs = [column.name for column in inputs.values() if column.kind == "number"]
     placeholder_input = {"": 0.0}  # `fit_preprocessing` needs at least one input column
     frame_to_fit = frame[[*numeric_inputs, target_name]].assign(**placeholder_input)
     fitted = fit_preprocessing(frame_to_fit, target_name, train.positions, task)

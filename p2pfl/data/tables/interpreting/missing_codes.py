@@ -1,4 +1,4 @@
-"""Reads outlying codes such as -999 as empty cells."""
+"""Reads outlying codes such as -999 as empty cells, and reports those that may be real values."""
 
 from collections.abc import Collection, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, TypeAlias
@@ -12,8 +12,9 @@ from p2pfl.data.tables.declarations.specification import NumericColumn, TablePre
 from p2pfl.data.tables.parsing.notes import OptionHint
 from p2pfl.data.tables.parsing.rows import MAX_COLUMNS_LISTED
 from p2pfl.migrations.table_reading import ReadingVersion
-from p2pfl.printable import format_names, pluralize, shell_quote
-from p2pfl.types import Task
+from p2pfl.printable import format_names, pluralize, shell_join
+from p2pfl.recipe.read_options import read_arguments
+from p2pfl.types import Missing, Task
 
 if TYPE_CHECKING:
     import pandas as pd
@@ -47,18 +48,20 @@ def empty_missing_codes(
     *,
     is_saved: bool,
     private: bool,
-) -> CodeCounts:
-    """Empty the cells of outlying codes in place, and return these codes. Codes that are kept get a warning.
+) -> tuple[CodeCounts, CodeCounts]:
+    """Empty the cells of outlying codes in place. Return these codes, and those that the user has to decide on.
+
+    A run or dataset of an earlier release keeps all codes, with a warning.
 
     Args:
         is_saved: Whether the encoding is that of a model, whose inputs are read alike in every file.
         private: Whether a cell must be read independently of the other rows, as differential privacy requires.
     """
     if KEEP_CODES in schema.missing_codes or not version.cleans_cells:
-        return {}
+        return {}, {}
     by_encoding, by_column = _find_codes(frame, schema, encoding, is_saved)
     corrected: dict[str, dict[float, int]] = {}
-    kept: dict[str, dict[float, int]] = {}
+    unclear: dict[str, dict[float, int]] = {}
     for name in {**by_encoding, **by_column}:
         known = by_encoding.get(name, {})
         suspects = by_column.get(name, {})
@@ -68,16 +71,17 @@ def empty_missing_codes(
             has_classes = name == schema.target and _are_classes(values, schema.task)
             certain += _certain_codes(suspects, values, has_classes)
         for code, count in {**known, **suspects}.items():
-            side = corrected if version.applies_corrections and code in certain else kept
+            side = corrected if version.applies_corrections and code in certain else unclear
             side.setdefault(name, {})[code] = count
+    if unclear and not version.applies_corrections:
+        notes.append(_describe_kept_codes(unclear))
+        return {}, {}
 
     for name, counts in corrected.items():
         frame[name] = frame[name].mask(frame[name].isin([*counts]))
     if corrected:
         notes.append(_describe_read_codes(corrected))
-    if kept:
-        notes.append(_describe_kept_codes(kept))
-    return corrected
+    return corrected, unclear
 
 
 def _find_codes(
@@ -156,9 +160,26 @@ def _describe_read_codes(codes: CodeCounts) -> str:
 
 
 def _describe_kept_codes(codes: CodeCounts) -> str:
-    """Return the warning about codes that may be real values, or that a private or stored run uses as numbers."""
-    flags = " ".join(f"--missing-code {shell_quote(entry)}" for entry in code_entries(codes)[:MAX_COLUMNS_LISTED])
+    flags = shell_join(read_arguments({"missing_code": code_entries(codes)[:MAX_COLUMNS_LISTED]}))
     return OptionHint(f"outlying codes are used as numbers: {_list_codes(codes)}. If they mean 'missing', add {flags}.")
+
+
+def describe_unclear_codes(unclear: CodeCounts, corrected: CodeCounts, missing: Missing | None) -> str:
+    """Return the refusal of codes that may be real values, with all options that each reading needs.
+
+    Args:
+        corrected: The codes that are missing in either reading.
+        missing: The policy that accepts the resulting empty cells, or None if the current one does.
+    """
+    kept = [f"{name}={KEEP_CODES}" for name in unclear]
+    certain = code_entries({name: corrected.get(name, {}) for name in unclear})  # `kept` would keep these too
+    as_missing = {"missing_code": code_entries(unclear), "missing": missing}
+    as_numbers = {"missing_code": [*kept, *certain], "missing": missing if certain else None}
+    return (
+        f"outlying values may be codes for 'missing': {_list_codes(unclear)}. If they are, add "
+        f"{shell_join(read_arguments(as_missing))}. If they are real values, add "
+        f"{shell_join(read_arguments(as_numbers))}."
+    )
 
 
 def code_entries(codes: CodeCounts) -> list[str]:
@@ -216,7 +237,7 @@ def outlying_codes(cells: "pd.Series[Any]", is_target: bool = False) -> list[flo
     low = float(others.index[0])
     high = float(others.index[-1])
     step = np.median(np.diff(others.index))
-    has_classes = is_target and len(others) <= _MAX_CLASSES and not (others.index % 1).any()
+    has_classes = is_target and _are_classes(others.index.to_numpy(np.float64), None)
     codes = []
     for code, count in zip(counts.index[is_code], counts[is_code], strict=True):
         if (count < _MIN_CELLS and code not in _CLEAR_CODES) or (has_classes and code not in _CLASS_CODES):

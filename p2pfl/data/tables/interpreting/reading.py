@@ -1,7 +1,7 @@
 """Reads a table file according to its schema: renames, recodes and converts the columns, and assigns their roles."""
 
 from collections import Counter
-from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Collection, Container, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import cache
 from pathlib import Path
@@ -31,7 +31,7 @@ from p2pfl.data.tables.interpreting.column_types import (
     is_id_name,
     merge_spellings,
 )
-from p2pfl.data.tables.interpreting.missing_codes import CodeCounts, empty_missing_codes
+from p2pfl.data.tables.interpreting.missing_codes import CodeCounts, describe_unclear_codes, empty_missing_codes
 from p2pfl.data.tables.interpreting.personal import find_group_column, is_person_id
 from p2pfl.data.tables.interpreting.times import date_orders, parse_days
 from p2pfl.data.tables.parsing.cleaning import MAX_CATEGORIES
@@ -74,6 +74,7 @@ class Table:
         noted_id: The ID column with repeated values that `notes` reports, if any.
         spare_texts: The columns that `auto` ignores unless another member uses them.
         missing_codes: The outlying codes that were read as empty cells, although the user has not declared them.
+        unclear_codes: The outlying codes that may be real values, and are still in `frame`. See `check_codes`.
     """
 
     file: TableFile
@@ -88,6 +89,7 @@ class Table:
     noted_id: str | None = None
     spare_texts: tuple[str, ...] = ()
     missing_codes: CodeCounts = field(default_factory=dict)
+    unclear_codes: CodeCounts = field(default_factory=dict)
 
     @property
     def notes(self) -> tuple[str, ...]:
@@ -149,6 +151,16 @@ class Table:
         )
         self.file.check_columns(sources, required=required)
 
+    def check_codes(self, names: Container[str], missing: Missing | None = "mean") -> None:
+        """Raise `DataError` if a named column has an outlying value that is either a code for "missing" or real.
+
+        Args:
+            missing: The policy to suggest if the table has none.
+        """
+        if codes := {name: counts for name, counts in self.unclear_codes.items() if name in names}:
+            policy = missing if self.schema.missing == "refuse" else None
+            raise DataError(f"{self.file.name}: {describe_unclear_codes(codes, self.missing_codes, policy)}")
+
 
 def reads_as_table(name: str | Path, options: ReadOptions) -> bool:
     """Return whether a dataset is a table. A .txt file is one if the options contain a target or a table schema."""
@@ -164,6 +176,7 @@ def read_with_schema(
     encoding: TablePreprocessing | None = None,
     *,
     detect_group: bool = False,
+    detect_codes: bool = False,
     private: bool = False,
     version: ReadingVersion = CURRENT_READING,
 ) -> Table:
@@ -172,6 +185,7 @@ def read_with_schema(
     Args:
         encoding: The preprocessing of a saved model. It replaces any that `preparation` declares.
         detect_group: Whether an ID column with repeated values may become the group.
+        detect_codes: Whether clinical codes that look like numbers are read as text, as they always are for `auto`.
         private: Whether the reading of a row must not depend on other rows, as differential privacy requires.
         version: The rules that a stored run, model or dataset was read by.
 
@@ -196,12 +210,14 @@ def read_with_schema(
     columns = _match_columns(file, schema, encoding)
     columns, ignored = _apply_named_columns(file, columns, [*flags, *required], options, notes)
 
-    # Clinical codes may look like numbers. `auto` parses them again as text; other models only get a note.
+    # Clinical codes may look like numbers. They are parsed again as text, or else get a note.
     codes: list[Column] = []
     if encoding is None and version.cleans_cells and version.knows_code_systems:
         codes = _find_clinical_codes(file, columns)
     numerals = [column.name for column in codes if column_kind(file.frame[column.file_name]) == "number"]
-    if not is_auto:
+    if not is_auto and detect_codes and version.applies_corrections:
+        notes += map(_code_as_category_note, numerals)
+    elif not is_auto:
         notes += map(_code_as_number_note, numerals)
         codes, numerals = [], []
     if codes:
@@ -219,7 +235,9 @@ def read_with_schema(
         columns = _with_detected_group(frame, columns, noted_id, notes, version)
     schema = replace(schema, columns=tuple(columns))
 
-    missing_codes = empty_missing_codes(frame, schema, encoding, notes, version, is_saved=is_saved, private=private)
+    missing_codes, unclear_codes = empty_missing_codes(
+        frame, schema, encoding, notes, version, is_saved=is_saved, private=private
+    )
 
     # Convert the cells of the dates, the other inputs and the target.
     dates = _date_columns(frame, columns, encoding, guesses=is_auto)
@@ -248,6 +266,7 @@ def read_with_schema(
         rules=rules,
         noted_id=noted_id,
         missing_codes=missing_codes,
+        unclear_codes=unclear_codes,
     )
 
 
@@ -323,9 +342,13 @@ def _find_clinical_codes(file: TableFile, columns: Sequence[Column]) -> list[Col
     return codes
 
 
+def _code_as_category_note(name: str) -> str:
+    return f"read the codes in column {name!r} as categories, and not as numbers"
+
+
 def _code_as_number_note(name: str) -> str:
     return OptionHint(
-        f"column {name!r} seems to hold codes, but it is used as a number. Use --model auto, or set "
+        f"column {name!r} seems to hold codes, but it is used as a number. To change that, set "
         'kind = "category" for the column in a --preparation file.'
     )
 
