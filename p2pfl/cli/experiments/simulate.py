@@ -409,6 +409,8 @@ def _statistics_lines(summary: SimulationSummary, outcome: Outcome) -> list[str]
     from p2pfl.migrations.simulations import custom_metric_names
 
     lines = []
+    if uncertainty := summary.get("uncertainty"):
+        lines.append(uncertainty)
     names = [name for name in custom_metric_names(summary) if name in outcome.scores]
     metrics = {name: outcome.scores[name].mean for name in names if not name.startswith("validation_")}
     if metrics:

@@ -11,6 +11,7 @@ from p2pfl.learning.models.next_word import is_in_top3, next_word_probabilities
 from p2pfl.learning.training.peer_metrics import outputs_and_targets
 from p2pfl.learning.training.torch_learner import TorchLearner
 from p2pfl.learning.verdict.difference import effective_size, paired_difference, sample_groups
+from p2pfl.learning.verdict.few_groups import describe_few_groups
 from p2pfl.learning.verdict.record import MAE, MAJORITY_NOTE, Difference, Verdict, conclude
 from p2pfl.printable import pluralize, printable
 from p2pfl.storage.models.model_metadata import ModelMetadata
@@ -135,7 +136,7 @@ class Scoreboard:
             return paired_difference(changes, units, strata, is_auc=metric == "AUC", error=error)
 
         notes = [*self.notes, describe_decision(self._labels, self._metadata.decision_weights)]
-        findings = [*self.findings]
+        findings = [*self.findings, describe_few_groups(test, scores[first].get("accuracy"))]
         if is_binary:
             cases = pluralize(int((test.targets == positive).sum()), "test row")
             choice = f"The positive class is {self._labels[positive]!r} ({cases}), chosen by {reason}."

@@ -10,6 +10,7 @@ import torch
 from p2pfl.data.heterogeneity import measure_heterogeneity
 from p2pfl.graphs.named import is_generator_spec
 from p2pfl.learning.decision import class_counts
+from p2pfl.learning.verdict.few_groups import describe_few_groups
 from p2pfl.optimization.losses import loss_for_model
 from p2pfl.recipe.protocol_rules import build_averaging
 from p2pfl.simulation.results.final_scores import AdaptedModels, FinalScores, collect_final_scores
@@ -120,6 +121,8 @@ def build_summary(
     }
     if TRAIN_OBJECTIVE in outcome.scores:
         summary["objective_decay"] = record.objective.decay
+    if uncertainty := describe_few_groups(problem.data.test, outcome.mean("accuracy")):
+        summary["uncertainty"] = uncertainty
     if previous.get("references"):
         summary["references"] = previous["references"]
     if context.unused_settings:

@@ -44,6 +44,7 @@ class RunSummary(TypedDict):
     share_bytes: NotRequired[int | None]  # size of the message that carries a model, unless it is compressed
     unused_settings: NotRequired[dict[str, str]]  # why each given setting had no effect
     personalization: NotRequired[str]  # a sentence that states the outcome of `personalize`
+    uncertainty: NotRequired[str]  # a sentence about a test set with few groups
 
 
 class PeerSummary(RunSummary):
