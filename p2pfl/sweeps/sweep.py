@@ -37,6 +37,7 @@ from p2pfl.simulation.sweeps.processes import ORPHAN_GRACE_S, run_in_processes
 from p2pfl.simulation.sweeps.results_table import ResultsTable
 from p2pfl.simulation.sweeps.unused_settings import UnusedSweepSettings
 from p2pfl.specs.arguments import COLLECTION, COUNT, FUNCTION, INTEGER, PATH, STRING, instance_of, with_method
+from p2pfl.storage.files.permissions import make_run_folder
 from p2pfl.storage.run_layout import SWEEP_PLAN_FILE
 from p2pfl.storage.run_lock import lock_run_folder, wait_until_unlocked
 from p2pfl.sweeps.placement import check_is_not_live
@@ -238,7 +239,7 @@ def _prepare(
     """Create the sweep's folder and results table, and return the table with this shard's share of the jobs."""
     planned = [(plan, list(plan.cells(folder))) for plan in plans]
     try:
-        folder.mkdir(parents=True, exist_ok=True)
+        make_run_folder(folder)
     except OSError as error:
         raise UsageError(
             f"cannot create the folder {folder}: {error.strerror}. Choose another output folder."

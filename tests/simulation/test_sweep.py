@@ -30,6 +30,7 @@ from p2pfl.sweeps.sweep import Step
 from p2pfl.telemetry.run_folder.folder import SIMULATION
 from tests.support import forked
 from tests.support.messages import mentions, naming
+from tests.support.platforms import has_mode
 from tests.support.slack import SLACK
 
 BASE: dict[str, Any] = {"peers": 4, "model": "logistic", "samples": 20, "test_samples": 50, "rounds": 2, "workers": 1}
@@ -133,6 +134,17 @@ def test_invalid_run_becomes_row_with_error(tmp_path: Path) -> None:
     assert mentions(errors.pop(("torus", 7)), "torus", "7 peers")
     assert pd.isna(list(errors.values())).all()
     assert frame["rounds"].isna().sum() == 1
+
+
+@pytest.mark.slow
+def test_error_that_quotes_a_cell_is_readable_only_by_the_user(tmp_path: Path) -> None:
+    table = pd.DataFrame({"name": [f"Marked{row % 60}" for row in range(120)], "ill": [0, 1] * 60})
+    table.to_csv(file := tmp_path / "rows.csv", index=False)
+    out = tmp_path / "sweep"
+    p2pfl.sweep({"data": str(file), "target": "ill", "group": "none"}, {"seed": [0]}, out=out, workers=1)
+    quoting = [path for path in out.rglob("*") if path.is_file() and b"Marked" in path.read_bytes()]
+    assert out / "results.csv" in quoting
+    assert all(has_mode(path, 0o600) and has_mode(path.parent, 0o700) for path in quoting)
 
 
 @pytest.mark.exhaustive

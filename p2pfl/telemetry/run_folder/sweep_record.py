@@ -8,6 +8,7 @@ from typing import Any
 import msgspec
 
 from p2pfl.storage.files import atomic_files
+from p2pfl.storage.files.permissions import make_run_folder
 from p2pfl.storage.run_layout import BASELINES_DIR, SWEEP_RECORD_FILE
 from p2pfl.telemetry.run_folder.endings import EndReason
 
@@ -45,7 +46,7 @@ def read_record(folder: Path) -> SweepRecord | None:
 def write_record(folder: Path, record: SweepRecord) -> None:
     """Write a run's record, creating its folder if necessary."""
     with suppress(OSError):  # writing the results table reports an unwritable folder
-        folder.mkdir(parents=True, exist_ok=True)
+        make_run_folder(folder)
         atomic_files.write(folder / SWEEP_RECORD_FILE, msgspec.json.encode(record), b"\n")
 
 
