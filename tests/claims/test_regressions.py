@@ -50,14 +50,19 @@ def test_p_values_and_intervals(method, studies):
 
 @pytest.mark.slow
 @repeated(15)
-@pytest.mark.parametrize(
-    ("method", "violation", "warning"),
-    [("poisson", {"dispersion": 1.4}, "too narrow"), ("cox", {"time_step": 0.7}, "biased toward 1")],
-    ids=["overdispersion", "heavy ties"],
-)
-def test_known_limit_of_an_estimator_is_noted(method, violation, warning, studies):
-    results = [simulate(method, seed, **violation) for seed in range(studies)]
-    is_noted = np.array([warning in " ".join(result.notes) for result in results])
+@pytest.mark.parametrize("dispersion", [1.4, 4.0])
+def test_poisson_intervals_hold_for_overdispersed_counts(dispersion, studies):
+    rows = pd.concat(simulate("poisson", seed, dispersion=dispersion).table for seed in range(studies))
+    truth = rows["term"].map(TRUTH)
+    assert_coverage((rows["low"] <= truth) & (truth <= rows["high"]), f"poisson, dispersion {dispersion}")
+
+
+@pytest.mark.slow
+@repeated(15)
+def test_bias_of_heavy_ties_is_noted(studies):
+    method = "cox"
+    results = [simulate(method, seed, time_step=0.7) for seed in range(studies)]
+    is_noted = np.array(["biased toward 1" in " ".join(result.notes) for result in results])
     rows = pd.concat(result.table for result in results).query("term == 'dose'")
     is_covered = (rows["low"] <= TRUTH["dose"]) & (TRUTH["dose"] <= rows["high"])
     print(f"claim: {method}: {is_covered.mean():.1%} cover the truth, and {is_noted.mean():.1%} have the note")

@@ -6,7 +6,7 @@ import pytest
 
 from p2pfl.fits.methods import newton
 from p2pfl.fits.requests.request import FitError
-from tests.support.fits import by_hospital, heart_table, run_fit, survival_table
+from tests.support.fits import by_hospital, heart_table, run_fit, survival_table, with_overdispersion
 from tests.support.messages import mentions, naming
 
 COLUMNS = ["coefficient", "std_error", "low", "high", "p_value"]
@@ -20,7 +20,7 @@ def pooled_fit(method, table, outcome, terms, offset=None):
     design = design[outcome[design.index].notna()]
     y, table = outcome[design.index].astype(float), table.loc[design.index]
     if method == "cox":
-        model = sm.PHReg(table["months"], design, status=y, strata=table["hospital"].to_numpy(), ties="breslow")
+        model = sm.PHReg(table["months"], design, status=y, strata=table["hospital"].to_numpy(), ties="efron")
         fit = model.fit(tol=1e-13)
     else:
         design.insert(0, "intercept", 1.0)
@@ -29,6 +29,8 @@ def pooled_fit(method, table, outcome, terms, offset=None):
         else:
             model = sm.Logit(y, design) if method == "logistic" else sm.Poisson(y, design, offset=offset)
             fit = model.fit(tol=1e-13, disp=False)
+        if method == "poisson":
+            fit = with_overdispersion(fit)
     values = np.column_stack([fit.params, fit.bse, fit.conf_int(), fit.pvalues])
     return pd.DataFrame(values, index=design.columns, columns=COLUMNS), len(y)
 

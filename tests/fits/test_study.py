@@ -21,6 +21,7 @@ from tests.support.fits import (
     run_fit,
     run_study,
     survival_table,
+    with_overdispersion,
 )
 from tests.support.messages import mentions, naming
 
@@ -43,6 +44,8 @@ def assert_equals_pooled(result, table, terms, *, by_site=True, strata="hospital
         options = {} if groups is None else {"cov_type": "cluster", "cov_kwds": {"groups": groups.to_numpy()}}
         options |= {"use_t": True} if result.method == "linear" else {"disp": False, "tol": 1e-13, "maxiter": 99}
         fit = model(table[OUTCOMES[result.method]].astype(float), x.join(sites)).fit(**options)
+        if result.method == "poisson" and groups is None:
+            fit = with_overdispersion(fit)
     expected = np.column_stack([fit.params, fit.bse, fit.pvalues])[: len(terms)]
     np.testing.assert_allclose(result.table[["coefficient", "std_error", "p_value"]][-len(terms) :], expected, 1e-6)
     assert result.rows == len(table)

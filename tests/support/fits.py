@@ -122,6 +122,17 @@ def run_plan(parts, plan: StudyPlan, *, histories=None, min_owners=3, totals=Non
     return report, [f"owner {k}" for k in range(len(owners))], {}
 
 
+def with_overdispersion(fit):
+    """Return a Poisson fit of statsmodels, with quasi-Poisson errors if its counts are overdispersed."""
+    import statsmodels.api as sm
+
+    dispersion = (fit.resid_pearson**2).sum() / fit.df_resid
+    if dispersion <= 1.15:
+        return fit
+    model = sm.GLM(fit.model.endog, fit.model.exog, sm.families.Poisson(), offset=getattr(fit.model, "offset", None))
+    return model.fit(start_params=fit.params, scale=round(float(dispersion), 1))
+
+
 def run_fit(parts, method, formula, times=None, **options) -> FitResult:
     """Run a single fit. See `run_plan`."""
     request = make_request(method, formula, times)

@@ -33,8 +33,7 @@ from p2pfl.fits.requests.request import Cell, Deviation, FitError, FitReport, Fi
 from p2pfl.printable import format_names
 
 _ROUNDING_ERROR_SHARE = 1e-28  # residuals with a smaller share of the outcome's sum of squares are rounding errors
-_OVERDISPERSION = 1.5  # the Pearson chi-squared per degree of freedom from which a Poisson model gets a warning
-_MILD_OVERDISPERSION = 1.15  # raises the false positives from 5% to 7%
+_MAX_DISPERSION = 1.15  # Pearson's chi-squared per degree of freedom that raises the false positives from 5% to 7%
 _MAX_TIE_BIAS = 0.3  # in standard errors; such a bias lowers the coverage of a 95% interval to 94%
 
 
@@ -67,7 +66,7 @@ class _Estimates:
     coefficients: Floats
     errors: Floats
     residual_df: int
-    dispersion: float  # the Pearson chi-squared per residual degree of freedom
+    overdispersion: float  # the factor by which the variances of a Poisson model were increased, or 1
     tied_shares: float  # see `likelihoods.Derivatives`
 
 
@@ -128,10 +127,13 @@ def _estimate_coefficients(
     site_intercepts = guard.site_count if model.has_site_intercepts else 0
     residual_df = guard.row_count - len(solution.coefficients) - site_intercepts
     dispersion = solution.pearson_chi2 / residual_df
+    overdispersion = 1.0
+    if method == "poisson" and not guard.is_clustered and dispersion > _MAX_DISPERSION:
+        overdispersion = round(dispersion, 1)  # the exact value would release a further sum over the rows
     coefficients = design.to_original @ solution.coefficients
     covariance = yield from _estimate_covariance(method, solution, model.evaluate, guard, residual_df)
-    errors = np.sqrt(np.diag(design.to_original @ covariance @ design.to_original.T))
-    return _Estimates(coefficients, errors, residual_df, dispersion, solution.tied_shares)
+    errors = np.sqrt(overdispersion * np.diag(design.to_original @ covariance @ design.to_original.T))
+    return _Estimates(coefficients, errors, residual_df, overdispersion, solution.tied_shares)
 
 
 def _estimate_covariance(
@@ -225,7 +227,7 @@ def _describe_fit(
     if model.reference_categories:
         yield f"Reference categories: {', '.join(map(str, model.reference_categories))}."
     yield from _describe_model(request, model.formula, guard, model.design)
-    yield from _caveats(request.method, estimates.dispersion, tie_bias, is_clustered=guard.is_clustered)
+    yield from _caveats(request.method, estimates.overdispersion, tie_bias, is_clustered=guard.is_clustered)
     has_discrete_outcome = request.method != "linear" or bool(guard.rows.levels(outcome.variable))
     if has_discrete_outcome:
         # A cell that counts outcomes has the outcome's level as its last comparison.
@@ -261,7 +263,7 @@ def _describe_model(
         )
 
 
-def _caveats(method: Method, dispersion: float, tie_bias: float, *, is_clustered: bool) -> Iterator[str]:
+def _caveats(method: Method, overdispersion: float, tie_bias: float, *, is_clustered: bool) -> Iterator[str]:
     """Yield the notes on the known limits of a method's intervals and p-values."""
     if method == "linear" and not is_clustered:
         yield "The intervals and p-values assume that the residuals have the same variance in all rows."
@@ -272,10 +274,10 @@ def _caveats(method: Method, dispersion: float, tie_bias: float, *, is_clustered
             "Many events have tied times, so the hazard ratios and their intervals are biased toward 1. Use more "
             "precise times, such as days."
         )
-    if method == "poisson" and not is_clustered and dispersion > _MILD_OVERDISPERSION:
-        effect = "are too narrow and the p-values too small" if dispersion > _OVERDISPERSION else "may be too narrow"
+    if overdispersion > 1:
         yield Deviation(
-            f"The counts vary {dispersion:.1f} times as much as the Poisson model assumes, so the intervals {effect}."
+            f"The counts vary {overdispersion:.1f} times as much as the Poisson model assumes, so the standard errors "
+            "are those of a quasi-Poisson model."
         )
 
 

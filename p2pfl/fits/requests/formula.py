@@ -127,6 +127,8 @@ def make_request(method: str, formula: str, times: tuple[float, float, int] | No
         suggestion = did_you_mean_suffix(method, METHOD_TITLES) or "."
         raise FitError(f"unknown fit {method!r}{suggestion} The fits are: {', '.join(METHOD_TITLES)}.")
     request = FitRequest(method=known, formula=formula, times=None if times is None else _parse_grid(times))
+    if known == "cox":
+        request = msgspec.structs.replace(request, ties="efron")
     request = msgspec.structs.replace(request, formula=parse_request(request).text)
     parse_request(request)  # validate again, because the spaces of the canonical formula may make it too long
     return request
