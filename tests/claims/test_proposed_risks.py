@@ -1,4 +1,4 @@
-"""Checks that a private proposal of `auto` predicts the right mean, with the owners' own training loop."""
+"""Checks that a private proposal predicts the right mean, with the owners' own training loop."""
 
 import numpy as np
 import pandas as pd
@@ -11,7 +11,8 @@ from p2pfl.grid.catalog.cards import DatasetCard
 from p2pfl.grid.catalog.dataset_publication import make_dataset_source
 from p2pfl.grid.catalog.schema_inference import infer_schema
 from p2pfl.grid.policy.quantization import quantization_step, quantize
-from p2pfl.grid.training.auto_proposal import DEFAULT_ROUNDS, choose_for_proposal
+from p2pfl.grid.training.auto_proposal import DEFAULT_ROUNDS, choose_for_proposal, clipping_defaults
+from p2pfl.grid.training.losses_and_optimizers import default_optimizer_and_settings
 from p2pfl.grid.training.owner_loop import CheckedTraining
 from p2pfl.grid.training.proposing import build_proposal
 from p2pfl.learning.models.named import build_model
@@ -26,15 +27,19 @@ def publish(path, rows, rate, seed):
     return infer_schema(make_dataset_source(str(path), target="ill", classes=("no", "yes"), columns=COLUMNS))[1:]
 
 
-def train_proposal(schema, datasets, seed):
-    """Return the model of `auto` after owners with the preset `research` have trained it on the complete graph."""
+def train_proposal(schema, datasets, seed, name="auto"):
+    """Return a model after owners with the preset `research` have trained it on the complete graph."""
     cards = [
         DatasetCard(
             owner=str(i), name="a", schema=schema, samples=int(float(f"{len(data.train):.1g}")), policy="research"
         )
         for i, data in enumerate(datasets)
     ]
-    name, optimizer, settings = choose_for_proposal(schema, cards, None, {})
+    if name == "auto":
+        name, optimizer, settings = choose_for_proposal(schema, cards, None, {})
+    else:
+        optimizer, settings = default_optimizer_and_settings(schema, {"epsilon": 4.0, "topology": "complete"})
+        settings |= clipping_defaults(schema, optimizer, settings)
     model = build_model(name, schema.shape, schema.outputs, seed)
     owners = tuple(card.owner for card in cards)
     settings = {**settings, "rounds": DEFAULT_ROUNDS}
@@ -78,6 +83,15 @@ def test_observed_rate_matches_mean_predicted_risk(sizes, rate, tmp_path):
     print(f"claim: observed/expected {np.mean(ratios):.2f} {np.round(ratios, 2)}, AUC {np.mean(aucs):.3f}")
     assert 0.8 <= np.mean(ratios) <= 1.25
     assert np.mean(aucs) > 0.6  # a constant risk would have the right mean too
+
+
+@pytest.mark.exhaustive
+def test_named_model_predicts_the_rate_of_a_rare_class(tmp_path):
+    schema, new = publish(tmp_path / "new.csv", 10000, 0.06, seed=99)
+    inputs, ill = new.train.batch(torch.arange(len(new.train)))
+    data = publish(tmp_path / "own.csv", 2500, 0.06, seed=0)[1]
+    risks = train_proposal(schema, [data], 0, "logistic")(inputs).detach().softmax(1)[:, 1]
+    assert 0.7 <= float(ill.sum() / risks.sum()) <= 1.4
 
 
 def publish_costs(path, rows, seed):

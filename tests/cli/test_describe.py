@@ -48,6 +48,14 @@ def test_written_schema_reads_a_later_export_like_the_flags(run):
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize("flags", [(), ("--target", "ill")])
+def test_outlying_value_is_reported_with_both_readings(run, flags):
+    ages = (*range(30, 60), 99, 99, 99)
+    Path("b.csv").write_text("age,ill\n" + "".join(f"{age},{'BM'[age % 2]}\n" for age in ages), encoding="utf-8")
+    assert mentions(run("b.csv", *flags)[1], "age=99", "age=off")
+
+
+@pytest.mark.slow
 def test_no_command_is_suggested_for_a_table_that_cannot_be_loaded(run):
     out = run("a.csv", "--target", "il")[1]
     assert mentions(out, "error", "'il'")

@@ -61,6 +61,18 @@ def test_invalid_query_error_states_problem_and_fix(
     assert mentions(run_rejected(monkeypatch, capsys, "--data", table, "--min-peers", "3", *arguments), *facts)
 
 
+@pytest.mark.slow
+def test_outlying_value_is_refused_until_it_is_explained(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    (path := tmp_path / "ages.csv").write_text("age\n" + "".join(f"{age}\n" for age in (*range(30, 60), 99, 99, 99)))
+    query = ("--data", str(path), "--min-peers", "3", "--column", "age")
+    refusal = run_rejected(monkeypatch, capsys, *query)
+    for flags in ("--missing-code age=99 --missing drop", "--missing-code age=off"):
+        assert mentions(refusal, flags)
+        assert mentions(run_rejected(monkeypatch, capsys, *query, *flags.split()), "no network key")
+
+
 def spend_budget(data: str) -> None:
     """Record the privacy cost of one round of `p2pfl start --data DATA --epsilon 4`."""
     cost = {"noise": 1.0, "rate": 0.1, "steps": 10, "unit": "sample", "delta": 1e-5}

@@ -9,7 +9,7 @@ from p2pfl.grid.catalog.schemas import ColumnSchema, Schema
 from p2pfl.grid.policy.decision import ReleaseHistory, decide_request
 from p2pfl.grid.policy.policy import read_policy
 from p2pfl.grid.policy.terms import GraphSummary, compute_terms
-from p2pfl.grid.training.auto_proposal import DEFAULT_ROUNDS, choose_for_proposal, clip_to_recommend
+from p2pfl.grid.training.auto_proposal import DEFAULT_ROUNDS, choose_for_proposal, clip_to_recommend, clipping_defaults
 from p2pfl.recipe.auto import DataProfile
 from p2pfl.recipe.from_settings import build_network_recipe, resolve_auto
 from tests.support.entry_points import intended_differences, recipe_differences
@@ -78,6 +78,14 @@ def test_small_table_gets_more_epochs_with_noise(samples, epochs):
 
 def test_many_owners_get_a_topology_of_the_first_release():
     assert choose(TABLE, *["research"] * 13)[2]["topology"] == "expander:k=8"
+
+
+def test_any_model_on_a_private_table_gets_the_clip_of_auto():
+    assert clipping_defaults(TABLE, "adam", {"epsilon": 4.0}) == {"clip": 5}
+    assert clipping_defaults(TABLE, "sgd", {"epsilon": 4.0}) == {"clip": 5, "lr": 0.3}
+    assert not clipping_defaults(TABLE, "sgd", {"epsilon": 4.0, "clip": 1.0})
+    assert not clipping_defaults(TABLE, "sgd", {})  # the owners' policies limit the norm
+    assert not clipping_defaults(IMAGES, "sgd", {"epsilon": 4.0})
 
 
 def test_larger_clip_is_recommended_only_for_a_clipped_table():

@@ -56,10 +56,32 @@ def test_detected_group_is_stored_and_not_published(visits: Path) -> None:
 
 
 @pytest.mark.slow
-def test_run_with_noise_ignores_the_detected_time_split_and_codes(tmp_path: Path) -> None:
+@pytest.mark.parametrize("levels", [5, 40], ids=["certain", "unclear"])
+def test_owner_must_declare_a_code_that_a_run_with_noise_cannot_recognize(tmp_path: Path, levels: int) -> None:
+    rows = (f"{99 if row % 10 == 0 else 1 + row % levels},{row},{'BM'[row % 2]}\n" for row in range(200))
+    (path := tmp_path / "pain.csv").write_text("pain,size,ill\n" + "".join(rows))
+    options = {"columns": {"pain": (0, 100), "size": (0, 200)}, "group": "none"}
+    with pytest.raises(DataError, match=r"pain=99.*pain=off"):
+        publish(path, "pain", **options)
+    dataset = publish(path, "pain", missing_code="pain=99", missing="mean", **options)
+    rows_read = load_proposal_data(proposal(noise=1.0), dataset).train.rows
+    assert rows_read is not None
+    assert rows_read.table["pain"].max() <= levels
+
+
+@pytest.mark.slow
+def test_code_in_the_target_never_fails_a_run_with_noise(tmp_path: Path) -> None:
+    rows = (f"{row},{-999 if row % 10 == 0 else row % 2}\n" for row in range(200))
+    (path := tmp_path / "rows.csv").write_text("size,ill\n" + "".join(rows))
+    data = load_proposal_data(proposal(noise=1.0), publish(path, "rows", columns={"size": (0, 200)}))
+    assert len(data.train) + len(data.test) == 180
+
+
+@pytest.mark.slow
+def test_run_with_noise_ignores_the_detected_time_split(tmp_path: Path) -> None:
     def read(name: str, last_row: str, **settings: Any) -> dict[str, float]:
         days = np.datetime64("2024-01-01") + np.arange(200).astype("timedelta64[D]")
-        rows = (f"{day},{99 if row % 10 == 0 else 1 + row % 5},{'BM'[row % 2]}\n" for row, day in enumerate(days))
+        rows = (f"{day},{1 + row % 5},{'BM'[row % 2]}\n" for row, day in enumerate(days))
         path = tmp_path / f"{name}.csv"
         path.write_text("date,pain,ill\n" + "".join(rows) + last_row)
         dataset = publish(path, name, columns={"pain": (0, 100)}, group="none")

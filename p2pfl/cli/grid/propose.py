@@ -141,7 +141,7 @@ def command(
             )
         if run.choices:
             choices = ", ".join(f"{setting} {value}" for setting, value in run.choices.items())
-            printing.print_line(console, printable(f"auto: the proposal uses {choices}"))
+            printing.print_line(console, printable(f"The proposal uses {choices}."))
         record = follow_run(console, run) if wait else run.refresh()
 
     print_run(console, record, json)

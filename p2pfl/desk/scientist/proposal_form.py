@@ -14,6 +14,7 @@ from p2pfl.grid.training.auto_proposal import (
     choose_for_proposal,
     clip_to_recommend,
     clipping_bias,
+    clipping_defaults,
 )
 from p2pfl.limits import MIN_OWNERS
 from p2pfl.printable import format_names, pluralize
@@ -166,13 +167,13 @@ def warning_for_scientist(form: ProposalForm, schema: Schema) -> str:
     """Return a warning if the proposed model will make biased predictions, or else ""."""
     if not clip_to_recommend(schema, _model_and_settings(form, schema)[1]):
         return ""
-    return f"{clipping_bias(schema)}. To avoid that, select “{_AUTO_MODEL.title}” and a privacy budget."
+    return f"{clipping_bias(schema)}. To avoid that, select a privacy budget."
 
 
 def _model_and_settings(form: ProposalForm, schema: Schema) -> tuple[str, Mapping[str, Setting]]:
     settings = {"epsilon": form.epsilon} if form.epsilon else {}
     if form.model != AUTO:
-        return form.model, settings
+        return form.model, {**settings, **clipping_defaults(schema, "adam", settings)}
     model, _, chosen = choose_for_proposal(schema, (), None, settings)  # the owners do not affect model and clip
     return model, chosen
 

@@ -32,7 +32,7 @@ from p2pfl.data.tables.encoding.preprocessing import (
     is_continuous,
 )
 from p2pfl.data.tables.interpreting.column_types import column_kind, is_boolean_column
-from p2pfl.data.tables.interpreting.missing_codes import code_entries
+from p2pfl.data.tables.interpreting.missing_codes import code_entries, has_inferred_codes
 from p2pfl.data.tables.interpreting.reading import Table, read_with_schema
 from p2pfl.data.tables.interpreting.times import format_time, parse_days
 from p2pfl.data.tables.loading import check_target, select_rows
@@ -202,9 +202,17 @@ def _infer_table_schema(source: DatasetSource) -> tuple[DatasetSource, Schema, l
 
     # Store the encoding and the split in the source, so that later reads do not infer them again.
     encoding = build_preprocessing(schema, _fitted_moments(fitted, target_name))
+    _check_codes_under_noise(table, encoding)
     if source.reading is not None:
         source = _with_fixed_split(_with_detected_codes(source, table), table, test)
     return replace(source, preparation=msgspec.to_builtins(encoding)), schema, notes
+
+
+def _check_codes_under_noise(table: Table, encoding: TablePreprocessing) -> None:
+    """Raise `DataError` for a detected code that a run with noise, which must not detect it, would use as a number."""
+    codes = {name: counts for name, counts in table.missing_codes.items() if name in encoding.numeric_columns}
+    if has_inferred_codes(codes, table.schema, encoding):
+        dataclasses.replace(table, unclear_codes=codes, missing_codes={}).check_codes(codes)
 
 
 def _with_inputs_and_task(table: Table, inputs: Mapping[str, Column], task: Task | None) -> Table:

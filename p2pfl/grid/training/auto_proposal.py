@@ -6,7 +6,7 @@ from p2pfl.grid.catalog.cards import DatasetCard
 from p2pfl.grid.catalog.schemas import Schema
 from p2pfl.grid.policy.policy import read_policy
 from p2pfl.grid.policy.presets import PRESETS
-from p2pfl.recipe.auto import DataProfile, is_image_shape, unbiased_clip
+from p2pfl.recipe.auto import DataProfile, is_image_shape, private_table_defaults, unbiased_clip
 from p2pfl.recipe.settings import SETTINGS
 from p2pfl.specs import parse_name
 from p2pfl.types import AUTO, Setting
@@ -35,6 +35,13 @@ def choose_for_proposal(
     model = chosen.pop("model")
     chosen_optimizer = chosen.pop("optimizer", "sgd")
     return model, optimizer or chosen_optimizer, chosen
+
+
+def clipping_defaults(schema: Schema, optimizer: str, settings: Mapping[str, Setting]) -> dict[str, Setting]:
+    """Return the clipping norm of `auto` and its learning rate for another model on a private table, unless given."""
+    if not schema.columns:
+        return {}
+    return private_table_defaults({**settings, "optimizer": optimizer}, _profile(schema))
 
 
 def clipping_bias(schema: Schema) -> str:

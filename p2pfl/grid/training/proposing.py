@@ -28,7 +28,13 @@ from p2pfl.grid.catalog.schemas import Schema
 from p2pfl.grid.node.session import Session
 from p2pfl.grid.policy.proposal import SCHEMA_KEY, Proposal, pin_current_defaults
 from p2pfl.grid.questions.found_datasets import FoundDatasets, search
-from p2pfl.grid.training.auto_proposal import DEFAULT_ROUNDS, choose_for_proposal, clip_to_recommend, clipping_bias
+from p2pfl.grid.training.auto_proposal import (
+    DEFAULT_ROUNDS,
+    choose_for_proposal,
+    clip_to_recommend,
+    clipping_bias,
+    clipping_defaults,
+)
 from p2pfl.grid.training.common_schema import are_equivalent, compatible_schema
 from p2pfl.grid.training.initial_weights import encode_weights
 from p2pfl.grid.training.losses_and_optimizers import LOSSES, default_optimizer_and_settings, parse_optimizer_options
@@ -64,8 +70,9 @@ class ProposedRun:
 
     Attributes:
         id: The run ID, which is the same on all nodes. A unique prefix of it also identifies the run.
-        choices: The model, optimizer and settings that were proposed for the model "auto". Otherwise empty, as in a
-            handle from `Network.run`.
+        choices: The model, optimizer and settings that were proposed for the model "auto". For another model, the
+            clipping norm and learning rate that were chosen for a private table. Empty in a handle from
+            `Network.run`.
     """
 
     def __init__(self, session: Session, run: RunRecord, model: nn.Module | None = None) -> None:
@@ -277,6 +284,8 @@ def propose(
         model, optimizer, explicit_settings = choose_for_proposal(schema, chosen, optimizer, explicit_settings)
     elif optimizer is None:
         optimizer, explicit_settings = default_optimizer_and_settings(schema, explicit_settings)
+    clipping = {} if is_automatic else clipping_defaults(schema, optimizer, explicit_settings)
+    explicit_settings = {**explicit_settings, **clipping}
     if rounds == AUTO:
         rounds = DEFAULT_ROUNDS
     run_settings = _check_run_settings(explicit_settings, rounds, data, chosen)
@@ -313,6 +322,7 @@ def propose(
 
     record = session.run_coroutine(lambda: ask_owners(node, proposal, weights, chosen))
     run = ProposedRun(session, record, model)
+    run.choices = clipping
     if is_automatic:
         run.choices = {"model": default_name, "optimizer": optimizer, "rounds": rounds, **explicit_settings}
     return run
@@ -445,9 +455,9 @@ def _select_datasets(
 
 def _clipping_warning(schema: Schema, clip: float, *, is_private: bool) -> str:
     """Return the warning about a proposal whose clipping norm is below `clip`."""
-    fix = f"set clip to {clip:g}, as the model auto does"
+    fix = f"set clip to {clip:g}"
     if not is_private:
-        fix = f"use the model auto with an epsilon, or set clip to {clip:g} if the owners' policies allow that"
+        fix = f"train with an epsilon, or set clip to {clip:g} if the owners' policies allow that"
     return f"{clipping_bias(schema)}, because the owners clip each row's gradient. To avoid that, {fix}."
 
 

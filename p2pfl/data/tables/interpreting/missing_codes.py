@@ -51,7 +51,8 @@ def empty_missing_codes(
 ) -> tuple[CodeCounts, CodeCounts]:
     """Empty the cells of outlying codes in place. Return these codes, and those that the user has to decide on.
 
-    A run or dataset of an earlier release keeps all codes, with a warning.
+    The latter only get a warning in a run of an earlier release, and in a private run on a saved encoding. That may be
+    a scientist's proposal, whose refusal would describe the owner's rows.
 
     Args:
         is_saved: Whether the encoding is that of a model, whose inputs are read alike in every file.
@@ -73,9 +74,9 @@ def empty_missing_codes(
         for code, count in {**known, **suspects}.items():
             side = corrected if version.applies_corrections and code in certain else unclear
             side.setdefault(name, {})[code] = count
-    if unclear and not version.applies_corrections:
+    if unclear and (not version.applies_corrections or (private and is_saved)):
         notes.append(_describe_kept_codes(unclear))
-        return {}, {}
+        unclear = {}
 
     for name, counts in corrected.items():
         frame[name] = frame[name].mask(frame[name].isin([*counts]))
