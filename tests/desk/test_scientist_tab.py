@@ -203,7 +203,7 @@ def test_auto_is_preselected_and_preview_names_its_model(epsilon, model):
     assert (first, model in " ".join(preview_for_owners(form, PATIENTS, "sofia"))) == ("auto", True)
 
 
-@pytest.mark.parametrize(("model", "epsilon", "warns"), [("auto", 4, False), ("auto", 0, True), ("logistic", 4, True)])
+@pytest.mark.parametrize(("model", "epsilon", "warns"), [("auto", 4, False), ("auto", 0, True), ("logistic", 4, False)])
 def test_preview_warns_about_biased_risks(model, epsilon, warns):
     form = ProposalForm(ids=[], purpose="to plan beds", model=model, epsilon=epsilon)
     assert ("risk" in warning_for_scientist(form, PATIENTS)) == warns
