@@ -36,6 +36,7 @@ AVERAGING_SETTINGS = tuple(name for name, entry in SETTINGS.items() if entry.abo
 _MAIN_SETTINGS = ("topology", "peers", "data", "model", "rounds", "epochs", "lr", "batch_size", "seed")
 REFERENCE_ALGORITHMS = ("alone", "fedavg", "pooled")  # the baselines that can be run after a simulation
 BASELINE_ALGORITHMS = (*REFERENCE_ALGORITHMS, ALL_REDUCE)  # live peers can also use fedavg
+UNSUPPORTED_BY_SERVER = ("secure", "robust", "loss_rate", "epsilon", "noise")
 EXACT_BASELINES = ("fedavg", ALL_REDUCE)
 # The settings of simulated time, which require the event engine.
 NETWORK_MODEL_SETTINGS = (
@@ -314,7 +315,7 @@ class Recipe(NetworkRecipe, RunSettings, frozen=True, kw_only=True, forbid_unkno
     def server_settings(self) -> list[str]:
         """The names of the settings because of which fedavg would run with a server."""
         names = self.changed_settings(("participation", "fair_baselines", "compressor", *NETWORK_MODEL_SETTINGS))
-        if self.fair_baselines and self.changed_settings(["robust"]):  # only peers can apply a robust rule
+        if self.fair_baselines and self.changed_settings(UNSUPPORTED_BY_SERVER):  # the peers then average
             names.remove("fair_baselines")
         return [*names, "engine"] if self.engine == "event" else names
 

@@ -82,7 +82,7 @@ def project_settings(folder: Path, *arguments: str, **settings: Any) -> ProjectS
     ("recipe", "flags", "expected"),
     [
         ("", {}, {}),
-        ("rounds = 15\nlr = 0.5\npeers = 7", {}, {"lr": 0.5}),
+        ("rounds = 15\nlr = 0.5\npeers = 7", {}, {"rounds": 15, "lr": 0.5}),  # live peers have no default of 15
         ("steps = 3", {"epochs": 2}, {"epochs": 2}),
         ("epochs = 3", {"steps": 2}, {"steps": 2}),
         ("lr = 0.5", {"lr": 0.1}, {"lr": 0.1}),

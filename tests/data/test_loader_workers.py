@@ -151,6 +151,7 @@ def test_workers_start_once_and_end_with_run(run, samples, diverges, tmp_path):
         kept += [run(train, test, batch_size=2, steps=4, **options)]
     started = {int(path.name) for path in tmp_path.iterdir()}
     assert started.isdisjoint(child.pid for child in multiprocessing.active_children())
-    has_stream_per_peer = (run, samples) == (run_simulation, Stream)
-    # Each of the two peers then has a worker, and so does the pass over all samples for the training objective.
-    assert diverges or len(started) == (4 if has_stream_per_peer else 2)
+    # With a stream, each simulated peer has a worker, and so does the pass over all samples for the training objective.
+    # A live peer builds its learner again without the defaults that need its loss, which restarts the test worker.
+    expected = {run_simulation: 4, run_peer: 3}[run] if samples is Stream else 2
+    assert diverges or len(started) == expected

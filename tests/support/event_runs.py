@@ -76,7 +76,7 @@ def run_live(problem: Problem) -> torch.Tensor:
     recipe = problem.recipe
     keys = ("topology", "mixing", "rounds", "seed", "epochs", "steps", "lr", "batch_size", "secure")
     keys += ("algorithm", "compressor", "robust", "prox", "weighting", "share", "buffers", "tune", "overlap")
-    keys += ("optimizer", "lr_schedule")
+    keys += ("optimizer", "lr_schedule", "common_model")
     settings = {key: getattr(recipe, key) for key in keys if key != "steps" or recipe.steps}
     if recipe.steps:
         del settings["epochs"]

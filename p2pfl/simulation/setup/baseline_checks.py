@@ -3,10 +3,9 @@
 from collections.abc import Collection
 
 from p2pfl.recipe.checks import ALL_REDUCE, find_obstacle_to_global_model, no_global_model_error, setting_error
-from p2pfl.recipe.recipe import Recipe
+from p2pfl.recipe.recipe import UNSUPPORTED_BY_SERVER, Recipe
 
-_UNSUPPORTED_BY_SERVER = ("secure", "robust", "loss_rate", "epsilon", "noise")
-_UNSUPPORTED_BY_ALL_REDUCE = (*_UNSUPPORTED_BY_SERVER, "compressor", "churn", "participation")
+_UNSUPPORTED_BY_ALL_REDUCE = (*UNSUPPORTED_BY_SERVER, "compressor", "churn", "participation")
 _ALTERNATIVE = "use algorithm gossip with topology complete"
 
 
@@ -14,9 +13,9 @@ def check_baseline(recipe: Recipe) -> None:
     """Raise `RecipeError` if a setting asks for more than the weighted mean that a server or all-reduce computes."""
     if recipe.algorithm == ALL_REDUCE and (unsupported := recipe.changed_settings(_UNSUPPORTED_BY_ALL_REDUCE)):
         name = unsupported[0]
-        alternative = _ALTERNATIVE if name in _UNSUPPORTED_BY_SERVER else "use algorithm fedavg"
+        alternative = _ALTERNATIVE if name in UNSUPPORTED_BY_SERVER else "use algorithm fedavg"
         raise setting_error(name, f"{ALL_REDUCE} does not support this setting. Remove it, or {alternative}.")
-    if recipe.has_server and (unsupported := recipe.changed_settings(_UNSUPPORTED_BY_SERVER)):
+    if recipe.has_server and (unsupported := recipe.changed_settings(UNSUPPORTED_BY_SERVER)):
         name = unsupported[0]
         cause = recipe.server_settings[0]
         message = (
