@@ -128,6 +128,7 @@ class GossipCallback(TrainerPeer, _Callback):  # type: ignore[misc]  # transform
 
     def _attach(self, trainer: Any) -> None:
         self._trainer = trainer
+        wrap_method(self._wrappers, trainer, "training_step", self._train_on)  # no hook receives the batch
         # No hook precedes an evaluation or a checkpoint, and any later callback may request one.
         wrap_method(self._wrappers, trainer, "evaluate", self._validate)
         wrap_method(self._wrappers, trainer, "save_model", self._save)
@@ -139,6 +140,10 @@ class GossipCallback(TrainerPeer, _Callback):  # type: ignore[misc]  # transform
         for callback in trainer.callback_handler.callbacks:
             if isinstance(callback, _transformers.EarlyStoppingCallback):
                 self._patience.guard_method(callback, "check_metric_value")
+
+    def _train_on(self, step: Callable[..., Any], /, model: Any, inputs: Any, *arguments: Any, **keywords: Any) -> Any:
+        self._count_classes(inputs)
+        return step(model, inputs, *arguments, **keywords)
 
     def _detach(self) -> None:
         super()._detach()

@@ -109,6 +109,7 @@ class GossipCallback(TrainerPeer, _Callback):  # type: ignore[misc]  # Lightning
 
     def on_train_batch_start(self, trainer: Any, pl_module: Any, batch: Any, batch_idx: int) -> None:
         self._is_in_batch = True
+        self._count_classes(batch)
 
     def on_train_batch_end(self, trainer: Any, pl_module: Any, outputs: Any, batch: Any, batch_idx: int) -> None:
         loss = outputs.get("loss") if isinstance(outputs, Mapping) else outputs

@@ -13,24 +13,18 @@ from p2pfl.protocol.loop_roster import LoopNotice, LoopRoster
 from p2pfl.protocol.mean_request import MeanLayout, Sums
 
 
-class DataSize(NamedTuple):
-    """The rows of a site, and those in one batch of one of its ranks. Each is 0 if it is unknown."""
-
-    rows: int = 0
-    batch_rows: int = 0
-
-
 class SiteData(NamedTuple):
-    """What the weight of a site depends on, apart from its gradients.
+    """What the weight of a site depends on.
 
     Attributes:
-        may_adapt: Returns whether the site may disclose its rows and gradients. Differential privacy rules that out.
-        has_short_batch: Returns whether the current step includes a batch with far fewer rows than the others.
+        rows: The site's training samples, or 0 if that number is unknown.
+        batches: The batches in one pass over them.
+        may_adapt: Returns whether the site may disclose its counts. Differential privacy rules that out.
     """
 
-    size: DataSize
+    rows: int
+    batches: int
     may_adapt: Callable[[], bool]
-    has_short_batch: Callable[[], bool]
 
 
 class RunState(msgspec.Struct, frozen=True):
@@ -81,7 +75,11 @@ class LoopMember(ABC):
 
     @abstractmethod
     def start_weighting(self, data: SiteData) -> None:
-        """Publish how this site is weighted, and start to measure its gradients if that needs them."""
+        """Publish how this site is weighted."""
+
+    @abstractmethod
+    def count_classes(self, batch: object) -> None:
+        """Record the targets of the next training batch, if the site's weight depends on them."""
 
     @abstractmethod
     def wait_for_others(self, is_ready: Callable[[LoopNotice], bool]) -> None:

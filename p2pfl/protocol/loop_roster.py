@@ -12,9 +12,9 @@ from p2pfl.protocol.messages.fields import Count, ShortText
 from p2pfl.vectors.layout import Vector
 
 LOOP_TOPIC = "loop"
-KEPT_READINGS = 2  # a loop may end its next round before another has read its notice
+MAX_COUNTED_CLASSES = 1000
 _MAX_BATCHES = 1 << 40
-_Norm: TypeAlias = Annotated[float, msgspec.Meta(gt=0, le=1e300)]
+_Rows: TypeAlias = Annotated[int, msgspec.Meta(ge=1)]
 Rounds: TypeAlias = Annotated[float, msgspec.Meta(ge=0, le=MAX_ROUND)]
 
 
@@ -42,21 +42,6 @@ class EpochNotice(msgspec.Struct, frozen=True, omit_defaults=True):
         return self.epochs > 0
 
 
-class GradientReading(msgspec.Struct, frozen=True, array_like=True):
-    """The size of a loop's gradients in the first steps of a round.
-
-    Attributes:
-        norm: The norm that they would have with batches of a standard size.
-        noise: The norm of their random part with such batches.
-        coherence: Their size relative to `noise`, from the same steps. It is 1 if they are only noise.
-    """
-
-    round: Count
-    norm: _Norm
-    noise: _Norm
-    coherence: _Norm = 1.0
-
-
 class LoopNotice(msgspec.Struct, frozen=True, omit_defaults=True):
     """What one loop publishes about itself. Positions count the run's rounds, and a part of a round as a fraction.
 
@@ -81,8 +66,7 @@ class LoopNotice(msgspec.Struct, frozen=True, omit_defaults=True):
             "unavailable" if it cannot use that rule, or else an empty string. The run is adaptive only if all loops
             are.
         rows: The number of an adaptive loop's training samples, or 0 if it is unknown.
-        gradients: An adaptive loop's latest readings, in the order of their rounds.
-        weighted_rounds: The position at which an adaptive loop has last had the chance to add a reading.
+        class_rows: An adaptive loop's rows in each class that is not rare, by the class's index or hashed name.
         weight: The number that the loop's offers carry as `ModelOffer.examples`.
         pass_steps: The steps in one pass over the data of a trainer that has agreed on no epoch, or 0.
     """
@@ -105,8 +89,7 @@ class LoopNotice(msgspec.Struct, frozen=True, omit_defaults=True):
     allows_complete: bool = False
     weighting: ShortText = ""
     rows: Count = 0
-    gradients: Annotated[tuple[GradientReading, ...], msgspec.Meta(max_length=KEPT_READINGS)] = ()
-    weighted_rounds: Count = 0
+    class_rows: Annotated[dict[int, _Rows], msgspec.Meta(max_length=MAX_COUNTED_CLASSES)] = {}
     weight: Count = 0
     pass_steps: Count = 0
 
@@ -168,6 +151,11 @@ class LoopRoster:
     has_switched: bool = False
     latest_average: Vector | None = None
     last_shared: Vector | None = None
+
+    @property
+    def described_others(self) -> list[LoopNotice]:
+        """`others` without the loops that have just joined, and have yet to describe their data."""
+        return [notice for notice in self.others if not notice.may_prepare]
 
     def publish(self, **changes: object) -> None:
         """Change fields of this loop's notice. It is sent with the peer's next event."""

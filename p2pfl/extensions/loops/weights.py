@@ -36,7 +36,7 @@ def warn_of_equal_weights(notices: Mapping[str, LoopNotice], recipe_reason: str,
         return ""
     reason = recipe_reason or (
         f"adaptive weights are not available at {format_names(others, _MAX_NAMES)} (no loop, no prepare(), "
-        'no optimizer, differential privacy, or weighting="peers")'
+        'differential privacy, or weighting="peers")'
     )
     repetitions = _count_repetitions(notices)
     repeating = sorted(name for name, count in repetitions.items() if count >= _MANY_REPETITIONS)

@@ -126,7 +126,7 @@ class DataMessageLogger:
             return self._revealed_contents(Extension(VALIDATION_LOSS, notice.body))
         if notice.topic == LOOP_TOPIC:
             is_adaptive = msgspec.msgpack.decode(notice.body, type=LoopNotice).weighting == "adaptive"
-            return (_Content("scores", "the number of rows and the norms of the gradients"),) if is_adaptive else ()
+            return (_Content("scores", "the number of rows, and the size of each class"),) if is_adaptive else ()
         ready = decode_lobby_notice(notice.body).ready if notice.topic == LOBBY_TOPIC else None
         return () if ready is None else self._revealed_contents(ready)
 

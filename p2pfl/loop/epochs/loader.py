@@ -5,7 +5,6 @@ from itertools import chain, count, islice
 from typing import Any
 
 from p2pfl.errors import UsageError
-from p2pfl.loop.member import DataSize
 
 EpochObserver = Callable[[Iterator[Any], int], Iterator[Any]]  # takes an epoch's batches and their number
 _EPOCH_STRIDE = 100_003  # between the repetitions of an epoch, so that none has the order of a later epoch
@@ -96,21 +95,3 @@ def count_examples(loader: Any) -> int:
     sampler = getattr(loader, "sampler", None)
     samples = getattr(sampler, "indices", getattr(loader, "dataset", None))  # `SubsetRandomSampler` has indices
     return count_batches(sampler if isinstance(sampler, list | range) else samples)
-
-
-def measure_loader(loader: Any) -> DataSize:
-    """Return the size of a loader's data and batches."""
-    rows = count_examples(loader)
-    for owner in (loader, getattr(loader, "batch_sampler", None)):
-        if isinstance(batch_size := getattr(owner, "batch_size", None), int):
-            return DataSize(rows, min(batch_size, rows or batch_size))
-    return DataSize(rows, rows // max(1, count_batches(loader)))
-
-
-def find_short_batch(loader: Any) -> int:
-    """Return the number of a loader's last batch if that has at most half of the others' rows, or else 0."""
-    size = measure_loader(loader)
-    batches = count_batches(loader)
-    drawn_rows = count_batches(getattr(loader, "sampler", None)) or size.rows
-    last_rows = drawn_rows - (batches - 1) * size.batch_rows
-    return batches if batches > 1 and 0 < last_rows <= size.batch_rows / 2 else 0

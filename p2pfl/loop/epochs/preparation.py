@@ -9,7 +9,7 @@ from torch import nn
 from p2pfl.errors import UsageError
 from p2pfl.loop.epochs.agreement import EpochAgreement
 from p2pfl.loop.epochs.guards import PRIVACY_REASON, check_one_cycle, is_private
-from p2pfl.loop.epochs.loader import RepeatedLoader, count_batches, find_short_batch, measure_loader
+from p2pfl.loop.epochs.loader import RepeatedLoader, count_batches, count_examples
 from p2pfl.loop.epochs.rates import RateFollower
 from p2pfl.loop.epochs.rounds import EpochRounds, LoopActions
 from p2pfl.loop.member import LoopMember, SiteData
@@ -63,9 +63,14 @@ class EpochPreparation:
 
         def observe(epoch: Iterator[Any], length: int) -> Iterator[Any]:
             self._check_privacy(rounds.agreement, loader)  # the script may attach Opacus after `prepare`
-            return rounds.follow(epoch, length)
+            return rounds.follow(self._counting(epoch), length)
 
         return RepeatedLoader(loader, rounds.agreement.scale(batches), observe)
+
+    def _counting(self, batches: Iterator[Any]) -> Iterator[Any]:
+        for batch in batches:
+            self._member.count_classes(batch)
+            yield batch
 
     def _agree(self, loader: Any, every: int | None) -> EpochAgreement:
         if not self._member.roster.own.may_prepare:
@@ -75,7 +80,7 @@ class EpochPreparation:
             own = EpochNotice(batches, self._pace.due, has_default_every=every is None)
         else:
             own = EpochNotice(batches, every=batches)
-        self.start_weighting(loader, lambda: self.rounds.step_batches if self.rounds else range(0))
+        self.start_weighting(loader)
         agreement = EpochAgreement.negotiate(self._member, own)
         self._check_privacy(agreement, loader)
         self._pace.set_every(agreement.every)
@@ -88,20 +93,18 @@ class EpochPreparation:
             )
         return agreement
 
-    def start_weighting(self, loader: Any, step_batches: Callable[[], range], *, may_adapt: bool = True) -> None:
+    def start_weighting(self, loader: Any, *, may_adapt: bool = True) -> None:
         """Weight the site by the data of its training loader. Call this before the other loops learn of the epoch.
 
         Args:
-            step_batches: Returns the numbers of the current step's batches within the epoch, from 1.
             may_adapt: Whether the script allows adaptive weights.
         """
-        short_batch = find_short_batch(loader)
         data = SiteData(
-            measure_loader(loader),
+            count_examples(loader),
+            count_batches(loader),
             may_adapt=lambda: may_adapt and not is_private(self._model, self._optimizers.known, loader),
-            has_short_batch=lambda: short_batch > 0 and any(number % short_batch == 0 for number in step_batches()),
         )
-        self._member.roster.examples = data.size.rows
+        self._member.roster.examples = data.rows
         self._member.start_weighting(data)
 
     def _check_privacy(self, agreement: EpochAgreement, loader: Any) -> None:

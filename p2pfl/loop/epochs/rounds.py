@@ -96,12 +96,6 @@ class EpochRounds:
         return 2 * max(1, epoch.length / epoch.declared)  # the loop may break off its epochs early
 
     @property
-    def step_batches(self) -> range:
-        """The numbers of the batches that the loop has taken since its latest recorded step."""
-        epoch = self._current
-        return range(0) if epoch is None else range(epoch.stepped_at + 1, epoch.position + 1)
-
-    @property
     def step_limit(self) -> int:
         """The steps after which the loop has broken off an epoch, or 0 if it has completed one since."""
         return 0 if self._unfinished is None else self._unfinished.total_steps

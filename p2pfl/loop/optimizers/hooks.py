@@ -30,12 +30,12 @@ _listeners: list[StepListener] = []
 _lock = threading.Lock()
 
 
-def add_listener(listener: StepListener, *, is_first: bool = False) -> None:
-    """Start reporting steps to a listener, after or before the existing ones."""
+def add_listener(listener: StepListener) -> None:
+    """Start reporting steps to a listener, after the existing ones."""
     with _lock:
         _install_hooks()
         if listener not in _listeners:
-            _listeners.insert(0 if is_first else len(_listeners), listener)
+            _listeners.append(listener)
 
 
 def remove_listener(listener: StepListener) -> None:
@@ -54,16 +54,8 @@ def is_nested_step() -> bool:
 
 def calling_optimizers() -> list[Optimizer]:
     """Return the optimizers whose `step` is running. A wrapper that skips `Optimizer.__init__` runs no hooks."""
-    return [caller for caller in _stepping_objects() if isinstance(caller, Optimizer)]
-
-
-def loss_scale() -> float:
-    """Return the factor of the `GradScaler` whose `step` is running, or 1."""
-    return next((float(caller.get_scale()) for caller in _stepping_objects() if hasattr(caller, "get_scale")), 1.0)
-
-
-def _stepping_objects() -> list[Any]:
-    return [frame.f_locals.get("self") for frame in _frames() if frame.f_code.co_name == "step"]
+    callers = [frame.f_locals.get("self") for frame in _frames() if frame.f_code.co_name == "step"]
+    return [caller for caller in callers if isinstance(caller, Optimizer)]
 
 
 def _frames() -> Iterator[FrameType]:

@@ -262,10 +262,10 @@ class LoopPeer:
     def prepare[Loader](self, loader: Loader) -> Loader:
         """Return the training loader with as many batches in an epoch as the largest site has.
 
-        A smaller site repeats its data. A site counts by its rows, and more if the model has not learned its data. By
+        A smaller site repeats its data. A site counts by its share of each class's rows, or else by its rows. By
         default, up to 12 sites end every epoch with the same weights. The result has a `len`, and the attributes of
-        `loader`. Call this at the start of the block, at every site. The members learn each other's numbers of rows
-        and batches, and the norms of their gradients.
+        `loader`. Call this at the start of the block, at every site. The members learn each other's numbers of
+        batches and rows, and the rows of each class that has at least 10.
 
         Raises:
             UsageError: If the loader has no length, or if a longer epoch would exceed the epsilon of Opacus or the

@@ -36,7 +36,6 @@ from p2pfl.vectors.wire import round_to_dtypes
 
 _SILENT_WAIT_S = 3.0  # a longer wait for the result is reported
 _NOTICE_WAIT_S = 15.0  # a longer wait for notices is reported
-_READING_WAIT_S = 2.0
 _LEAVE_S = 10.0  # time allowed for notifying the other peers
 
 
@@ -84,14 +83,17 @@ class NetworkMember(LoopMember):
         if self.roster.own.weighting or self.roster.unweighted_reason:
             return
         if self.state.needs_examples:
-            self.roster.publish(weighting="examples", weight=data.size.rows)
+            self.roster.publish(weighting="examples", weight=data.rows)
         elif self.roster.chosen_weighting == "peers":
             self.roster.publish(weighting="peers", weight=EQUAL_WEIGHT)
         elif not data.may_adapt():
             self.roster.publish(weighting="unavailable", weight=EQUAL_WEIGHT)
         else:
-            self._weighting = SiteWeighting(self._setup.model, self.roster, data)
-            self.resources.callback(self._weighting.stop)
+            self._weighting = SiteWeighting(self.roster, data)
+
+    def count_classes(self, batch: object) -> None:
+        if self._weighting is not None:
+            self._weighting.classes.add(batch)
 
     def wait_for_others(self, is_ready: Callable[[LoopNotice], bool]) -> None:
         def are_ready() -> bool:
@@ -130,12 +132,10 @@ class NetworkMember(LoopMember):
         round = self._learner.round
         weighting = self._weighting
         if weighting is not None:
-            weighting.end_round(round)
+            weighting.end_round()
         self.roster.publish(trained=round + 1.0)
         self._learner.end_round(steps, gain=gain)
         if weighting is not None and not self._learner.has_ended:
-            if self.roster.is_complete:  # the largest site has then sent its notice
-                self._wait_until(lambda: weighting.has_largest_reading(round), _READING_WAIT_S)
             weighting.start_round()
 
     def add_up(self, layout: MeanLayout, sums: Sums) -> Sums:
@@ -163,7 +163,7 @@ class NetworkMember(LoopMember):
         self._is_last_average_unchanged = not pace.steps
         self._learner.record_scores(self._learner.logged.means(), self._learner.round, is_of_average=not pace.steps)
         if self._weighting is not None and pace.steps:
-            self._weighting.end_round(self._learner.round)
+            self._weighting.end_round()
         try:
             self._wait_for_result(pace)
         except KeyboardInterrupt:  # lets the script save its model; a second Ctrl-C still raises

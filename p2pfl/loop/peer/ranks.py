@@ -152,7 +152,10 @@ class FollowingRank(LoopMember):
         self._learner.weights.check_unshared()
 
     def start_weighting(self, data: SiteData) -> None:
-        """Do nothing, because the gradients of rank 0 stand for the site."""
+        """Do nothing, because the batches of rank 0 stand for the site."""
+
+    def count_classes(self, batch: object) -> None:
+        """Do nothing, for the same reason."""
 
     def wait_for_others(self, is_ready: Callable[[LoopNotice], bool]) -> None:
         _check_same_call(self._channel, _Call.WAIT, self.roster.own)

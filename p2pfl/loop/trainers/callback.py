@@ -60,7 +60,6 @@ class TrainerPeer:
         """Count from the trainer's current step. `total_steps` is infinite or not positive if it is unknown."""
         self._detach()
         self._step = step
-        peer.trainer_step = step
         self._patience = PatienceGuard(peer, self._wrappers)
         for optimizer in optimizers:
             peer.optimizers.add(optimizer)
@@ -69,11 +68,14 @@ class TrainerPeer:
         peer.start_training(self._loader, accumulation, may_repeat=self._may_repeat)
         self._is_training = True
 
+    def _count_classes(self, batch: Any) -> None:
+        if self.peer is not None:
+            self.peer.count_classes(batch)
+
     def _advance(self, step: int) -> None:
         steps = step - self._step
         self._step = step
         if self.peer is not None:
-            self.peer.trainer_step = step
             self.peer.count_steps(steps)
 
     @property

@@ -23,11 +23,7 @@ class _Repetition:
 
 
 class CallbackPeer(LoopPeer):
-    """The peer of one training. It is started with `join` instead of a block.
-
-    Attributes:
-        trainer_step: The optimizer steps that the trainer has completed, including those before a checkpoint.
-    """
+    """The peer of one training. It is started with `join` instead of a block."""
 
     _ended_mean_error = (
         "the run has ended. Call mean() only during the training. To use it in the last validation, call it once "
@@ -40,9 +36,6 @@ class CallbackPeer(LoopPeer):
         self._processes = processes
         self._agreement: EpochAgreement | None = None
         self._repetition: _Repetition | None = None
-        self._accumulation = 1
-        self._own_steps = 0  # in one pass over the data
-        self.trainer_step = 0
         super().__init__(model, None, every, **options)
 
     def _find_process_group(self) -> Any:
@@ -67,7 +60,7 @@ class CallbackPeer(LoopPeer):
             if not self._roster.own.may_prepare:
                 return None
             with self._leaving_on_error():
-                self._epochs.start_weighting(loader, self._step_batches)
+                self._epochs.start_weighting(loader)
                 self._agreement = self._epochs.prepare_trainer(own_steps, epochs)
         # A trainer may combine several loaders, and a later one must not extend the epoch that the first has set.
         steps = resumed_steps or min(self._agreement.scale(own_steps), self._agreement.length)
@@ -94,20 +87,16 @@ class CallbackPeer(LoopPeer):
             phase["end_step"] = float((phase["end_step"] + 1) * factor - 1)
         scheduler.total_steps = ceil(scheduler.total_steps * factor)
 
-    def _step_batches(self) -> range:
-        """Return the numbers of the current step's batches within the epoch, from 1."""
-        epoch_steps = self._own_steps if self._repetition is None else self._repetition.steps
-        first = self.trainer_step % max(1, epoch_steps) * self._accumulation + 1
-        return range(first, first + self._accumulation)
+    def count_classes(self, batch: Any) -> None:
+        """Record the targets of the trainer's next batch for the site's weight."""
+        self._member.count_classes(batch)
 
     def start_training(self, loader: Any, accumulation: int, *, may_repeat: bool) -> None:
         """Stop other loops from waiting for this one's epoch, and check what the trainer has done since `join`."""
-        self._accumulation = accumulation
-        self._own_steps = ceil(count_batches(loader) / accumulation)
         # With max_steps, a small site repeats its data in further epochs.
-        self._epochs.start_weighting(loader, self._step_batches, may_adapt=may_repeat and count_examples(loader) > 0)
+        self._epochs.start_weighting(loader, may_adapt=may_repeat and count_examples(loader) > 0)
         if may_repeat and self._agreement is None:
-            self._roster.publish(pass_steps=self._own_steps)
+            self._roster.publish(pass_steps=ceil(count_batches(loader) / accumulation))
         self._roster.publish(may_prepare=False)
         self._roster.wake_peer()
         with self._leaving_on_error():

@@ -1,1 +1,1 @@
-"""Weights the sites of a run by their rows, and by what the model still has to learn from them."""
+"""Weights the sites of a run by their shares of each class's rows."""
