@@ -59,6 +59,7 @@ class GossipCallback(TrainerPeer, _Callback):  # type: ignore[misc]  # transform
         if args.world_size > 1 and (trainer.is_fsdp_enabled or trainer.is_deepspeed_enabled):
             raise UsageError(f"GossipCallback supports neither FSDP nor DeepSpeed. {SHARDED_REASON}")
         self._loader = loader
+        self._tokenizer = trainer.processing_class
         if not self._may_repeat or args.max_steps > 0 or args.num_train_epochs <= 0:
             return loader
         peer = self._join(trainer.model, args, trainer.optimizer)

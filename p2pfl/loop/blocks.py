@@ -1,6 +1,7 @@
 """Remembers the blocks of `p2pfl.gossip` that this process has completed, so that the next one starts a new run."""
 
 import hashlib
+import multiprocessing
 import os
 import sys
 import threading
@@ -27,6 +28,15 @@ def describe_block(number: int, *, allows_complete: bool) -> LoopNotice:
     script = Path(sys.argv[0]).name if sys.argv else ""
     digest = hashlib.blake2b(os.fsencode(script), digest_size=4).hexdigest()
     return LoopNotice(digest, number, may_prepare=True, allows_complete=allows_complete)
+
+
+def check_not_worker() -> None:
+    """Refuse a process that imports the script again as it starts, as a loader's worker does."""
+    if getattr(multiprocessing.current_process(), "_inheriting", False):
+        raise UsageError(
+            "a new process, such as a worker of a DataLoader, runs the whole script again, and would join the run as "
+            'another peer. Put the script\'s training under `if __name__ == "__main__":`.'
+        )
 
 
 @contextmanager

@@ -84,6 +84,7 @@ class LoopLearner:
     def __call__(self, recipe: NetworkRecipe) -> "LoopLearner":
         self.recipe = recipe
         self.roster.unweighted_reason = why_unweighted(recipe)
+        self.roster.is_robust = recipe.method.rule is not None
         self.roster.has_default_topology = has_default_topology(recipe) and not self.roster.unweighted_reason
         self._ask_loop(self._build_weights)
         return self
@@ -201,6 +202,8 @@ class LoopLearner:
     def wait_for_round(self, deadline: float = inf) -> None:
         """Serve the peer until a round starts or the peer has left. After `close`, wait only for the latter."""
         while not self.has_ended and (left_s := deadline - time.monotonic()) > 0:
+            if self.roster.refusal is not None and not self._has_started:  # before any weights are replaced
+                raise self.roster.refusal
             try:
                 request = self._requests.get(timeout=min(left_s, _POLL_S))
             except Empty:

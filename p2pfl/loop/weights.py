@@ -88,6 +88,7 @@ class LoopWeights:
         self._model = model
         local = [name for name, buffer in model.named_buffers() if _is_mask(buffer) or _belongs_to_loss(model, name)]
         layout = module_layout(model, buffers, include_frozen=False, any_dtype=True)
+        local += filter(is_replaced_head, layout.frozen)
         self.complete = _without(layout.whole or layout, local)
         # The peer's threads read these tensors to send them to a joining peer, which some devices do not allow.
         frozen = {name: value if is_thread_safe(value.device) else value.cpu() for name, value in layout.frozen.items()}
@@ -201,6 +202,11 @@ class LoopWeights:
         self._snapshot.check()
 
 
+def is_replaced_head(parameter: str) -> bool:
+    """Return whether a frozen parameter is one that peft has replaced by a trained copy. Nothing uses or saves it."""
+    return "original_module" in parameter.split(".")
+
+
 def _belongs_to_loss(model: nn.Module, buffer: str) -> bool:
     """Return whether a buffer configures a loss, as class weights do, which each site derives from its own data."""
     return is_loss_module(submodule(model, buffer.rpartition(".")[0]))
@@ -213,6 +219,6 @@ def _is_mask(buffer: torch.Tensor) -> bool:
     return is_dense_matrix and buffer.is_floating_point() and bool(buffer.min() <= _MASK_VALUE and buffer.max() == 0)
 
 
-def _without(layout: ModelLayout, buffers: Collection[str]) -> ModelLayout:
-    """Return a layout without the named buffers, and without references to the module's tensors."""
-    return layout.select(layout.dtypes.keys() - buffers)
+def _without(layout: ModelLayout, names: Collection[str]) -> ModelLayout:
+    """Return a layout without the named tensors, and without references to the module's tensors."""
+    return layout.select(layout.dtypes.keys() - names)

@@ -1,18 +1,18 @@
 """Defines what a user's loop and its peer's protocol know about the loops of a run."""
 
 from collections.abc import Callable, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Annotated, TypeAlias
 
 import msgspec
 
-from p2pfl.protocol.mean_request import MeanRequest
+from p2pfl.errors import ModelError
+from p2pfl.protocol.mean_request import MeanPlace, MeanRequest
 from p2pfl.protocol.messages import MAX_ROUND
 from p2pfl.protocol.messages.fields import Count, ShortText
 from p2pfl.vectors.layout import Vector
 
-LOOP_TOPIC = "loop"
-MAX_COUNTED_CLASSES = 1000
+MAX_COUNTED_CLASSES = 2000
 _MAX_BATCHES = 1 << 40
 _Rows: TypeAlias = Annotated[int, msgspec.Meta(ge=1)]
 Rounds: TypeAlias = Annotated[float, msgspec.Meta(ge=0, le=MAX_ROUND)]
@@ -122,10 +122,15 @@ class LoopRoster:
         has_default_topology: Whether the recipe has the default topology, and would work on the complete one.
         unweighted_reason: Why the recipe cannot weight its members, or an empty string.
         chosen_weighting: The `weighting` that the loop's user has passed, or an empty string.
+        is_robust: Whether the run guards against false models, so that no single member may end it.
+        meaning: What the script exposes about the meaning of its weights, by field.
+        mean_place: The place of the loop's latest call of `mean`, or None if its value has names.
         mean_request: The loop's latest call of `mean`.
         wake_loop: Called when `others` has changed, or `mean_request` has its answer.
         wake_peer: Makes the protocol read `own`. It may be called from any thread.
         others: The notices of the current round's other present members, by seat.
+        compared_meaning: The latest `meaning` that has been compared with those of the other loops.
+        refusal: The error for a loop whose `meaning` differs from another loop's.
         has_all_notices: Whether `others` has a notice of each of those members.
         is_complete: Whether the latest round has averaged with all members.
         has_switched: Whether the current round has the complete topology instead of the recipe's.
@@ -142,10 +147,15 @@ class LoopRoster:
     has_default_topology: bool = False
     unweighted_reason: str = ""
     chosen_weighting: str = ""
+    is_robust: bool = False
+    meaning: dict[str, str] = field(default_factory=dict)
+    mean_place: MeanPlace | None = None
     mean_request: MeanRequest | None = None
     wake_loop: Callable[[], None] = lambda: None
     wake_peer: Callable[[], None] = lambda: None
     others: tuple[LoopNotice, ...] = ()
+    compared_meaning: dict[str, str] = field(default_factory=dict)
+    refusal: ModelError | None = None
     has_all_notices: bool = False
     is_complete: bool = True
     has_switched: bool = False

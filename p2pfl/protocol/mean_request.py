@@ -8,7 +8,7 @@ import numpy as np
 import numpy.typing as npt
 
 from p2pfl.errors import P2pflError
-from p2pfl.protocol.messages.fields import Digest, Text
+from p2pfl.protocol.messages.fields import Count, Digest, Text
 
 Sums: TypeAlias = npt.NDArray[np.float64]  # each number times the weight, and then the weight itself
 
@@ -23,6 +23,19 @@ class MeanLayout(msgspec.Struct, frozen=True, array_like=True):
 
     description: Text
     digest: Digest
+
+
+class MeanPlace(msgspec.Struct, frozen=True, array_like=True):
+    """Where a script calls `mean`.
+
+    Attributes:
+        function: A hash of the calling function's code and its lines.
+        first_call: The number of the loop's first call from this place.
+    """
+
+    function: Digest
+    line: Count
+    first_call: Count
 
 
 @dataclass(eq=False)

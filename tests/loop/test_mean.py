@@ -190,3 +190,38 @@ def test_mean_raises_at_once_if_another_site_waits_in_prepare():
     assert isinstance(error, UsageError)
     assert mentions(str(error), "mean() before prepare()", "same order")
     results(preparing)
+
+
+def validate(peer, site, skipped_epoch):
+    for epoch in range(2):
+        if (site.name, epoch) != ("site-1", skipped_epoch):
+            assert peer.mean(100.0) == 100
+        assert peer.mean(1.0) == 1
+
+
+def validate_with_helper(peer, site, skipped_epoch):
+    def check(value):
+        assert peer.mean(value) == value
+
+    for epoch in range(2):
+        if (site.name, epoch) != ("site-1", skipped_epoch):
+            check(100.0)
+        check(1.0)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("script", "skipped_epoch"), [(validate, 0), (validate_with_helper, 1)])
+def test_skipped_call_is_an_error_before_a_loss_is_averaged_with_an_accuracy(script, skipped_epoch):
+    for future in start_blocks(*[lambda peer, site: script(peer, site, skipped_epoch)] * 2):
+        with pytest.raises(UsageError, match="skipped a call"):
+            results(future)
+
+
+@pytest.mark.slow
+def test_named_value_and_the_weight_0_may_come_from_another_line():
+    def body(peer, site):
+        if site.name == "site-0":
+            return peer.mean(3.0), peer.mean({"loss": 1.0})
+        return peer.mean(0.0, weight=0), peer.mean({"loss": 3.0})
+
+    assert results(*start_blocks(body, body)) == [(3, {"loss": 2})] * 2

@@ -45,6 +45,22 @@ assert global_rng_states() == states
 own_socket.close()
 """
 
+UNGUARDED_SCRIPT = """
+import torch, p2pfl
+
+with p2pfl.gossip(torch.nn.Linear(1, 1), min_peers=1):
+    list(torch.utils.data.DataLoader(range(3), num_workers=1, multiprocessing_context="spawn"))
+"""
+
+
+@pytest.mark.exhaustive
+def test_worker_of_a_script_without_a_main_guard_names_it_and_joins_no_run(tmp_path):
+    (tmp_path / "script.py").write_text(UNGUARDED_SCRIPT)
+    with Sites("", tmp_path) as sites:
+        assert sites.run("script.py", log="script").wait(120) == 1
+        assert 'training under `if __name__ == "__main__":`' in sites.output("script")
+        assert "joins the run" not in sites.output("script")
+
 
 @pytest.mark.parametrize("name", SCRIPTS)
 def test_script_differs_by_at_most_three_lines(name):

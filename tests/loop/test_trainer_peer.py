@@ -52,6 +52,15 @@ def test_trainers_take_equal_steps_validate_averages_and_end_with_the_common_mod
         assert rounds == [(2, step + 0.5, 3.0) for step in range(1, 15, 2)] + [(1, 15.0, 3.0)]
 
 
+@pytest.mark.slow
+def test_short_training_without_every_averages_after_each_epoch():
+    loops = Loops(weighting="peers")
+    futures = [start(MinimalTrainer(**loops.options(site.name)).fit, site, 26, 3) for site in distinct_sites(2)]
+    expected = torch.tensor([[(1 - (1 - LR) ** steps) / 2] * 2 for steps in (13, 26, 39)])
+    for validated in results(*futures):
+        torch.testing.assert_close(validated, expected)
+
+
 @pytest.mark.system
 def test_four_trainers_that_do_not_repeat_validate_the_same_weights():
     loops = Loops(min_peers=4, quorum_wait=0)

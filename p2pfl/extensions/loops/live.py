@@ -27,9 +27,11 @@ class LiveLoops(LiveExtension):
     def attach(self, core: PeerCore) -> None:
         roster = getattr(self.run.config.training.model, "roster", None)
         if isinstance(roster, LoopRoster):
-            from p2pfl.extensions.loops.means.protocol import MeanExchange  # other peers need not load it
+            from p2pfl.extensions.loops.meanings import MeaningExchange  # other peers need not load these
+            from p2pfl.extensions.loops.means.protocol import MeanExchange
 
             roster.wake_peer = partial(self._wake, asyncio.get_running_loop())
+            core.attach(partial(MeaningExchange, roster))  # first, so that this notice precedes the epoch's
             self._protocol = core.attach(partial(LoopExchange, roster, has_run_name=bool(self.run.config.run_name)))
             core.attach(partial(MeanExchange, roster, self._release_mean))
 

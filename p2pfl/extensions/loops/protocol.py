@@ -13,7 +13,8 @@ from p2pfl.extensions.loops.lengths import LengthMonitor
 from p2pfl.extensions.loops.weights import describe_weights, warn_of_equal_weights
 from p2pfl.printable import format_names
 from p2pfl.protocol.extension.hooks import ProtocolExtension
-from p2pfl.protocol.loop_roster import LOOP_TOPIC, LoopNotice, LoopRoster
+from p2pfl.protocol.loop_roster import LoopNotice, LoopRoster
+from p2pfl.protocol.membership.notices import LOOP_TOPIC
 from p2pfl.protocol.membership.table import display_names
 from p2pfl.protocol.messages import MAX_MESH_MEMBERS, MemberRecord, ModelReady
 from p2pfl.protocol.participant import Effect, Emit

@@ -19,9 +19,9 @@ from p2pfl.data.schema.schema import (
 from p2pfl.data.tables.declarations.specification import TablePreprocessing
 from p2pfl.errors import P2pflError, ProtocolError
 from p2pfl.printable import format_names
-from p2pfl.protocol.loop_roster import LOOP_TOPIC, LoopNotice
+from p2pfl.protocol.loop_roster import LoopNotice
 from p2pfl.protocol.loss_reports import LOSS_TOPICS, VALIDATION_LOSS, decode_report
-from p2pfl.protocol.membership.notices import LOBBY_TOPIC
+from p2pfl.protocol.membership.notices import LOBBY_TOPIC, LOOP_TOPIC, MEANING_TOPIC
 from p2pfl.protocol.messages import (
     Extension,
     Goodbye,
@@ -127,6 +127,8 @@ class DataMessageLogger:
         if notice.topic == LOOP_TOPIC:
             is_adaptive = msgspec.msgpack.decode(notice.body, type=LoopNotice).weighting == "adaptive"
             return (_Content("scores", "the number of rows, and the size of each class"),) if is_adaptive else ()
+        if notice.topic == MEANING_TOPIC:
+            return (_Content("schema", "the names of the classes, and the model's configuration"),)
         ready = decode_lobby_notice(notice.body).ready if notice.topic == LOBBY_TOPIC else None
         return () if ready is None else self._revealed_contents(ready)
 

@@ -56,6 +56,15 @@ class EpochAgreement:
         """Whether this loop passes over its data more than once in an epoch."""
         return self.length > self.batches
 
+    @property
+    def ends_epochs_with_rounds(self) -> bool:
+        """Whether a trainer averages after each epoch, as a prepared loop does, and not by a count of steps."""
+        if not all(notice.is_trainer for notice in self.notices):
+            return True
+        if any(notice.epoch is None for notice in self._member.state.others):
+            return False
+        return all(notice.has_default_every and notice.epochs == self._own.epochs for notice in self.notices)
+
     def scale(self, batches: int) -> int:
         """Return the length of an epoch over a loader that replaces the first one, with as many passes."""
         return round(batches * self.length / self.batches)

@@ -114,19 +114,20 @@ class EpochPreparation:
                 f"instead of {agreement.batches}, or remove prepare()."
             )
 
-    def prepare_trainer(self, steps: int, epochs: float) -> EpochAgreement:
+    def prepare_trainer(self, steps: int, epochs: float, has_default_every: bool) -> EpochAgreement:
         """Agree on the epoch of a trainer that has `steps` optimizer steps in each of its `epochs`."""
         every = self._pace.due
-        agreement = EpochAgreement.negotiate(
-            self._member, EpochNotice(steps, every, float(min(epochs, MAX_ROUND)), accumulation=1)
+        own = EpochNotice(
+            steps, every, float(min(epochs, MAX_ROUND)), accumulation=1, has_default_every=has_default_every
         )
-        if not all(notice.is_trainer for notice in agreement.notices):  # a prepared loop ends each epoch with a round
+        agreement = EpochAgreement.negotiate(self._member, own)
+        if agreement.ends_epochs_with_rounds:
             self._pace.set_every(Fraction(agreement.length, agreement.count_rounds()))
             self.rates.shares_epochs = True
-        elif any(notice.batches != steps for notice in agreement.notices):
+        elif any(notice.batches != steps or notice.has_default_every for notice in agreement.notices):
             self._pace.set_every(agreement.every)
             self.rates.shares_epochs = True
-        if self._pace.due != every:
+        if self._pace.due != every and not has_default_every:
             self._tell(f"this site averages every {self._pace.due} steps instead of {every}, as the other sites do.")
         return agreement
 

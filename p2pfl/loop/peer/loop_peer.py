@@ -18,17 +18,19 @@ from p2pfl.events import Sink
 from p2pfl.limits import OPTIONAL_QUORUM_WAIT_S
 from p2pfl.live.peer import Peer
 from p2pfl.live.result import Result
-from p2pfl.loop.blocks import completed_runs, describe_block, exclusive_block
+from p2pfl.loop.blocks import check_not_worker, completed_runs, describe_block, exclusive_block
 from p2pfl.loop.epochs.late_steps import LateSteps
 from p2pfl.loop.epochs.preparation import EpochPreparation
 from p2pfl.loop.epochs.rounds import LoopActions
 from p2pfl.loop.final_scores import held_out_names, with_logged_values
 from p2pfl.loop.learner import LoopLearner
 from p2pfl.loop.logged_values import LoggedValues
+from p2pfl.loop.meaning import describe_data, describe_model
 from p2pfl.loop.optimizers import hooks
 from p2pfl.loop.optimizers.watcher import OptimizerWatcher
 from p2pfl.loop.output import LoopOutput
 from p2pfl.loop.pace import Pace
+from p2pfl.loop.peer.mean_places import MeanPlaces
 from p2pfl.loop.peer.mean_values import WeightedValue
 from p2pfl.loop.peer.network import MemberSetup
 from p2pfl.loop.peer.rank_channel import find_process_group
@@ -119,6 +121,7 @@ class LoopPeer:
         **options: Any,
     ) -> None:
         """Configure the peer without starting it. Call `p2pfl.gossip`, which describes the arguments."""
+        check_not_worker()
         is_default = every is None
         if every is None:
             every = 1 if optimizer is None else DEFAULT_EVERY
@@ -173,6 +176,7 @@ class LoopPeer:
         self._has_dropped_values = False
         self.averages = 0
         self.means = 0
+        self._mean_places = MeanPlaces()
         self._unused = weakref.finalize(self, self._output.warn, _UNUSED_WARNING)
 
     def _find_process_group(self) -> Any:
@@ -194,6 +198,7 @@ class LoopPeer:
         self._unused.detach()
         self._roster.own = describe_block(len(self._completed_runs), allows_complete=not self._has_chosen_topology)
         self._roster.completed_runs = tuple(filter(None, self._completed_runs))
+        self._roster.meaning = describe_model(self._model) | self._roster.meaning
         with self._leaving_on_error():
             self._member.join()
             self._roster.publish(first_round=self._member.state.round)
@@ -270,8 +275,11 @@ class LoopPeer:
         Raises:
             UsageError: If the loader has no length, or if a longer epoch would exceed the epsilon of Opacus or the
                 steps of an existing `OneCycleLR`.
+            ModelError: If another site's dataset has other classes, or its tokenizer another vocabulary.
         """
         self._check_started("prepare")
+        if self._epochs.rounds is None:
+            self._roster.meaning = self._roster.meaning | describe_data(loader)
         actions = LoopActions(self.average, self._late_steps.postpone, cache(self.warn))
         return cast(Loader, self._epochs.prepare_loop(loader, self._every, actions))
 
@@ -296,6 +304,7 @@ class LoopPeer:
         """Return the weighted mean of a value over all sites, with identical bits at each of them.
 
         Every site and every rank must call this at the same point of its loop, with the same keys, shapes and dtypes.
+        A value without keys is recognized by the line of its call, unless its weight is 0.
         A site that has failed, or has not called within `max_wait_s`, is left out with a warning. The other members
         learn the value and the weight, or with `secure` only their sums. If the sites find no mean, the peer leaves the
         run and raises.
@@ -318,6 +327,7 @@ class LoopPeer:
             raise UsageError(self._ended_mean_error)
         if not self.is_open:
             raise NetworkError("mean() needs the other sites, but this peer has left the run. See the earlier output.")
+        self._roster.mean_place = None if isinstance(value, Mapping) else self._mean_places.find(self.means + 1)
         with self._leaving_on_error():
             mean = weighted.mean_from(self._member.add_up(weighted.layout, weighted.sums))
         self.means += 1

@@ -97,7 +97,8 @@ class NetworkMember(LoopMember):
 
     def wait_for_others(self, is_ready: Callable[[LoopNotice], bool]) -> None:
         def are_ready() -> bool:
-            return all(map(is_ready, self.roster.others))
+            is_compared = self.roster.compared_meaning == self.roster.meaning
+            return is_compared and all(map(is_ready, self.roster.others))
 
         self.roster.wake_peer()
         self._wait_until(lambda: self.roster.has_all_notices and are_ready(), _NOTICE_WAIT_S)
@@ -148,6 +149,8 @@ class NetworkMember(LoopMember):
         return request.totals
 
     def _update_state(self) -> None:
+        if self.roster.refusal is not None:
+            raise self.roster.refusal
         learner = self._learner
         self.state = RunState(
             learner.round,
@@ -155,7 +158,7 @@ class NetworkMember(LoopMember):
             is_distinct=learner.drift.is_distinct,
             has_overlap=bool(learner.recipe.overlap),
             needs_examples=learner.recipe.weighting == "examples",
-            is_robust=learner.recipe.method.rule is not None,
+            is_robust=self.roster.is_robust,
             is_complete=self.roster.is_complete,
         )
 

@@ -9,7 +9,7 @@ from typing import Any
 from torch import Tensor, nn
 
 from p2pfl.loop.logged_values import RESERVED_NAMES
-from p2pfl.loop.peer import DEFAULT_EVERY, LoopPeer
+from p2pfl.loop.peer import LoopPeer
 from p2pfl.loop.trainers.patience import PatienceGuard
 from p2pfl.loop.trainers.peer import CallbackPeer
 from p2pfl.specs.arguments import FLAG
@@ -27,9 +27,10 @@ class TrainerPeer:
 
     _patience: PatienceGuard  # set at the start of a training
 
-    def __init__(self, *, every: int = DEFAULT_EVERY, repeat: bool = True, **options: Any) -> None:
+    def __init__(self, *, every: int | None = None, repeat: bool = True, **options: Any) -> None:
         """Average after every `every` optimizer steps. The other keywords are those of `p2pfl.gossip`.
 
+        By default, `every` is a fifth of an epoch, but at least 10 and at most 50, and each epoch ends with an average.
         A site with fewer steps in an epoch than another repeats its data. Pass `repeat=False` if each row must be
         used only once in an epoch, as with differential privacy of your own.
         """
@@ -39,6 +40,7 @@ class TrainerPeer:
         self._options = options
         self._step = 0
         self._loader: object = None  # of the training data, if known
+        self._tokenizer: object = None  # likewise
         self._wrappers = ExitStack()  # closing it restores the trainer's methods
         self._loading_wrappers = ExitStack()  # likewise, for those that load the training data
         self._is_training = False
@@ -51,7 +53,7 @@ class TrainerPeer:
         self.peer = CallbackPeer(model, self._every, processes, **self._options)
         for optimizer in optimizers:
             self.peer.optimizers.add(optimizer)
-        self.peer.join()
+        self.peer.join(self._loader, self._tokenizer)
         return self.peer
 
     def _follow_training(

@@ -12,7 +12,8 @@ from p2pfl.errors import UsageError
 from p2pfl.loop.epochs.agreement import EpochAgreement
 from p2pfl.loop.epochs.guards import PRIVACY_REASON, is_private
 from p2pfl.loop.epochs.loader import count_batches, count_examples
-from p2pfl.loop.peer import LoopPeer
+from p2pfl.loop.meaning import describe_data
+from p2pfl.loop.peer import DEFAULT_EVERY, LoopPeer
 
 
 @dataclass(frozen=True)
@@ -30,19 +31,21 @@ class CallbackPeer(LoopPeer):
         "before, for example as callback.peer.mean(0) at the start of the training."
     )
 
-    def __init__(self, model: nn.Module, every: int, processes: int, **options: Any) -> None:
+    def __init__(self, model: nn.Module, every: int | None, processes: int, **options: Any) -> None:
         if processes > 1 and not distributed.is_initialized():
             raise UsageError(f"the trainer has {processes} processes, but no process group. Use its DDP strategy.")
         self._processes = processes
         self._agreement: EpochAgreement | None = None
         self._repetition: _Repetition | None = None
-        super().__init__(model, None, every, **options)
+        self._has_default_every = every is None
+        super().__init__(model, None, DEFAULT_EVERY if every is None else every, **options)
 
     def _find_process_group(self) -> Any:
         return distributed.group.WORLD if self._processes > 1 else None  # the trainer may wrap the model later
 
-    def join(self) -> None:
+    def join(self, loader: Any, tokenizer: object) -> None:
         """Join a run, and wait for its weights. Unlike a block, it may overlap a peer that is still leaving."""
+        self._roster.meaning = describe_data(loader, tokenizer)
         self._join()
 
     def choose_length(self, loader: Any, accumulation: int, epochs: float, resumed_steps: int = 0) -> int | None:
@@ -61,7 +64,7 @@ class CallbackPeer(LoopPeer):
                 return None
             with self._leaving_on_error():
                 self._epochs.start_weighting(loader)
-                self._agreement = self._epochs.prepare_trainer(own_steps, epochs)
+                self._agreement = self._epochs.prepare_trainer(own_steps, epochs, self._has_default_every)
         # A trainer may combine several loaders, and a later one must not extend the epoch that the first has set.
         steps = resumed_steps or min(self._agreement.scale(own_steps), self._agreement.length)
         if steps <= own_steps:

@@ -11,7 +11,7 @@ from torch import Tensor
 from p2pfl.limits import MIN_ROWS
 from p2pfl.protocol.loop_roster import MAX_COUNTED_CLASSES
 
-_TARGET_KEYS = ("labels", "label", "target", "targets", "y")
+TARGET_KEYS = ("labels", "label", "target", "targets", "y")
 
 
 class ClassCounter:
@@ -68,7 +68,7 @@ class ClassCounter:
 def _find_targets(batch: Any) -> Any:
     """Return a batch's entry with a target's name, or else the first after the inputs with one value per sample."""
     if isinstance(batch, Mapping):
-        for key in _TARGET_KEYS:
+        for key in TARGET_KEYS:
             if key in batch:
                 return batch[key]
         batch = list(batch.values())
@@ -99,7 +99,9 @@ def _number_of(target: str | float) -> int:
 
 def _without_small_counts(counts: Counter[int]) -> dict[int, int]:
     """Leave out the rare classes. If they have few rows together, hide that number in the largest class."""
-    common = {number: rows for number, rows in counts.most_common(MAX_COUNTED_CLASSES) if rows >= MIN_ROWS}
+    if len(counts) > MAX_COUNTED_CLASSES:
+        return {}
+    common = {number: rows for number, rows in counts.most_common() if rows >= MIN_ROWS}
     rest = counts.total() - sum(common.values())
     if common and rest < MIN_ROWS:
         largest = next(iter(common))

@@ -19,12 +19,19 @@ def site_weight(class_rows: Mapping[int, int], own: LoopNotice, others: Sequence
     if not sizes[0]:
         return EQUAL_WEIGHT
     weight: float = sizes[0]
-    disclosed = _add_up([notice.class_rows for notice in notices])
-    if class_rows and disclosed:
-        counted_size = sum(size for size, notice in zip(sizes, notices, strict=True) if notice.class_rows)
+    counted = [(size, notice) for size, notice in zip(sizes, notices, strict=True) if notice.class_rows]
+    if class_rows and counted:
         totals = _add_up([class_rows, *(notice.class_rows for notice in others)])
-        weight = counted_size * _sum_shares(class_rows, totals) / _sum_shares(disclosed, disclosed)
+        weight = _sum_shares(class_rows, totals) * _rows_per_share(counted)
     return max(EQUAL_WEIGHT + 1, round(weight))
+
+
+def _rows_per_share(counted: Sequence[tuple[int, LoopNotice]]) -> float:
+    """Return the unit of the weights. It follows from the notices alone, so all sites have the same one."""
+    disclosed = _add_up([notice.class_rows for _, notice in counted])
+    rare_rows = max(0, sum(notice.rows for _, notice in counted) - disclosed.total())
+    shares = _sum_shares(disclosed, disclosed) + rare_rows / _LEAST_CLASS_ROWS
+    return sum(size for size, _ in counted) / shares
 
 
 def _sum_shares(class_rows: Mapping[int, int], totals: Mapping[int, int]) -> float:

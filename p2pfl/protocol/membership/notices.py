@@ -17,7 +17,9 @@ from p2pfl.trust.identity import Identity, is_valid_signature
 from p2pfl.types import PeerId
 
 LOBBY_TOPIC = "lobby"  # holds a data schema, so it may be larger; it is dropped when its author leaves the lobby
-MEAN_VALUES_TOPIC = "mean values"  # this topic and the next hold arrays, so they may be larger too
+LOOP_TOPIC = "loop"  # this topic and the next three hold tables or arrays, so they may be larger too
+MEANING_TOPIC = "meaning"
+MEAN_VALUES_TOPIC = "mean values"
 MEAN_VOTE_TOPIC = "mean vote"
 MAX_NOTICE_BYTES = 4096
 _MAX_TOPICS = 16  # per member
@@ -140,4 +142,8 @@ def _may_post(author: MemberRecord, topic: str) -> bool:
 
 
 def _max_bytes(topic: str) -> int:
-    return MAX_EXTENSION_BYTES if topic in (LOBBY_TOPIC, MEAN_VALUES_TOPIC, MEAN_VOTE_TOPIC) else MAX_NOTICE_BYTES
+    return (
+        MAX_EXTENSION_BYTES
+        if topic in (LOBBY_TOPIC, LOOP_TOPIC, MEANING_TOPIC, MEAN_VALUES_TOPIC, MEAN_VOTE_TOPIC)
+        else MAX_NOTICE_BYTES
+    )

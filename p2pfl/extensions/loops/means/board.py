@@ -7,7 +7,7 @@ import msgspec
 
 from p2pfl.extensions.agreement.consensus.notices import PaxosVote, Tag, Tags, decode, tag_of
 from p2pfl.protocol.loop_roster import Rounds
-from p2pfl.protocol.mean_request import MeanLayout
+from p2pfl.protocol.mean_request import MeanLayout, MeanPlace
 from p2pfl.protocol.membership.notices import MEAN_VALUES_TOPIC, MEAN_VOTE_TOPIC
 from p2pfl.protocol.messages import MemberRecord
 from p2pfl.protocol.messages.fields import Count, Digest, ShortText
@@ -34,11 +34,13 @@ class MeanStatus(msgspec.Struct, frozen=True, array_like=True):
         call: The loop's latest call.
         trained: The rounds that the loop has ended. It is published only while another site has made more calls.
         is_in_step: Whether the loop has taken part in every round. Otherwise, its calls fall into other rounds.
+        place: That of the call, or None if it matches any place.
     """
 
     call: MeanCall | None = None
     trained: Rounds = 0.0
     is_in_step: bool = True
+    place: MeanPlace | None = None
 
     @property
     def calls(self) -> int:

@@ -7,6 +7,7 @@ from p2pfl.extensions.agreement.consensus.notices import Tag
 from p2pfl.extensions.loops.means.board import MeanBoard, MeanCall
 from p2pfl.printable import format_names, printable
 from p2pfl.protocol.loop_roster import LoopRoster
+from p2pfl.protocol.mean_request import MeanPlace
 from p2pfl.protocol.messages import MAX_ROUND
 
 _MAX_NAMES = 12
@@ -26,11 +27,34 @@ def check_calls(board: MeanBoard, call: MeanCall) -> None:
         if tag in present or other.round == call.round:  # a site that has noticed the difference first has left
             alike = [tag for tag, site in board.sites.items() if site.call == other]
             check_call(call, other, name_sites(board, alike))
+    _check_places(board, call)
     behind = {tag: site.status for tag, site in present.items() if site.status and site.status.calls < call.number}
     if finished := [tag for tag, status in behind.items() if status.trained == MAX_ROUND]:
         raise _position_error(call, f"the loop of {name_sites(board, finished)} has ended without that call")
     if passed := [tag for tag, status in behind.items() if status.trained > call.round]:
         raise _position_error(call, f"{name_sites(board, passed)} ended that round without the call")
+
+
+def _check_places(board: MeanBoard, call: MeanCall) -> None:
+    own = board.own.status and board.own.status.place
+    if own is None:
+        return
+    for tag, site in board.sites.items():
+        other = site.status and site.status.place
+        if other is not None and site.call == call and _are_different_places(own, other, call.number):
+            raise UsageError(
+                f"this site calls mean() in line {own.line}, but {name_sites(board, [tag])} in line {other.line}, so "
+                "one of them has skipped a call. Make every call at every site, with weight=0 where there is no value. "
+                'To call from different lines, name the value, as in mean({"loss": loss}).'
+            )
+
+
+def _are_different_places(first: MeanPlace, second: MeanPlace, call: int) -> bool:
+    """Compare the lines of one function, or else the calls with which two scripts have first used their places."""
+    if first.function == second.function and first.line != second.line:
+        return True
+    is_either_new = call in (first.first_call, second.first_call)
+    return not is_either_new and first.first_call != second.first_call
 
 
 def check_call(call: MeanCall, other: MeanCall, names: str) -> None:

@@ -11,7 +11,7 @@ from p2pfl.extensions.loops.means.open_call import MeanRules, OpenCall, Release
 from p2pfl.extensions.loops.means.sums import FLOAT
 from p2pfl.protocol.extension.hooks import ProtocolExtension
 from p2pfl.protocol.loop_roster import LoopRoster
-from p2pfl.protocol.mean_request import MeanRequest
+from p2pfl.protocol.mean_request import MeanPlace, MeanRequest
 from p2pfl.protocol.messages import MAX_ROUND
 from p2pfl.protocol.participant import Effect, Emit
 from p2pfl.protocol.peer.components import PeerComponents
@@ -45,6 +45,7 @@ class MeanExchange(ProtocolExtension):
         self._round = 0  # the latest one that the peer has been in
         self._absence: P2pflError | None = None  # why this site takes no part
         self._call: MeanCall | None = None
+        self._place: MeanPlace | None = None
         self._open: OpenCall | None = None
         self._reported: set[Tag] = set()
         self.decision: MeanTotals | None = None
@@ -94,7 +95,7 @@ class MeanExchange(ProtocolExtension):
         own = self._roster.own
         trained = float(MAX_ROUND) if own.is_finished else own.trained
         is_awaited = self._board.most_calls > (0 if self._call is None else self._call.number)
-        status = MeanStatus(self._call, trained if is_awaited else 0.0, is_in_step=self._absence is None)
+        status = MeanStatus(self._call, trained if is_awaited else 0.0, self._absence is None, self._place)
         if status != self._board.own.status:
             self._board.post(status)
 
@@ -115,6 +116,8 @@ class MeanExchange(ProtocolExtension):
         if self._open is None:
             number = 1 if self._call is None else self._call.number + 1
             self._call = MeanCall(self._run, number, request.round, request.layout)
+            is_known_as_empty = not request.sums[-1] and self._rules.exchange is None  # secure sums hide the weight
+            self._place = None if is_known_as_empty else self._roster.mean_place
             self._open = OpenCall(self._board, self._rules, self._call, request.sums, now)
             self._post_status()
         effects: list[Effect] = []
