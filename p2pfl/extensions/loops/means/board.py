@@ -89,6 +89,10 @@ class Site:
     def call(self) -> MeanCall | None:
         return None if self.status is None else self.status.call
 
+    @property
+    def place(self) -> MeanPlace | None:
+        return None if self.status is None else self.status.place
+
 
 _Notice = MeanStatus | MeanValues | MeanVote
 _TOPICS: dict[type[_Notice], str] = {MeanStatus: MEAN_TOPIC, MeanValues: MEAN_VALUES_TOPIC, MeanVote: MEAN_VOTE_TOPIC}

@@ -36,11 +36,11 @@ def check_calls(board: MeanBoard, call: MeanCall) -> None:
 
 
 def _check_places(board: MeanBoard, call: MeanCall) -> None:
-    own = board.own.status and board.own.status.place
+    own = board.own.place
     if own is None:
         return
     for tag, site in board.sites.items():
-        other = site.status and site.status.place
+        other = site.place
         if other is not None and site.call == call and _are_different_places(own, other, call.number):
             raise UsageError(
                 f"this site calls mean() in line {own.line}, but {name_sites(board, [tag])} in line {other.line}, so "
