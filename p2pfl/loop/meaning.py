@@ -18,22 +18,16 @@ from p2pfl.averaging.shares.frozen_weights import frozen_parameters_digest
 from p2pfl.loop.optimizers.structure import is_dense_float
 from p2pfl.loop.weighting.classes import TARGET_KEYS
 from p2pfl.loop.weights import is_replaced_head
+from p2pfl.vectors.layout import dtype_name
 
 _MAX_CHARS = 60  # of a value
 _MAX_LISTED = 200  # classes or tensors with a field of their own; the rest share one
 # A setting with one of these in its name changes only the training, the speed, the generation of text or the reports.
 _HARMLESS_WORDS = (
-    "drop",
-    "init",
-    "cache",
-    "loss",
-    "noise",
-    "mask_",
-    "output_",
-    "_id",
-    "label",
-    "dtype",
-    "checkpointing",
+    *("drop", "init", "loss", "noise", "mask_", "augment"),
+    *("cache", "dtype", "checkpointing", "deterministic"),
+    *("bos_", "eos_", "suppress"),
+    *("output_", "label"),
 )
 _ADAPTER_SETTINGS = ("peft_type", "lora_alpha", "alpha", "alpha_pattern", "use_rslora", "scaling")
 
@@ -51,12 +45,13 @@ def describe_model(model: nn.Module) -> dict[str, str]:
     return fields
 
 
-def describe_data(loader: Any, tokenizer: Any = None) -> dict[str, str]:
+def describe_data(loader: Any, tokenizer: Any = None, *, is_private: bool = False) -> dict[str, str]:
     """Return the fields of a training loader's classes, and of the given tokenizer or the loader's."""
     dataset = getattr(loader, "dataset", None)
     while isinstance(dataset, Subset):
         dataset = dataset.dataset
-    fields = _describe_classes("the data's class", _find_classes(dataset))
+    classes = {} if is_private else _find_classes(dataset)  # their names may come from the rows
+    fields = _describe_classes("the data's class", classes) if len(classes) > 1 else {}  # one folder is no label
     for owner in (getattr(loader, "collate_fn", None), dataset):
         tokenizer = tokenizer or getattr(owner, "tokenizer", None)
     if hasattr(tokenizer, "get_vocab"):
@@ -80,7 +75,7 @@ def _describe_config(config: Any) -> dict[str, str]:
         value = getattr(config, name, None)
         if hasattr(value, "to_dict"):  # the configuration of a part, such as a text encoder
             fields |= {f"{field} of {name}": text for field, text in _describe_config(value).items()}
-        elif not any(word in name for word in _HARMLESS_WORDS):
+        elif value is not None and not any(word in name for word in _HARMLESS_WORDS):
             fields[f"the setting {name}"] = _as_text(value)
     return fields
 
@@ -101,10 +96,13 @@ def _describe_adapters(configs: Mapping[str, Any]) -> dict[str, str]:
 
 
 def _describe_base(base: nn.Module) -> dict[str, str]:
+    tokens = getattr(base.config, "vocab_size", None)
     hashes = {}
     for name, parameter in base.named_parameters():
-        if not parameter.requires_grad and is_dense_float(parameter) and not is_replaced_head(name):
-            hashes[name] = f"the hash {frozen_parameters_digest({'': parameter.detach()})[:8]}"
+        is_embedding = parameter.shape[:1] == (tokens,)  # peft saves one that was resized, so it may be replaced
+        if not (parameter.requires_grad or is_embedding or is_replaced_head(name)) and is_dense_float(parameter):
+            digest = frozen_parameters_digest({"": parameter.detach()})
+            hashes[name] = f"{dtype_name(parameter)} with the hash {digest[:8]}"
     return _list_fields("the frozen base's tensor", hashes)
 
 

@@ -220,8 +220,14 @@ def test_skipped_call_is_an_error_before_a_loss_is_averaged_with_an_accuracy(scr
 @pytest.mark.slow
 def test_named_value_and_the_weight_0_may_come_from_another_line():
     def body(peer, site):
+        means = []
+        for epoch in range(3):
+            if (site.name, epoch) == ("site-1", 0):
+                means.append(peer.mean(0.0, weight=0))
+            else:
+                means.append(peer.mean(3.0))
         if site.name == "site-0":
-            return peer.mean(3.0), peer.mean({"loss": 1.0})
-        return peer.mean(0.0, weight=0), peer.mean({"loss": 3.0})
+            return means, peer.mean({"loss": 1.0})
+        return means, peer.mean({"loss": 3.0})
 
-    assert results(*start_blocks(body, body)) == [(3, {"loss": 2})] * 2
+    assert results(*start_blocks(body, body)) == [([3, 3, 3], {"loss": 2})] * 2

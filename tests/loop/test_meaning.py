@@ -55,7 +55,10 @@ def test_only_a_late_site_with_other_classes_is_refused():
         is_training.set()
         return has_ended.wait(0.05)
 
-    futures = [start(train, loops, sites[0], ["cat", "dog"], is_done), start(train, loops, sites[1], ["Cat"], is_done)]
+    futures = [
+        start(train, loops, sites[0], ["cat", "dog"], is_done),
+        start(train, loops, sites[1], ["Cat", "Dog", "Fox"], is_done),
+    ]
     assert is_training.wait(TIMEOUT_S)
     error = start(train, loops, Site(2), ["dog", "cat"]).exception(TIMEOUT_S)
     has_ended.set()
@@ -69,6 +72,8 @@ def test_classes_are_compared_by_the_indices_that_the_loader_yields():
     usual = describe_data(loader_with(["cat", "dog"]))
     assert not differences(usual, describe_data(loader_with(["dog", "cat"], class_to_idx={"dog": 1, "cat": 0})))
     assert not differences(usual, describe_data(loader_with(["dog", "cat"], target_transform=lambda index: 1 - index)))
+    assert not describe_data(loader_with(["hospital a"]))
+    assert not describe_data(loader_with(["cat", "dog"]), is_private=True)
     many = [f"species {number}" for number in range(3000)]
     assert differences(describe_data(loader_with(many)), describe_data(loader_with(many[:2000] + many[2001:])))
 

@@ -41,10 +41,9 @@ def count(*batches, rows=40):
         (INPUTS, LABELS.float()[:, None]),
         (INPUTS, 2.0 * LABELS - 1),
         (INPUTS, LABELS.bool(), torch.arange(40)),
-        (INPUTS, INPUTS.long(), LABELS.numpy()),
+        (INPUTS.long(), INPUTS.bool(), LABELS.numpy()),
         (INPUTS, ("well",) * 30 + ("ill",) * 10),
         {"index": torch.arange(40), "input_ids": INPUTS, "labels": LABELS},
-        {"image": INPUTS, "diagnosis": LABELS},
     ],
 )
 def test_classes_are_found_in_the_usual_forms_of_a_batch(batch):
@@ -58,7 +57,10 @@ def test_classes_are_found_in_the_usual_forms_of_a_batch(batch):
         INPUTS,
         (INPUTS,),
         (INPUTS, LABELS + 0.5, LABELS),
-        (INPUTS, torch.zeros(40, 8, 8).long()),
+        (INPUTS, torch.zeros(40, 8, 8).long(), LABELS),
+        {"image": INPUTS, "patient": LABELS},
+        (INPUTS, LABELS.to_sparse()),
+        (INPUTS, np.array([np.zeros(1), np.zeros(2)], dtype=object)),
         {"input_ids": INPUTS, "length": LABELS, "labels": INPUTS.long()},
         (INPUTS, [f"patient-{number}.png" for number in range(40)]),
     ],
@@ -94,7 +96,7 @@ def test_classes_are_read_on_a_gpu():
 @pytest.mark.fast
 @pytest.mark.parametrize(
     "table",
-    [[[3000, 0], [0, 150]], [[2850, 150], [50, 50]], [[900, 700, 0], [100, 300, 12], [3, 4, 0]], [[30, 10]] * 3],
+    [[[3000, 0], [0, 150]], [[2850, 150], [50, 50]], [[900, 700, 0], [100, 300, 12], [10, 14, 0]], [[30, 10]] * 3],
 )
 def test_weight_is_the_sum_of_the_shares_of_each_class(table):
     table = np.array(table)
@@ -113,6 +115,7 @@ def test_site_without_classes_counts_by_its_rows_beside_sites_with_classes():
     uncounted = LoopNotice(rows=300)
     assert site_weight(counted.class_rows, counted, [uncounted]) == 900
     assert site_weight({}, uncounted, [counted]) == 300
+    assert site_weight(dict.fromkeys(range(100, 200), 3), uncounted, [counted]) == 300  # whole amounts in other units
 
 
 @pytest.mark.fast

@@ -61,6 +61,14 @@ def test_short_training_without_every_averages_after_each_epoch():
         torch.testing.assert_close(validated, expected)
 
 
+@pytest.mark.slow
+def test_short_training_that_does_not_repeat_averages_every_ten_steps():
+    loops, sites = Loops(), distinct_sites(2)
+    trainers = [MinimalTrainer(repeat=False, **loops.options(site.name)) for site in sites]
+    results(*(start(trainer.fit, site, 26, 3) for trainer, site in zip(trainers, sites, strict=True)))
+    assert [round.steps for round in trainers[0].peer.result.history if round.steps] == [10, 10, 10, 9]
+
+
 @pytest.mark.system
 def test_four_trainers_that_do_not_repeat_validate_the_same_weights():
     loops = Loops(min_peers=4, quorum_wait=0)

@@ -16,8 +16,9 @@ from p2pfl.protocol.peer.components import PeerComponents
 from p2pfl.types import PeerId
 
 _ADVICE = (
-    "An average of their weights would be useless. Give all sites the same classes in the same order, the same "
-    "pretrained files and the same configuration. If these are different experiments, give each its own run_name."
+    "An average of their weights would be useless. Give all sites the same classes in the same order (a dataset's "
+    "class_to_idx states them), the same configuration, and the same pretrained files. If those files lack a frozen "
+    "layer, set the same seed before loading them. If these are different experiments, give each its own run_name."
 )
 
 

@@ -38,7 +38,7 @@ class EpochAgreement:
         run_length = max(longest.batches, longest.length)
         every = longest.every
         if longest.has_default_every and all(loop.epoch for loop in loops):
-            every = min(every, max(_MIN_DEFAULT_EVERY, ceil(run_length / _DEFAULT_ROUNDS)))
+            every = shorten_default_every(every, run_length)
         self.every = Fraction(every * max(self.length, run_length), run_length)
 
     @classmethod
@@ -87,6 +87,11 @@ class EpochAgreement:
     @property
     def _others(self) -> list[EpochNotice]:
         return [notice.epoch for notice in self._member.state.others if notice.epoch is not None]
+
+
+def shorten_default_every(every: int, epoch_steps: int) -> int:
+    """Return the steps between two averages for an epoch, if the script has not chosen them."""
+    return min(every, max(_MIN_DEFAULT_EVERY, ceil(epoch_steps / _DEFAULT_ROUNDS)))
 
 
 def _matching_length(own: EpochNotice, other: EpochNotice) -> int:

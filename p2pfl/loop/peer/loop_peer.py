@@ -19,6 +19,7 @@ from p2pfl.limits import OPTIONAL_QUORUM_WAIT_S
 from p2pfl.live.peer import Peer
 from p2pfl.live.result import Result
 from p2pfl.loop.blocks import check_not_worker, completed_runs, describe_block, exclusive_block
+from p2pfl.loop.epochs.guards import is_private
 from p2pfl.loop.epochs.late_steps import LateSteps
 from p2pfl.loop.epochs.preparation import EpochPreparation
 from p2pfl.loop.epochs.rounds import LoopActions
@@ -279,9 +280,13 @@ class LoopPeer:
         """
         self._check_started("prepare")
         if self._epochs.rounds is None:
-            self._roster.meaning = self._roster.meaning | describe_data(loader)
+            self._describe_data(loader)
         actions = LoopActions(self.average, self._late_steps.postpone, cache(self.warn))
         return cast(Loader, self._epochs.prepare_loop(loader, self._every, actions))
+
+    def _describe_data(self, loader: Any, tokenizer: object = None, *, may_disclose: bool = True) -> None:
+        is_hidden = not may_disclose or is_private(self._model, self.optimizers.known, loader)
+        self._roster.meaning = self._roster.meaning | describe_data(loader, tokenizer, is_private=is_hidden)
 
     def average(self) -> None:
         """Average the model with the neighbors' models now, and wait until that is done.
@@ -304,7 +309,7 @@ class LoopPeer:
         """Return the weighted mean of a value over all sites, with identical bits at each of them.
 
         Every site and every rank must call this at the same point of its loop, with the same keys, shapes and dtypes.
-        A value without keys is recognized by the line of its call, unless its weight is 0.
+        A skipped call is recognized by the keys, or else by the line of the call.
         A site that has failed, or has not called within `max_wait_s`, is left out with a warning. The other members
         learn the value and the weight, or with `secure` only their sums. If the sites find no mean, the peer leaves the
         run and raises.

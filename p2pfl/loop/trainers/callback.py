@@ -30,7 +30,7 @@ class TrainerPeer:
     def __init__(self, *, every: int | None = None, repeat: bool = True, **options: Any) -> None:
         """Average after every `every` optimizer steps. The other keywords are those of `p2pfl.gossip`.
 
-        By default, `every` is a fifth of an epoch, but at least 10 and at most 50, and each epoch ends with an average.
+        By default, `every` is a fifth of an epoch, but at least 10 and at most 50.
         A site with fewer steps in an epoch than another repeats its data. Pass `repeat=False` if each row must be
         used only once in an epoch, as with differential privacy of your own.
         """
@@ -53,7 +53,7 @@ class TrainerPeer:
         self.peer = CallbackPeer(model, self._every, processes, **self._options)
         for optimizer in optimizers:
             self.peer.optimizers.add(optimizer)
-        self.peer.join(self._loader, self._tokenizer)
+        self.peer.join(self._loader, self._tokenizer, may_repeat=self._may_repeat)
         return self.peer
 
     def _follow_training(
@@ -66,7 +66,7 @@ class TrainerPeer:
         for optimizer in optimizers:
             peer.optimizers.add(optimizer)
         if step < total_steps < inf:
-            peer.pace.plan(int(total_steps) - step)
+            peer.plan(int(total_steps) - step)
         peer.start_training(self._loader, accumulation, may_repeat=self._may_repeat)
         self._is_training = True
 

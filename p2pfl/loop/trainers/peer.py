@@ -9,10 +9,9 @@ from torch import distributed, nn
 from torch.optim.lr_scheduler import OneCycleLR
 
 from p2pfl.errors import UsageError
-from p2pfl.loop.epochs.agreement import EpochAgreement
+from p2pfl.loop.epochs.agreement import EpochAgreement, shorten_default_every
 from p2pfl.loop.epochs.guards import PRIVACY_REASON, is_private
 from p2pfl.loop.epochs.loader import count_batches, count_examples
-from p2pfl.loop.meaning import describe_data
 from p2pfl.loop.peer import DEFAULT_EVERY, LoopPeer
 
 
@@ -43,9 +42,9 @@ class CallbackPeer(LoopPeer):
     def _find_process_group(self) -> Any:
         return distributed.group.WORLD if self._processes > 1 else None  # the trainer may wrap the model later
 
-    def join(self, loader: Any, tokenizer: object) -> None:
+    def join(self, loader: Any, tokenizer: object, *, may_repeat: bool) -> None:
         """Join a run, and wait for its weights. Unlike a block, it may overlap a peer that is still leaving."""
-        self._roster.meaning = describe_data(loader, tokenizer)
+        self._describe_data(loader, tokenizer, may_disclose=may_repeat)
         self._join()
 
     def choose_length(self, loader: Any, accumulation: int, epochs: float, resumed_steps: int = 0) -> int | None:
@@ -93,6 +92,12 @@ class CallbackPeer(LoopPeer):
     def count_classes(self, batch: Any) -> None:
         """Record the targets of the trainer's next batch for the site's weight."""
         self._member.count_classes(batch)
+
+    def plan(self, steps: int) -> None:
+        """Expect this many more steps. Without an agreed epoch, a short training counts as one epoch."""
+        if self._has_default_every and self._agreement is None and not self.averages:
+            self.pace.set_every(Fraction(shorten_default_every(self.pace.due, steps)))
+        self.pace.plan(steps)
 
     def start_training(self, loader: Any, accumulation: int, *, may_repeat: bool) -> None:
         """Stop other loops from waiting for this one's epoch, and check what the trainer has done since `join`."""

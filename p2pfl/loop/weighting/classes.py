@@ -6,12 +6,12 @@ from collections.abc import Mapping
 from typing import Any
 
 import numpy as np
-from torch import Tensor
+from torch import Tensor, strided
 
 from p2pfl.limits import MIN_ROWS
 from p2pfl.protocol.loop_roster import MAX_COUNTED_CLASSES
 
-TARGET_KEYS = ("labels", "label", "target", "targets", "y")
+TARGET_KEYS = ("labels", "label", "target", "targets", "y", "class")
 
 
 class ClassCounter:
@@ -66,20 +66,28 @@ class ClassCounter:
 
 
 def _find_targets(batch: Any) -> Any:
-    """Return a batch's entry with a target's name, or else the first after the inputs with one value per sample."""
+    """Return a batch's entry with a target's name, or the one that follows the inputs. Others may identify people."""
     if isinstance(batch, Mapping):
-        for key in TARGET_KEYS:
-            if key in batch:
-                return batch[key]
-        batch = list(batch.values())
+        return next((batch[key] for key in TARGET_KEYS if key in batch), None)
     if not isinstance(batch, list | tuple):
         return None
-    return next(filter(_has_one_value_per_sample, batch[1:]), None)
+    return next((entry for entry in batch[1:] if not _describes_tokens(entry, batch[0])), None)
+
+
+def _describes_tokens(entry: Any, inputs: Any) -> bool:
+    """Return whether an entry has one value for each token of the inputs, as an attention mask does."""
+    if not (_is_dense(entry) and _is_dense(inputs)):
+        return False
+    return bool(inputs.ndim == 2 and not inputs.is_floating_point() and entry.shape == inputs.shape)
+
+
+def _is_dense(entry: Any) -> bool:
+    return isinstance(entry, Tensor) and entry.layout == strided and not entry.is_nested
 
 
 def _has_one_value_per_sample(entry: Any) -> bool:
-    if isinstance(entry, Tensor | np.ndarray):
-        return entry.ndim == 1 or tuple(entry.shape[1:]) == (1,)
+    if _is_dense(entry) or (isinstance(entry, np.ndarray) and entry.dtype.kind in "biufU"):
+        return bool(entry.ndim == 1 or tuple(entry.shape[1:]) == (1,))
     return isinstance(entry, list | tuple) and all(isinstance(value, str | int) for value in entry)
 
 

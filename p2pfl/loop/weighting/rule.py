@@ -20,7 +20,7 @@ def site_weight(class_rows: Mapping[int, int], own: LoopNotice, others: Sequence
         return EQUAL_WEIGHT
     weight: float = sizes[0]
     counted = [(size, notice) for size, notice in zip(sizes, notices, strict=True) if notice.class_rows]
-    if class_rows and counted:
+    if own.class_rows:  # targets that hardly repeat may be whole amounts
         totals = _add_up([class_rows, *(notice.class_rows for notice in others)])
         weight = _sum_shares(class_rows, totals) * _rows_per_share(counted)
     return max(EQUAL_WEIGHT + 1, round(weight))

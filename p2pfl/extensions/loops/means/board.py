@@ -1,6 +1,6 @@
 """Defines the notices about means, and keeps the latest ones of each site with which the run has started."""
 
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from functools import partial
 
 import msgspec
@@ -84,6 +84,9 @@ class Site:
     status: MeanStatus | None = None
     values: MeanValues | None = None
     vote: MeanVote | None = None
+    matched_places: set[tuple[int, int]] = field(
+        default_factory=set
+    )  # this loop's and the site's, by their first calls
 
     @property
     def call(self) -> MeanCall | None:

@@ -1,6 +1,6 @@
 """Finds the reasons why the other sites will never make the same call of `mean` as this one."""
 
-from collections.abc import Iterable
+from collections.abc import Collection, Iterable
 
 from p2pfl.errors import UsageError
 from p2pfl.extensions.agreement.consensus.notices import Tag
@@ -41,20 +41,24 @@ def _check_places(board: MeanBoard, call: MeanCall) -> None:
         return
     for tag, site in board.sites.items():
         other = site.place
-        if other is not None and site.call == call and _are_different_places(own, other, call.number):
+        if other is None or site.call != call:
+            continue
+        if _are_different_places(own, other, site.matched_places):
             raise UsageError(
-                f"this site calls mean() in line {own.line}, but {name_sites(board, [tag])} in line {other.line}, so "
-                "one of them has skipped a call. Make every call at every site, with weight=0 where there is no value. "
-                'To call from different lines, name the value, as in mean({"loss": loss}).'
+                f"this site calls mean() in line {own.line}, but {name_sites(board, [tag])} at another point of its "
+                f"script, in line {other.line}. One of them has skipped a call. Make every call at every site. To call "
+                'from different lines, name the value, as in mean({"loss": loss}), and pass weight=0 if there is none.'
             )
+        site.matched_places.add((own.first_call, other.first_call))
 
 
-def _are_different_places(first: MeanPlace, second: MeanPlace, call: int) -> bool:
-    """Compare the lines of one function, or else the calls with which two scripts have first used their places."""
-    if first.function == second.function and first.line != second.line:
+def _are_different_places(own: MeanPlace, other: MeanPlace, matched: Collection[tuple[int, int]]) -> bool:
+    """Return whether two places are different lines of one function, or have so far matched only other places."""
+    if own.function == other.function and own.line != other.line:
         return True
-    is_either_new = call in (first.first_call, second.first_call)
-    return not is_either_new and first.first_call != second.first_call
+    is_own_known = any(first == own.first_call for first, _ in matched)
+    is_other_known = any(second == other.first_call for _, second in matched)
+    return is_own_known and is_other_known and (own.first_call, other.first_call) not in matched
 
 
 def check_call(call: MeanCall, other: MeanCall, names: str) -> None:
