@@ -36,7 +36,7 @@ def peer_data(peer: int) -> Any:
 def run_live_peers(attack: str, **settings: Any) -> torch.Tensor:
     """Run live peers with the same attackers as the simulation, and return their final models."""
     recipe = problem(**SETTINGS, **settings).recipe
-    keys = ("topology", "rounds", "lr", "batch_size", "robust")
+    keys = ("topology", "rounds", "lr", "batch_size", "robust", "common_model")
     network = LocalNetwork(**{key: getattr(recipe, key) for key in keys})
     is_byzantine = select_byzantine_peers(recipe.peers, recipe.attackers, recipe.seed)
     for peer in range(recipe.peers):

@@ -355,7 +355,7 @@ def test_late_peer_conflicting_with_default_setting_gets_error() -> None:
             group.create_task(second.run())
             async with asyncio.timeout(60):
                 await training.wait()
-            with pytest.raises(RecipeError, match=r"runs with lr=0\.1, but you asked for lr=0\.5; leave out `lr`"):
+            with pytest.raises(RecipeError, match=r"runs with lr=0\.022, but you asked for lr=0\.5; leave out `lr`"):
                 async with asyncio.timeout(60):
                     await late.run()
             first.stop()

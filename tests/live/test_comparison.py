@@ -48,7 +48,9 @@ def test_peer_that_never_averaged_claims_no_comparison():
 
 @pytest.mark.exhaustive
 def test_baseline_of_private_run_has_no_noise():
-    assert run(linear, alone=True, noise=1000.0, batch_size=8).verdict.scores["alone"]["accuracy"] == 0.5
+    scores = run(linear, alone=True, noise=30.0, batch_size=8).verdict.scores  # more noise would count as divergence
+    assert scores["alone"]["accuracy"] == 0.5
+    assert scores["alone"] == run(linear, alone=True, noise=1.0, batch_size=8).verdict.scores["alone"]
 
 
 @pytest.mark.exhaustive

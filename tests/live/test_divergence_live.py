@@ -92,7 +92,8 @@ def test_live_and_simulated_peers_exclude_diverged_model_and_warn_once(
 def test_diverged_peer_recovers_with_overlap(secure: bool) -> None:
     """The training that overlaps with the exchange produces non-finite weights."""
     setup = diverging_problem(1e30, peers=4, topology="complete", overlap=True)
-    network = LocalNetwork(topology="complete", rounds=4, batch_size=5, lr=0.1, overlap=True, secure=secure)
+    settings = {"topology": "complete", "rounds": 4, "batch_size": 5, "lr": 0.1, "common_model": False}
+    network = LocalNetwork(overlap=True, secure=secure, **settings)
     events: list[RunEvent] = []
     for peer in range(4):
         part = setup.examples(peer)

@@ -165,7 +165,7 @@ def messages_until_first_model(messages: list[Message], public: set[str]) -> set
             if isinstance(message, Hello):
                 fields.pop("digest")  # of the membership table, whose ids are random
             if isinstance(message, Start):
-                fields["running"] = msgspec.structs.replace(message.running, id="")  # which is random
+                fields["running"] = msgspec.structs.replace(message.running, id="", agreement=b"")  # random ids
             transcript.add(msgspec.json.encode([type(message).__name__, fields]))
         elif isinstance(message, Extension) and message.kind == STANDING:
             transcript.add(msgspec.json.encode([STANDING, msgspec.msgpack.decode(message.body) | {"id": ""}]))

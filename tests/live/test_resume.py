@@ -1,6 +1,7 @@
 """Tests that peers on an in-memory network resume from their checkpoints bit for bit, even after failures."""
 
 from collections.abc import Sequence
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -134,9 +135,10 @@ def test_resumed_peers_reconnect_to_stored_addresses(tmp_path: Path) -> None:
 @pytest.mark.exhaustive
 @pytest.mark.parametrize("damage", ["cut", "gone", "flipped bit"])
 def test_corrupt_checkpoint_falls_back_to_previous_with_warning(tmp_path: Path, damage: str) -> None:
-    uninterrupted = train_three_peers(None, 6)
-    train_three_peers(tmp_path, 3)
-    train_three_peers(tmp_path, 4, resume=True)  # only one round, so that its checkpoint is not superseded
+    train = partial(train_three_peers, common_model=False)  # a resumed run would start from that model
+    uninterrupted = train(None, 6)
+    train(tmp_path, 3)
+    train(tmp_path, 4, resume=True)  # only one round, so that its checkpoint is not superseded
     for name in "abc":
         path = checkpoint_path(tmp_path, name)
         content = bytearray(path.read_bytes())
@@ -145,7 +147,7 @@ def test_corrupt_checkpoint_falls_back_to_previous_with_warning(tmp_path: Path, 
         if damage == "gone":
             path.unlink()
     warnings: list[str] = []
-    resumed = train_three_peers(
+    resumed = train(
         tmp_path, 6, resume=True, sink=lambda event: warnings.append(event.text) if isinstance(event, Warned) else None
     )
     assert sum(mentions(text, "previous checkpoint", "round 3") for text in warnings) == 3

@@ -20,7 +20,7 @@ def describe_few_groups(test: Examples, accuracy: float | None) -> str:
     if test.rows is None or test.rows.groups is None:
         return ""
     groups = torch.from_numpy(test.rows.groups)
-    count = len(torch.unique(groups))
+    count = len(set(groups.tolist()))
     units = effective_size(groups)
     if count == len(groups) or units >= _ENOUGH_GROUPS:
         return ""
