@@ -14,6 +14,7 @@ from p2pfl.averaging.algorithms.fedprox import add_proximal_step
 from p2pfl.averaging.shares.share import split_share
 from p2pfl.averaging.shares.shared_tensors import SharedTensors
 from p2pfl.lazy_torch import Tensor
+from p2pfl.vectors.chunks import chunk_size_on
 from p2pfl.vectors.row_views import select_rows
 
 _CHUNK_SIZE = 1 << 16  # elements of each tensor processed per call
@@ -88,7 +89,7 @@ def write_shares(algorithm: Algorithm, local: LocalResult, memory: Memory, share
     """
     size = local.before.shape[1]
     parts = split_share(shares, size, algorithm)
-    for rows, columns in _chunk_slices(algorithm, *local.before.shape):
+    for rows, columns in _chunk_slices(algorithm, local.before):
         computed_parts = algorithm.send(
             _slice_local_result(local, rows, columns), _slice_memory(memory, rows, columns, size)
         )
@@ -120,7 +121,7 @@ def update_models(
     # Clone state that has one value per row, because every chunk of the row must see the previous value.
     previous_memory = {name: tensor if tensor.shape[1] == size else tensor.clone() for name, tensor in memory.items()}
     local_parts, mixed_parts = split_share(local_shares, size, algorithm), split_share(mixed, size, algorithm)
-    for rows, columns in _chunk_slices(algorithm, *models.shape):
+    for rows, columns in _chunk_slices(algorithm, models):
         next_models, next_memory = algorithm.update(
             _slice_local_result(local, rows, columns),
             tuple(_slice_chunk(part, rows, columns, size) for part in local_parts),
@@ -140,13 +141,15 @@ def _copy_unless_aliased(destination: Tensor, source: Tensor) -> None:
         destination.copy_(source)
 
 
-def _chunk_slices(algorithm: Algorithm, peers: int, size: int) -> Iterator[tuple[slice, slice]]:
+def _chunk_slices(algorithm: Algorithm, models: Tensor) -> Iterator[tuple[slice, slice]]:
     """Yield the row and column slices that split a [peers, size] tensor into cache-sized chunks.
 
     A chunk spans several short rows or a part of one long row. Algorithms that are not elementwise get one full row per
     chunk.
     """
-    height, width = (max(1, _CHUNK_SIZE // size), min(size, _CHUNK_SIZE)) if algorithm.elementwise else (1, size)
+    peers, size = models.shape
+    chunk_size = chunk_size_on(models.device, _CHUNK_SIZE)
+    height, width = (max(1, chunk_size // size), min(size, chunk_size)) if algorithm.elementwise else (1, size)
     for top in range(0, peers, height):
         for left in range(0, size, width):
             yield slice(top, min(top + height, peers)), slice(left, min(left + width, size))

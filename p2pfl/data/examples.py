@@ -117,7 +117,7 @@ class Examples(Dataset[tuple[torch.Tensor, torch.Tensor]]):
         return len(self.targets)
 
     def __getitem__(self, index: int) -> tuple[torch.Tensor, torch.Tensor]:
-        return _as_float(self.inputs[index]), self.targets[index]
+        return scale_pixels(self.inputs[index]), self.targets[index]
 
     def __repr__(self) -> str:
         return f"Examples(inputs {list(self.inputs.shape)}, targets {list(self.targets.shape)})"
@@ -130,7 +130,11 @@ class Examples(Dataset[tuple[torch.Tensor, torch.Tensor]]):
     def batch(self, indices: torch.Tensor) -> tuple[torch.Tensor, torch.Tensor]:
         """Return copies of the inputs (float32, [k, …]) and the targets at the given indices."""
         rows = self.inputs.index_select(0, indices)  # copies whole rows, and is several times faster than indexing
-        return _as_float(rows), self.targets[indices]
+        return scale_pixels(rows), self.targets[indices]
+
+    def tensors(self) -> tuple[Any, Any]:
+        """Return the inputs and the targets of all samples, as they are stored."""
+        return self.inputs, self.targets
 
     def subset(self, indices: torch.Tensor) -> "Examples":
         """Return a new dataset with copies of the samples at `indices`, in that order."""
@@ -318,8 +322,13 @@ def is_sequences(targets: torch.Tensor) -> bool:
     return targets.ndim == 2 and targets.dtype == torch.int64
 
 
-def _as_float(values: torch.Tensor) -> torch.Tensor:
-    return values.to(torch.float32).div_(255) if values.dtype == torch.uint8 else values
+def scale_pixels(values: torch.Tensor) -> torch.Tensor:
+    """Convert uint8 values to float32 values from 0 to 1, and return any others unchanged."""
+    if values.dtype != torch.uint8:
+        return values
+    # CUDA would multiply by the reciprocal of a number, which gives other bits than the CPU's division.
+    divisor = 255 if values.is_cpu else torch.full((), 255.0, dtype=torch.float32, device=values.device)
+    return values.to(torch.float32).div_(divisor)
 
 
 def fixed_fifth(n: int) -> tuple[npt.NDArray[np.int64], npt.NDArray[np.int64]]:
@@ -470,7 +479,7 @@ def assemble(name: str, train: Pair, test: Pair, labels: Sequence[str] = ()) -> 
 
 def convert_batch(name: str, inputs: Array, targets: Array) -> tuple[torch.Tensor, torch.Tensor | None]:
     """Convert a batch in the same way as `assemble`. Class names become None, since a batch may lack some classes."""
-    converted, targets = _as_float(torch.from_numpy(_convert_inputs(name, inputs))), _to_numpy(targets)
+    converted, targets = scale_pixels(torch.from_numpy(_convert_inputs(name, inputs))), _to_numpy(targets)
     if targets.dtype.kind in "US":
         return converted, None
     convert_targets = _convert_regression_targets if targets.dtype.kind == "f" else _convert_class_targets

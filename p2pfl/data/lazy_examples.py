@@ -117,6 +117,14 @@ class LazyExamples(Examples):
         """Whether the samples can only be read in order."""
         return isinstance(self.samples, IterableDataset)
 
+    @property
+    def is_tensors(self) -> bool:
+        """Whether the samples are the rows of tensors in memory, and a batch is a selection of these rows."""
+        return self.loader.collate is None and type(self.samples) in (TensorDataset, TensorSamples)
+
+    def tensors(self) -> tuple[Any, Any]:
+        return self.batch(torch.arange(len(self)))
+
     def with_period(self, period: int) -> "LazyExamples":
         """Return this stream with a length of `period` items."""
         given = None if self.given is None else self.given.with_period(period)
@@ -162,7 +170,7 @@ class LazyExamples(Examples):
             count = 1 if self.loader.is_batched else len(indices)
             return self._collate_items(list(islice(self.samples, count)))[:2]
         positions = self.indices[indices]
-        if self.loader.collate is None and type(self.samples) in (TensorDataset, TensorSamples):
+        if self.is_tensors:
             inputs, targets = split_inputs_and_targets(self.samples[positions])
         else:
             inputs, targets, _ = self._collate_items([self.samples[position] for position in positions.tolist()])

@@ -17,7 +17,6 @@ _DEVICES_WITHOUT_FLOAT64 = frozenset({"mps"})  # Apple's GPUs
 _SINGLE_THREADED_DEVICES = frozenset({"mps"})  # these crash if two threads of a process use them at once
 _DEVICES_WITH_SLOW_CALLS = frozenset({"mps"})  # for a small model, these are slower than the CPU
 _ASSUMED_FREE_BYTES = 8 << 30  # of a GPU whose backend does not report its memory
-_GPU_CHUNK_FACTOR = 32  # a larger value saves calls, and needs more memory for temporary tensors
 _TRIAL_TOLERANCE = 0.01  # relative, and above the rounding errors of TF32
 # Only CUDA's allocator has an exception class. MPS, the CUDA driver, cuBLAS and cuDNN raise a `RuntimeError`.
 _OUT_OF_MEMORY = re.compile(r"(CUDA|HIP|MPS|XPU)\b.* out of memory|_STATUS_\w*ALLOC\w*_FAILED")
@@ -252,6 +251,12 @@ def product_name(device: torch.device) -> str:
     return torch.cuda.get_device_name(device) if device.type == "cuda" else ""
 
 
+def device_facts(device: torch.device) -> dict[str, str]:
+    """Return the entries of a simulation's summary that name its device."""
+    product = product_name(device)
+    return {"device": str(device), "gpu": product} if product else {"device": str(device)}
+
+
 def is_gpu(device: torch.device) -> bool:
     return device.type not in ("cpu", "meta")
 
@@ -265,11 +270,6 @@ def free_memory_bytes(device: torch.device) -> int:
         return _ASSUMED_FREE_BYTES
     unreserved_bytes, _ = module.mem_get_info(device)
     return int(unreserved_bytes + module.memory_reserved(device) - module.memory_allocated(device))
-
-
-def chunk_size_on(device: torch.device, cpu_size: int) -> int:
-    """Enlarge a size that suits a CPU's cache for a GPU, on which the number of calls matters instead."""
-    return cpu_size * _GPU_CHUNK_FACTOR if is_gpu(device) else cpu_size
 
 
 def widest_float_dtype(device: torch.device) -> torch.dtype:

@@ -21,6 +21,7 @@ from p2pfl.learning.step.flat_module import UnsharedTensorSnapshot
 from p2pfl.torch_fallbacks import is_batch_norm, is_loss_module
 from p2pfl.types import Buffers
 from p2pfl.vectors.borrowed import BorrowedVector, Loan, can_borrow
+from p2pfl.vectors.gpu_copies import copy_tensors
 from p2pfl.vectors.layout import (
     ModelLayout,
     Vector,
@@ -110,8 +111,8 @@ class LoopWeights:
     def read(self, out: Vector) -> None:
         """Copy the model's weights into a vector."""
         views = self.layout.views(out)
-        for name, tensor in module_tensors(self._model, self.layout).items():
-            views[name].copy_(tensor.detach())
+        tensors = module_tensors(self._model, self.layout)
+        copy_tensors((views[name], tensor.detach()) for name, tensor in tensors.items())
 
     def lend(self) -> BorrowedVector | None:
         """Return the weights without copying them, if possible. Call `end_loans` before the model changes."""

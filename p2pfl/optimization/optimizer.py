@@ -227,7 +227,7 @@ def _step_adam(
     `steps` contains the step number of each parameter tensor.
     """
     device = parameters[0].device
-    counts = {step: torch.tensor(float(step), device=device) for step in set(steps)}
+    counts = {step: torch.full((), float(step), device=device) for step in set(steps)}
     tensors: tuple[Any, ...] = (
         list(parameters),
         list(gradients),

@@ -113,20 +113,12 @@ def select_engine(problem: Problem, *, sink: Sink | None = None, address: str | 
     if not unsupported_reason:
         return matrix, "matrix", "it is the fastest, and this run simulates no network delays or failures"
     if recipe.device != "auto":
-        problem.try_device()  # raises for an unusable device, which another engine would not fix
+        problem.choose_device()  # raises for an unusable device, which another engine would not fix
     return (
         _require_support(load("event"), "event", problem),
         "event",
         f"the matrix engine cannot run this simulation: {unsupported_reason}",
     )
-
-
-def may_train_on_gpu(recipe: Recipe) -> bool:
-    """Return whether the settings leave the run to the matrix engine, which is the only one that uses a GPU."""
-    from p2pfl.simulation.matrix.engine import MatrixEngine
-
-    needs_other_engine = changed_network_settings(recipe) or MatrixEngine.objection_to_settings(recipe)
-    return recipe.engine in ("auto", "matrix") and not needs_other_engine
 
 
 def is_built_in_engine(engine: Engine) -> bool:

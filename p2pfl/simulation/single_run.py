@@ -164,7 +164,7 @@ def _run_once(problem: Problem, options: SimulationOptions, records: list[Simula
         _warn_if_learning_rate_rises(options.folder, record, begin.round)
     log_all_events = options.folder is not None and problem.peers * problem.recipe.rounds <= _MAX_LOGGED_PEER_ROUNDS
     engine, name, engine_reason = _choose_engine(problem, options, record if log_all_events else None)
-    if name in ("event", "ray"):  # otherwise, scoring and fine-tuning would open a GPU
+    if name == "ray":  # otherwise, scoring and fine-tuning would open a GPU
         problem.keep_on_cpu()
     if name == "event" or (name == "matrix" and problem.choose_device().type == "cpu"):
         check_models_fit(problem, layout)
@@ -190,7 +190,7 @@ def _run_once(problem: Problem, options: SimulationOptions, records: list[Simula
             f"{_MAX_LOGGED_PEER_ROUNDS:,} and the file would be too large"
         )
     recipe = problem.recipe
-    if name == "matrix" and recipe.device != "cpu" and not options.baseline:
+    if name in ("matrix", "event") and recipe.device != "cpu" and not options.baseline:
         _report_device(problem, options, record)
     unused = {} if options.baseline else find_unused(recipe, options.given, replace(options.facts, engine=name))
     for warning in () if is_in_sweep() else describe_unused(unused):
@@ -334,7 +334,7 @@ def _choose_engine(
 
 
 def _report_device(problem: Problem, options: SimulationOptions, record: SimulationRecorder) -> None:
-    """Report the device of the matrix engine, and the reason if `auto` cannot use the GPU."""
+    """Report the device that trains, and the reason if `auto` cannot use the GPU."""
     if warning := problem.try_device().warning:
         record.warn(warning)
     if options.log is not None:

@@ -120,7 +120,7 @@ def sweep(
             own settings. A single value needs no list.
         out: The folder for the runs and results.csv.
         workers: The number of concurrent runs, each on one core. Use 0 for as many as the available cores and memory
-            allow, but one per GPU for runs that use a GPU. Use 1 to run in this process.
+            allow, but up to four per GPU for runs that use a GPU. Use 1 to run in this process.
         on: "cores" to simulate on this machine, or "ray" to simulate on a Ray cluster, whose nodes need no shared disk.
             "lan" runs live peers on the machines that were started with `p2pfl start --standby`, one run at a time.
         address: The address of the Ray cluster. By default, a local cluster is started. With "lan", the host:port of

@@ -19,6 +19,7 @@ from p2pfl.errors import ModelError, UnsharedStatistics
 from p2pfl.lazy_torch import Tensor, torch
 from p2pfl.types import Buffers
 from p2pfl.vectors import framing
+from p2pfl.vectors.gpu_copies import copy_tensors
 from p2pfl.vectors.quantized import is_quantized
 from p2pfl.vectors.wrappers import registered_tensors, saved_tensors
 
@@ -337,9 +338,7 @@ def module_to_vector(model: torch.nn.Module, layout: ModelLayout) -> Vector:
 def load_vector_into_module(model: torch.nn.Module, layout: ModelLayout, vector: Tensor) -> None:
     """Copy the values of a flat vector into the module's parameters and buffers."""
     views = layout.views(vector)
-    with torch.no_grad():
-        for name, tensor in module_tensors(model, layout).items():
-            tensor.copy_(views[name])
+    copy_tensors((tensor.detach(), views[name]) for name, tensor in module_tensors(model, layout).items())
     clamp_running_variances(model)
 
 

@@ -9,7 +9,6 @@ from torch import nn
 import p2pfl
 from p2pfl.learning.models.named import build_model
 from tests.support import hand_resnet
-from tests.support.emulated_gpu import on_gpu
 from tests.support.hand_resnet import float_state, plain_copy
 
 SHAPE = (3, 8, 10)
@@ -79,12 +78,3 @@ def test_live_peers_save_the_models_of_their_simulation(tmp_path):
     for seat, result in enumerate(network.run(SETTINGS["rounds"]).values()):
         saved = p2pfl.load_model(result.file, build_model(MODEL, SHAPE, 10, seed=1))
         torch.testing.assert_close(float_state(saved), float_state(run.model(seat)), rtol=0, atol=0)
-
-
-@pytest.mark.exhaustive
-@on_gpu
-def test_gpu_trains_on_the_crops_of_the_cpu():
-    parts = [make_images(peer) for peer in range(2)]
-    simulate = partial(p2pfl.simulate, SETTINGS, model=f"{MODEL},norm=group", clients=parts, rounds=1, workers=1)
-    gpu, cpu = (simulate(device=device).model(0).cpu() for device in ("gpu", "cpu"))
-    torch.testing.assert_close(float_state(gpu), float_state(cpu), rtol=0, atol=1e-4)

@@ -198,7 +198,7 @@ def test_local_only_training_sends_no_messages() -> None:
 
 def test_unsupported_settings_are_rejected_with_reason() -> None:
     assert "gossip" in EventEngine().objection(problem(algorithm="fedavg", secure=True, fair_baselines=False))
-    assert "--engine matrix" in EventEngine().objection(problem(device="cuda"))
+    assert "not available" in EventEngine().objection(problem(device="cuda:99"))
     assert EventEngine().objection(problem()) == ""
     assert "latency" in EventEngine().objection(problem(latency="soon"))
 

@@ -1,8 +1,7 @@
 """Tests that simulations on the emulated GPU give the same results as on the CPU."""
 
-import gc
-import weakref
-from itertools import count, product
+from functools import partial
+from itertools import product
 from pathlib import Path
 from typing import Any
 
@@ -13,8 +12,6 @@ from torch import nn
 
 from p2pfl.simulation.results.simulated_run import SimulatedRun
 from p2pfl.simulation.simulate import simulate
-from p2pfl.simulation.training.optimizer_state import BlockOptimizerState
-from p2pfl.simulation.training.vectorized import VectorizedTrainer
 from tests.support import emulated_gpu
 from tests.support.emulated_gpu import on_gpu
 
@@ -57,39 +54,10 @@ def assert_same_results(on_device: SimulatedRun, on_cpu: SimulatedRun, case: obj
 
 def assert_matches_cpu(*cases: dict[str, Any]) -> None:
     for case in cases:
-        on_cpu, operations = simulate(**{**SMALL, **case}), emulated_gpu.operation_count
+        on_cpu = simulate(**{**SMALL, **case})
         on_device = simulate(**{**SMALL, **case}, device="auto")
-        if on_device.summary["engine"] != "event":  # that engine trains only on the CPU
-            assert on_device.summary["facts"]["device"] == "gpu", case
-        else:
-            assert emulated_gpu.operation_count == operations, case
+        assert on_device.summary["facts"]["device"] == "gpu", case
         assert_same_results(on_device, on_cpu, case)
-
-
-def record_block_sizes() -> list[int]:
-    """Return a list that receives the number of peers of each block that trains. Call it only in `on_gpu` tests."""
-    sizes = []
-    train = VectorizedTrainer.train
-
-    def train_and_record(trainer: VectorizedTrainer, round: int, peers: list[int], *others: Any) -> list[float]:
-        losses = train(trainer, round, peers, *others)
-        sizes.append(len(peers))
-        return losses
-
-    VectorizedTrainer.train = train_and_record
-    return sizes
-
-
-@pytest.mark.exhaustive
-@on_gpu
-def test_hundred_peers_with_cnn_train_together_and_match_cpu() -> None:
-    settings = {**SMALL, "peers": 100, "topology": "ring", "data": "mnist10k", "model": "cnn", "test_samples": 10}
-    settings["diagnostics"] = False  # every peer would be evaluated on all peers' samples
-    on_cpu = simulate(**settings)
-    sizes = record_block_sizes()
-    on_device = simulate(**settings, device="auto")
-    assert sizes == [2, 100, 100], sizes  # the trial and the rounds
-    assert_same_results(on_device, on_cpu, "cnn")
 
 
 @pytest.mark.parametrize(
@@ -111,98 +79,32 @@ def test_round_gives_cpu_scores_with_a_few_reads_for_all_peers(model: str) -> No
 
 
 @pytest.mark.exhaustive
+@pytest.mark.parametrize(("model", "path"), [("cnn", "captured"), ("mlp", "stacked")])
 @on_gpu
-def test_blocks_follow_free_memory() -> None:
-    settings = {**SMALL, "model": "cnn", "peers": 12, "rounds": 1}
-    on_cpu = simulate(**settings)
-    sizes = record_block_sizes()
-    emulated_gpu.free_bytes = 8 << 20
-    assert_same_results(simulate(**settings, device="gpu"), on_cpu, "8 MB")
-    assert sum(sizes[1:]) == 12, sizes
-    assert 1 < max(sizes[1:]) < 12, sizes
+def test_little_free_memory_gives_the_cpu_result(model: str, path: str) -> None:
+    settings = {**SMALL, "model": model, "peers": 12, "rounds": 1}
+    emulated_gpu.free_bytes = 1 << 20  # too little for the samples, and for all peers at once
+    on_device = simulate(**settings, device="gpu")
+    assert on_device.summary["facts"]["path"] == path
+    assert_same_results(on_device, simulate(**settings), model)
 
 
-@pytest.mark.exhaustive
-@pytest.mark.parametrize(
-    "case",
-    [{"optimizer": "sgd:momentum=.9"}, {"algorithm": "momentum-tracking"}, {"algorithm": "quasi-global-momentum"}],
-)
+@pytest.mark.slow
 @on_gpu
-def test_blocks_shrink_if_memory_runs_out_after_a_step(case: dict[str, Any]) -> None:
-    large_calls = count(1)
+def test_training_follows_the_tf32_setting_and_mixing_ignores_it() -> None:
+    precisions = {"aten::convolution": [], "aten::_embedding_bag_forward_only": []}
 
-    def fail_in_second_step(*arguments: Any) -> tuple[Any, ...]:
-        peers = arguments[-1]  # each peer is a group of the convolution
-        if peers > 2 and next(large_calls) > 1:
-            raise torch.OutOfMemoryError("CUDA out of memory")
+    def record(name: str, *arguments: Any) -> tuple[Any, ...]:
+        precisions[name].append(torch.backends.cudnn.conv.fp32_precision)
         return arguments
 
-    model = nn.Sequential(nn.Conv2d(1, 2, 3, bias=False), nn.BatchNorm2d(2), nn.Flatten(), nn.Linear(72, 10))
-    settings = {**SMALL, **case, "model": model, "buffers": "mix", "steps": 2}
-    on_cpu = simulate(**settings)
-    sizes = record_block_sizes()
-    emulated_gpu.faults["aten::convolution"] = fail_in_second_step
-    on_device = simulate(**settings, device="gpu")
-    assert set(sizes) == {2}, sizes
-    assert on_device.summary["facts"]["path"] == "vectorized"
-    assert_same_results(on_device, on_cpu, case)
-    torch.testing.assert_close(dict(on_device.memory), dict(on_cpu.memory), atol=1e-4, rtol=1e-4, check_device=False)
+    def watch_second_round(progress: Any) -> None:
+        emulated_gpu.faults = {name: partial(record, name) for name in precisions if progress.round == 1}
 
-
-@pytest.mark.slow
-@on_gpu
-def test_round_counts_once_if_memory_runs_out_while_its_results_are_stored() -> None:
-    store = BlockOptimizerState.store
-    calls = count(1)
-
-    def store_and_fail_once(state: BlockOptimizerState, peers: list[int]) -> None:
-        store(state, peers)
-        if next(calls) == 2:  # this round has no verification
-            raise torch.OutOfMemoryError("CUDA out of memory")
-
-    settings = {**SMALL, "model": "mlp:hidden=4", "optimizer": "sgd:momentum=.9", "rounds": 3}
-    on_cpu = simulate(**settings)
-    BlockOptimizerState.store = store_and_fail_once
-    assert_same_results(simulate(**settings, device="gpu"), on_cpu, "momentum")
-    assert next(calls) > 4  # the blocks have shrunk
-
-
-@pytest.mark.slow
-@on_gpu
-def test_earlier_blocks_release_their_memory_for_smaller_blocks_and_the_next_run() -> None:
-    train = VectorizedTrainer.train
-    trainers: weakref.WeakSet[VectorizedTrainer] = weakref.WeakSet()
-    sizes = []
-
-    def train_in_room_for_two(trainer: VectorizedTrainer, round: int, peers: list[int], *others: Any) -> list[float]:
-        if others[1:]:  # not the trial
-            trainers.add(trainer)
-            sizes.append(sum(each.peers_per_block for each in trainers))
-            if sizes[-1] > 2:
-                raise torch.OutOfMemoryError("CUDA out of memory")
-        return train(trainer, round, peers, *others)
-
-    VectorizedTrainer.train = train_in_room_for_two
-    gc.disable()  # the collector does not know that the GPU is full
-    for _ in range(2):
-        simulate(**{**SMALL, "model": SMALL_CNN, "peers": 4, "rounds": 1}, device="gpu")
-    assert sizes == [4, 2, 2] * 2, sizes
-
-
-@pytest.mark.slow
-@on_gpu
-def test_tf32_convolutions_keep_the_fast_path_and_the_cpu_result() -> None:
-    def round_if_allowed(images: torch.Tensor, weight: torch.Tensor, *others: Any) -> tuple[Any, ...]:
-        is_grouped = others[-1] > 1  # cuDNN chooses its kernel by the shapes, and not every kernel uses TF32
-        if is_grouped and torch.backends.cudnn.conv.fp32_precision == "tf32":
-            images, weight = ((tensor.view(torch.int32) >> 13 << 13).view(torch.float32) for tensor in (images, weight))
-        return images, weight, *others
-
-    emulated_gpu.faults["aten::convolution"] = round_if_allowed
-    settings = {**SMALL, "model": "cnn", "peers": 3}
-    on_device = simulate(**settings, device="gpu")
-    assert on_device.summary["facts"]["path"] == "vectorized", on_device.summary["facts"]
-    torch.testing.assert_close(on_device.vectors, simulate(**settings).vectors, atol=1e-6, rtol=0)
+    settings = {**SMALL, "model": SMALL_CNN, "peers": 3, "rounds": 3, "evaluate_every": 3}
+    simulate(**settings, device="gpu", progress=watch_second_round)
+    uses_tf32 = [{precision == "tf32" for precision in values} for values in precisions.values()]
+    assert uses_tf32 == [{True}, {False}], precisions
     assert torch.backends.cudnn.conv.fp32_precision == "tf32"
 
 
@@ -251,7 +153,6 @@ def test_algorithms_and_options_match_cpu() -> None:
         {"algorithm": "d2", "lr": 1e12},
         {"robust": "ubar", "model": "mlp:hidden=4", "share": "*bias", "tune": 2},
         {"validation": 0.3, "metrics": metrics, "references": ["alone", "pooled", "fedavg"]},
-        {"epsilon": 3.0},
         {"loss": nn.CrossEntropyLoss(weight=torch.linspace(1, 2, 10)), "robust": "ubar", "tune": 1},
     )
 

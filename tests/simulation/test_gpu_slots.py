@@ -4,6 +4,7 @@ import os
 import sys
 from contextlib import nullcontext
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -52,11 +53,19 @@ def describe_slots(jobs: list[SweepJob], count: int, is_requested: bool = False)
         ({"device": "cuda"}, {"device": "cuda:1"}, ["a", "b"]),
         ({"device": "auto"}, {"device": "cuda:0"}, ["a b"]),
         ({"device": "cuda"}, {}, ["a 0", "a 1", "b", "b", "b"]),
-        ({"device": "auto", "loss_rate": 0.1}, {"device": "auto", "epsilon": 1.0}, ["a b"] * 5),
+        ({"device": "auto", "loss_rate": 0.1}, {"device": "auto", "epsilon": 1.0}, ["a b 0", "a b 1"]),
     ],
 )
 def test_each_gpu_gets_one_run_and_the_other_cores_get_cpu_runs(first, second, expected):
     assert describe_slots([*jobs_with("a", **first), *jobs_with("b", **second)], count=5) == expected
+
+
+@pytest.mark.usefixtures("two_gpus")
+@pytest.mark.parametrize(("gpu_gb", "job_gb", "runs"), [(8, 0.1, 1), (24, 0.1, 3), (80, 0.1, 4), (80, 10, 1)])
+def test_runs_share_a_gpu_that_has_memory_for_them(gpu_gb, job_gb, runs, monkeypatch):
+    monkeypatch.setattr(torch.cuda, "get_device_properties", lambda _: SimpleNamespace(total_memory=gpu_gb << 30))
+    slots = plan_slots(jobs_with("a", device="cuda"), 16, is_requested=False, job_bytes=int(job_gb * 2**30))
+    assert [slot.environment["CUDA_VISIBLE_DEVICES"] for slot in slots] == ["0", "1"] * runs
 
 
 @pytest.mark.usefixtures("two_gpus")
@@ -126,7 +135,7 @@ def record_gpu(model):
 @pytest.mark.filterwarnings("ignore:runs with this metrics are never reused")  # this module imports pytest
 @pytest.mark.parametrize("metrics", [f"{__name__}:record_gpu", {"record_gpu": record_gpu}], ids=["name", "object"])
 def test_each_worker_sees_only_its_own_gpu(metrics, monkeypatch, tmp_path):
-    monkeypatch.setattr(processes, "_count_workers", lambda *arguments: 4)
+    monkeypatch.setattr(processes, "available_cores", lambda: 4)
     monkeypatch.setattr(processes, "can_train_in_fork", lambda: False)
     table = p2pfl.sweep(SMALL, {"seed": [0, 1, 2, 3]}, out=tmp_path, device="auto", metrics=metrics)
     assert table["error"].isna().all()
@@ -143,8 +152,8 @@ def test_ray_reserves_a_gpu_for_each_run_that_can_use_one(gpus, workers, share, 
     ray.resources["GPU"] = gpus
     (tmp_path / "tmp").mkdir()
     monkeypatch.setitem(sys.modules, "ray", ray)
-    grid = {"loss_rate": [0.0, 0.1]}
-    table = p2pfl.sweep(SMALL, grid, out=tmp_path / "runs", device="auto", on="ray", address="auto", workers=workers)
+    grid = {"device": ["auto", "cpu"]}
+    table = p2pfl.sweep(SMALL, grid, out=tmp_path / "runs", on="ray", address="auto", workers=workers)
     assert table["error"].isna().all()
     assert ray.reserved_gpus == [share, 0]
 

@@ -7,8 +7,9 @@ import torch
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from p2pfl.graphs.mixing import mixing_matrix
+from p2pfl.graphs.mixing import mixing_csr, mixing_matrix
 from p2pfl.graphs.topology import Topology
+from p2pfl.simulation.mixing.gpu_rows import GpuWeights
 from p2pfl.simulation.mixing.row_mixing import MixingMatrix, mean_and_spread
 
 GRAPHS = {
@@ -67,14 +68,14 @@ def test_chunked_distances_match_single_pass() -> None:
     assert MixingMatrix(Topology.from_networkx(nx.cycle_graph(24), "ring"), torch.float64).center_rows(rows) is None
 
 
-def test_device_fallback_matches_sparse_product() -> None:
-    topology = Topology.from_networkx(GRAPHS["star"], "star")
+@pytest.mark.parametrize("is_dense", [False, True])
+def test_gpu_product_matches_scipy_and_keeps_nan_among_neighbors(is_dense: bool) -> None:
+    weights = mixing_csr(Topology.from_networkx(GRAPHS["star"], "star"))
     rows = random_rows(12, 40)
-    mixing = MixingMatrix(topology, torch.float64)
-    plain, gathered = torch.zeros_like(rows), torch.zeros_like(rows)
-    mixing.mix(rows, plain, 0, 12)
-    mixing._mix_on_device(rows, gathered)
-    assert (plain - gathered).abs().max() < 1e-15
+    on_gpu = GpuWeights(weights, is_dense, rows.device)
+    torch.testing.assert_close(on_gpu.times(rows).numpy(), weights @ rows.numpy())
+    rows[5] = torch.nan
+    torch.testing.assert_close(on_gpu.times(rows).numpy(), weights @ rows.numpy(), equal_nan=True)
 
 
 def test_directed_weights_are_indexed_by_receiver() -> None:

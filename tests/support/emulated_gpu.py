@@ -99,6 +99,11 @@ def on_gpu(test: Callable[..., None]) -> Callable[..., None]:
     return run_in_process
 
 
+def on_any_gpu(test: Callable[..., None]) -> Callable[..., None]:
+    """Decorate a test to run on CUDA if the machine has it, and otherwise like `on_gpu`. It uses the device `auto`."""
+    return test if torch.cuda.is_available() else on_gpu(test)
+
+
 def _run_test(payload: bytes) -> None:
     module, name, arguments = pickle.loads(payload)
     install()
@@ -295,7 +300,10 @@ def _recurrent_layer(operation: OpOverload, *args: Any) -> tuple[torch.Tensor, .
     def reject(gradient: torch.Tensor) -> None:
         raise RuntimeError("RNN backward can only be called in training mode")
 
-    outputs = operation(*_map_tensors(to_host, args))
+    with torch.random.fork_rng([]):  # dropout between the layers draws from the device's generator
+        torch.set_rng_state(_generator.get_state())
+        outputs = operation(*_map_tensors(to_host, args))
+        _generator.set_state(torch.get_rng_state())
     is_training = args[6]
     for output in outputs:
         if output.requires_grad and not is_training:

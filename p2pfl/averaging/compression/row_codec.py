@@ -29,6 +29,19 @@ class ReceivedRows(NamedTuple):
 TransmitRows: TypeAlias = Callable[[Array, Memory, Iterable[int], int], ReceivedRows]
 
 
+class GpuRows(NamedTuple):
+    """The decoded shares of several peers, on their GPU."""
+
+    columns: Tensor  # [peers, sent elements]
+    values: Tensor  # with the same shape
+    sizes: list[int]
+
+
+# The same for rows on a GPU. The last argument is a `map` that may use threads, for what only the CPU can compute.
+MapFunction: TypeAlias = Callable[..., Iterable[Any]]
+TransmitOnGpu: TypeAlias = Callable[[Tensor, Memory, Iterable[int], MapFunction], GpuRows]
+
+
 @dataclass(frozen=True)
 class RowEncoder:
     """A compressor's `encode` function, with an equivalent of that function and of `decode` for many rows."""
@@ -36,6 +49,7 @@ class RowEncoder:
     encode: Callable[[Tensor, Memory, int, int], tuple[Tensor, Memory]]
     decode: DecodeFunction
     transmit_rows: TransmitRows
+    transmit_on_gpu: TransmitOnGpu | None = None
 
     def __call__(self, values: Tensor, memory: Memory, key: int, common_key: int) -> tuple[Tensor, Memory]:
         return self.encode(values, memory, key, common_key)
@@ -64,4 +78,28 @@ def transmit_rows(
     else:
         replicas.fill(np.nan)
         replicas[received.selection] = received.values
+    return received.sizes
+
+
+def transmit_on_gpu(
+    codec: ShareCodec,
+    seats: Sequence[Seat],
+    round: int,
+    shares: Tensor,
+    replicas: Tensor,
+    memory: Memory,
+    parallel_map: MapFunction,
+) -> list[int] | None:
+    """Do the same as `transmit_rows` for shares of any size on a GPU, if the compressor supports that."""
+    encoder = codec.compressor.encode
+    if find_row_function(codec.compressor) is None or not isinstance(encoder, RowEncoder):
+        return None
+    if encoder.transmit_on_gpu is None or not shares.abs().max() < _MAX_SAFE_MAGNITUDE:
+        return None
+    values = shares - replicas if codec.sends_differences else shares
+    received = encoder.transmit_on_gpu(values, memory, [codec.derive_key(seat, round) for seat in seats], parallel_map)
+    if codec.sends_differences:
+        replicas.scatter_add_(1, received.columns, received.values)
+    else:
+        replicas.fill_(np.nan).scatter_(1, received.columns, received.values)
     return received.sizes

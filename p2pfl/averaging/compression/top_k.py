@@ -26,7 +26,7 @@ from p2pfl.averaging.compression.rounding import (
     quantize_vector,
     quantized_bytes,
 )
-from p2pfl.averaging.compression.row_codec import Array, ReceivedRows, RowEncoder
+from p2pfl.averaging.compression.row_codec import Array, GpuRows, MapFunction, ReceivedRows, RowEncoder
 from p2pfl.graphs.topology import Ints
 from p2pfl.lazy_torch import Tensor, torch
 from p2pfl.vectors.layout import ModelLayout
@@ -94,9 +94,26 @@ def _make_top_k_compressor(name: str, layout: ModelLayout, fraction: float, bits
         streams = map(huffman_stream, bodies, encode_index_rows(indices), strict=False)
         return ReceivedRows(index, decoded, [len(stream) for stream in streams])
 
+    def transmit_selected(values: Tensor, indices: Ints, key: int) -> int:
+        """Replace the selected values of one share by their decoded values, and return the size of the share."""
+        body = quantize_vector(values, bits, key)
+        share_bytes = len(huffman_stream(body.numpy(), encode_indices(indices).numpy()))
+        dequantize_vector(body, bits, values)
+        return share_bytes
+
+    def transmit_on_gpu(rows: Tensor, memory: Memory, keys: Iterable[int], parallel_map: MapFunction) -> GpuRows:
+        last_sent = memory.get("sent")
+        columns = _top_k_on_gpu(rows if last_sent is None else rows - last_sent, count)
+        values = rows.gather(1, columns).cpu()
+        sizes = list(parallel_map(transmit_selected, values, columns.cpu().numpy(), keys))
+        decoded = values.to(rows.device)
+        if last_sent is not None:
+            last_sent.scatter_(1, columns, decoded)
+        return GpuRows(columns, decoded, sizes)
+
     return Compressor(
         f"{name}:fraction={fraction:g},bits={bits}",
-        RowEncoder(encode, decode, transmit_rows),
+        RowEncoder(encode, decode, transmit_rows, transmit_on_gpu),
         decode,
         max_huffman_bytes(max_bytes),
         begin=lambda values: {"sent": values},
@@ -127,3 +144,16 @@ def _top_k_of_rows(rows: Array, count: int) -> Ints:
         return np.array([top_k_indices(torch.from_numpy(row), count) for row in rows])
     indices: Ints = positions.reshape(-1, count) % size
     return indices
+
+
+def _top_k_on_gpu(rows: Tensor, count: int) -> Tensor:
+    """Return `top_k_indices` of each finite row, with shape [rows, count]."""
+    magnitudes = rows.abs()
+    thresholds = magnitudes.topk(count, dim=1, sorted=False).values.amin(dim=1, keepdim=True)
+    positions = (magnitudes >= thresholds).nonzero()
+    if len(positions) > len(rows) * count:  # some row has ties
+        is_above = magnitudes > thresholds
+        is_tied = magnitudes == thresholds
+        is_needed = is_tied.cumsum(dim=1) <= count - is_above.sum(dim=1, keepdim=True)
+        positions = (is_above | (is_tied & is_needed)).nonzero()
+    return positions[:, 1].reshape(-1, count).contiguous()

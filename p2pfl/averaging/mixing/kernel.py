@@ -19,7 +19,7 @@ def block_slices(vector: Vector, length: int = _BLOCK_SIZE) -> Iterator[slice]:
 
 def blocks_with_scratch(vector: Vector) -> Iterator[tuple[slice, Vector, Vector]]:
     """Yield the slice of each cache-sized block of a vector, with two scratch buffers of the same length."""
-    scratch = torch.empty((2, min(_MIX_BLOCK_SIZE, vector.numel())), dtype=vector.dtype)
+    scratch = torch.empty((2, min(_MIX_BLOCK_SIZE, vector.numel())), dtype=vector.dtype, device=vector.device)
     first, second = scratch.unbind()
     for block in block_slices(vector, _MIX_BLOCK_SIZE):
         length = block.stop - block.start

@@ -103,7 +103,7 @@ def command(
         typer.Option(
             min=0,
             metavar="N",
-            help="Number of parallel runs. 0 starts as many as the cores and the memory allow, or one per GPU.",
+            help="Number of parallel runs. 0 starts as many as the cores and the memory allow, or up to 4 per GPU.",
             rich_help_panel=SWEEP_PANEL,
         ),
     ] = 0,

@@ -21,7 +21,7 @@ _PADDING = 4  # pixels on each side
 class RandomCrop(nn.Module):
     """In training mode, pads each image with 4 black pixels per side, and returns a random crop of the original size.
 
-    The draws come from PyTorch's default generator of the CPU, so every device gets the same crops.
+    Like those of dropout, the draws come from the default generator of the images' device.
 
     Args:
         flips: Whether to mirror each crop horizontally with probability 1/2.
@@ -37,16 +37,19 @@ class RandomCrop(nn.Module):
         if not self.training:
             return images
         count, _, height, width = images.shape
-        top, left = torch.randint(2 * _PADDING + 1, (2, count, 1))
-        rows = top + torch.arange(height)
-        columns = left + torch.arange(width)
+        device = images.device
+        top, left = torch.randint(2 * _PADDING + 1, (2, count, 1), device=device)
+        rows = top + torch.arange(height, device=device)
+        columns = left + torch.arange(width, device=device)
         if self._flips:
-            is_mirrored = torch.randint(2, (count, 1)) == 1
+            is_mirrored = torch.randint(2, (count, 1), device=device) == 1
             columns = torch.where(is_mirrored, columns.flip(1), columns)
         pixels = functional.pad(images, [_PADDING] * 4).movedim(1, -1)
-        crops = pixels[torch.arange(count)[:, None, None], rows[:, :, None], columns[:, None, :]].movedim(-1, 1)
-        # The crops have the layout `channels_last`, in which convolutions are faster on the CPU. On Apple GPUs,
-        # BatchNorm's gradients are reported to be wrong with it (pytorch#175189).
+        samples = torch.arange(count, device=device)[:, None, None]
+        crops = pixels[samples, rows[:, :, None], columns[:, None, :]].movedim(-1, 1)
+        # The crops have the layout `channels_last`, in which convolutions are faster on the CPU. With it, BatchNorm is
+        # reported to have wrong gradients on Apple GPUs (pytorch#175189), and to need aligned tensors with cuDNN
+        # (pytorch#195186), which the views of a flat vector are not.
         return crops if crops.is_cpu else crops.contiguous()
 
 

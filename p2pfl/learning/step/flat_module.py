@@ -71,6 +71,12 @@ class FlatModule:
         self._set_layout(layout, self.vector.device)
         return True
 
+    def move_into(self, vector: Vector) -> None:
+        """Use the given vector [size] from now on, after copying the module's tensors into it."""
+        self.vector = vector
+        self._views = [(name, view, *self._locate(name)) for name, view in self.layout.views(vector).items()]
+        self.sync()
+
     def release(self) -> None:
         """Give each of the module's tensors its own storage again. `load` and `sync` reverse this."""
         for tensor in (*self.module.parameters(), *self.module.buffers()):
@@ -80,15 +86,13 @@ class FlatModule:
     def _set_layout(self, layout: ModelLayout, device: torch.device) -> None:
         """Allocate a new flat vector, copy the module's tensors into it, and make the tensors views of it."""
         self.layout = layout
-        self.vector = torch.empty(layout.size, dtype=layout.torch_dtype, device=device)
-        self._views = [(name, view, *self._locate(name)) for name, view in layout.views(self.vector).items()]
         self._rest = cast(dict[str, torch.Tensor | str], (layout.whole or layout).rest)  # what is saved with the vector
         self._constants = {
             name: self._locate(name)
             for name, buffer in self.module.named_buffers()
             if isinstance(self._rest.get(name), torch.Tensor)
         }
-        self.sync()
+        self.move_into(torch.empty(layout.size, dtype=layout.torch_dtype, device=device))
 
     def _locate(self, name: str) -> tuple[nn.Module, str]:
         owner, _, attribute = name.rpartition(".")

@@ -13,7 +13,7 @@ from torch import nn
 
 from p2pfl.data.model_call import TARGET_NAMES, ModelCaller, extract_logits, extract_loss
 from p2pfl.data.nested import describe_tensors, map_tensors, tensors_in
-from p2pfl.errors import DataError, ModelError
+from p2pfl.errors import DataError, ModelError, suppress_warnings
 from p2pfl.learning.devices import to_device
 from p2pfl.learning.learner import Loss, default_loss
 from p2pfl.learning.modules import loss_on_device, preserve_rng_state
@@ -22,6 +22,8 @@ from p2pfl.vectors.layout import is_half
 
 InputConversion: TypeAlias = Callable[[torch.Tensor], Any]
 MIXED_PRECISION_DTYPES: Mapping[str, torch.dtype] = {"bfloat16": torch.bfloat16, "float16": torch.float16}
+# cuDNN copies recurrent weights that are views of a flat vector, and advises a call that would not prevent that.
+_CUDNN_COPY_WARNING = "RNN module weights are not part of single contiguous chunk"
 
 
 class BatchLoss:
@@ -48,6 +50,7 @@ class BatchLoss:
         self._takes_targets = loss is None or _accepts_two_arguments(loss)
         self._call = ModelCaller(model)
         self._may_compute_loss = loss is None and bool(self._call.targets_name)  # until the first call has decided
+        self._uses_cudnn_rnn = self.device.type == "cuda" and any(isinstance(m, nn.RNNBase) for m in model.modules())
 
     def for_model(self, model: nn.Module) -> "BatchLoss":
         """Return a wrapper with the same settings for a copy of the module."""
@@ -76,7 +79,7 @@ class BatchLoss:
 
     def forward(self, inputs: Any, targets: Any) -> Any:
         """Run the module on a prepared batch and return its outputs. The targets are passed only if it needs them."""
-        with self._autocast():
+        with self._autocast(), suppress_warnings(_CUDNN_COPY_WARNING) if self._uses_cudnn_rnn else nullcontext():
             if self._may_compute_loss and self._call.targets_name and targets is not None:
                 self._may_compute_loss = False
                 with preserve_rng_state(self.device):

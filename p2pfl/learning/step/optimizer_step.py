@@ -1,6 +1,6 @@
 """Updates a module's parameters from their gradients with a built-in or a `torch.optim` optimizer."""
 
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from itertools import groupby
 from operator import itemgetter
 
@@ -155,6 +155,11 @@ class ModuleOptimizer:
         elif self._lr_factor != 1:
             for group in optimizer.param_groups:
                 group["lr"] *= self._lr_factor
+
+    def set_loss_scale(self, state: Mapping[str, float]) -> None:
+        """Replace entries of the `state_dict` of the `GradScaler` that float16 uses."""
+        assert self._scaler is not None
+        self._scaler.load_state_dict({**self._scaler.state_dict(), **state})
 
     def lower_lr(self, factor: float) -> float:
         """Multiply the learning rate of this and all later rounds by `factor`, and return the new rate."""

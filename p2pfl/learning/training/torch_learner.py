@@ -535,6 +535,10 @@ class TorchLearner:
         """
         self._optimizer.restore(state)
 
+    def set_loss_scale(self, state: Mapping[str, float]) -> None:
+        """See `ModuleOptimizer.set_loss_scale`."""
+        self._optimizer.set_loss_scale(state)
+
     def forget_steps(self) -> None:
         """Reset the optimizer state, such as momentum, after the model has been replaced."""
         self._optimizer.reset_state()

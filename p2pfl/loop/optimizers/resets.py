@@ -1,7 +1,9 @@
 """Resets optimizer state that would spoil new weights: a history of steps, or values that are not finite."""
 
 import math
-from collections.abc import Set
+from collections import defaultdict
+from collections.abc import Iterable, Set
+from itertools import chain
 
 import torch
 from torch import Tensor
@@ -26,18 +28,19 @@ def reset_history(optimizer: Optimizer) -> None:
 
 def reset_diverged_state(optimizer: Optimizer, parameters: Set[Tensor], copies: Set[Tensor]) -> None:
     """Reset the state of each of the parameters if it is not finite, except for the copies of the weights."""
-    for parameter, state in vars(optimizer).get("state", {}).items():  # not state that a wrapper only forwards
-        if parameter not in parameters or not isinstance(state, dict):
-            continue
-        tensors = [tensor for tensor in tensors_in(list(state.values())) if is_dense_float(tensor)]
-        # A scalar may be a counter, or a bound that starts at infinity.
-        statistics = [
-            tensor for tensor in tensors if tensor.ndim > 0 or parameter.ndim == 0 or math.isnan(tensor.item())
-        ]
-        if all(map(_is_finite, statistics)):
+    states = vars(optimizer).get("state", {})  # not state that a wrapper only forwards
+    statistics_by_parameter = {
+        parameter: _statistics(parameter, state)
+        for parameter, state in states.items()
+        if parameter in parameters and isinstance(state, dict)
+    }
+    if _are_finite(chain.from_iterable(statistics_by_parameter.values())):
+        return
+    for parameter, statistics in statistics_by_parameter.items():
+        if _are_finite(statistics):
             continue
         if is_built_in(optimizer) and not isinstance(optimizer, Adagrad):
-            state.clear()  # the next step creates it again, whereas other optimizers may create it only once
+            states[parameter].clear()  # the next step creates it again, which other optimizers may not do
             continue
         for tensor in statistics:
             if tensor not in copies and tensor.data_ptr() != parameter.data_ptr():
@@ -77,5 +80,15 @@ def adapts_to_local_data(optimizer: Optimizer) -> bool:
     return isinstance(optimizer, LBFGS) or any("d_numerator" in group for group in optimizer.param_groups)
 
 
-def _is_finite(tensor: Tensor) -> bool:
-    return all(map(math.isfinite, torch.aminmax(tensor.detach())))  # `isfinite` would allocate a mask
+def _statistics(parameter: Tensor, state: dict[str, object]) -> list[Tensor]:
+    """Return the tensors of a parameter's state, except for scalars such as a counter or an infinite bound."""
+    tensors = [tensor for tensor in tensors_in(list(state.values())) if is_dense_float(tensor)]
+    return [tensor for tensor in tensors if tensor.ndim > 0 or parameter.ndim == 0 or math.isnan(tensor.item())]
+
+
+def _are_finite(tensors: Iterable[Tensor]) -> bool:
+    """Return whether all values are finite, with one read from each device."""
+    extremes: dict[torch.device, list[Tensor]] = defaultdict(list)
+    for tensor in tensors:
+        extremes[tensor.device] += torch.aminmax(tensor.detach())  # `isfinite` would allocate a mask
+    return all(torch.stack(values).isfinite().all() for values in extremes.values())

@@ -274,7 +274,7 @@ class RunSettings(NetworkSettings, frozen=True, kw_only=True, forbid_unknown_fie
         SettingInfo("Floating-point type. Use float64 to compare the results of different engines.", SIMULATOR),
     ] = "float32"
     device: Annotated[
-        str, SettingInfo("Device for the matrix engine: cpu, cuda, mps or auto.", SIMULATOR, changeable=("simulated",))
+        str, SettingInfo("Device that trains the peers: cpu, cuda, mps or auto.", SIMULATOR, changeable=("simulated",))
     ] = "cpu"
     mixed_precision: Annotated[
         Literal["", "bfloat16", "float16"],

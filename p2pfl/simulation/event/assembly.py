@@ -2,9 +2,12 @@
 
 from functools import partial
 
+import torch
+
 from p2pfl.averaging.peer_averaging import PeerAverager
 from p2pfl.graphs.mixing import mixing_csr
 from p2pfl.graphs.schedule import cache_per_topology
+from p2pfl.learning.devices import is_gpu, widest_float_dtype
 from p2pfl.learning.training.peer_data import preprocessing_privacy_warning
 from p2pfl.recipe.from_settings import dp_defaults_hint
 from p2pfl.recipe.protocol_rules import build_averaging
@@ -23,9 +26,10 @@ from p2pfl.vectors.layout import Vector
 
 def make_trainer(problem: Problem, recorder: Recorder, first_round: int) -> PeerTrainer:
     """Create the fastest trainer that suits the problem, and report its warnings."""
-    # Pairwise peers train one at a time, which is faster without batching.
+    # Pairwise peers train one at a time, which the CPU does faster without batching.
     is_pairwise = problem.recipe.method.algorithm.exchange == "pairs"
-    if problem.recipe.batched and problem.recipe.privacy is None and not is_pairwise:
+    is_batching_useful = is_gpu(problem.choose_device()) or not is_pairwise
+    if problem.recipe.batched and problem.recipe.privacy is None and is_batching_useful:
         reason = batching_failure(problem)
         if reason is None:
             return BatchedTrainer(problem)
@@ -50,7 +54,12 @@ def make_work(problem: Problem, trainer: PeerTrainer, averagers: AveragerGroup |
     if problem.recipe.method.algorithm.exchange == "pairs":
         work = ImmediateWork(trainer, problem.peers, averagers)
     else:
-        work = DeferredWork(trainer, problem.peers, isinstance(trainer, BatchedTrainer), averagers)
+        is_batched = isinstance(trainer, BatchedTrainer)
+        device = problem.choose_device()
+        is_plain = is_batched and averagers is None and not problem.recipe.secure
+        if not is_plain or widest_float_dtype(device) != torch.float64:  # the reports average in float64
+            device = torch.device("cpu")
+        work = DeferredWork(trainer, problem.peers, is_batched, averagers, device)
     work.checks_divergence = not problem.recipe.attack
     return work
 

@@ -1,4 +1,4 @@
-"""Trains and evaluates the event engine's peers in vectorized blocks.
+"""Trains and evaluates the event engine's peers in blocks: vectorized on the CPU, and captured on a GPU.
 
 The results match those of training each peer separately, up to rounding. Samples are visited in the same order as on
 live peers.
@@ -13,7 +13,9 @@ from torch.func import functional_call
 
 from p2pfl.data.lazy_examples import LazyExamples
 from p2pfl.data.sources.quadratic import loss_for_dataset
+from p2pfl.learning.devices import is_gpu
 from p2pfl.learning.learner import (
+    DEFAULT_RNG_LOCK,
     Evaluation,
     compute_accuracy,
     default_loss,
@@ -26,6 +28,8 @@ from p2pfl.simulation.event.tasks import TrainingTask
 from p2pfl.simulation.mixing.local_losses import LocalLossEvaluator
 from p2pfl.simulation.setup.engine_interface import StateTensors
 from p2pfl.simulation.setup.problem import OWN, Problem
+from p2pfl.simulation.training.capture_trial import capture_failure
+from p2pfl.simulation.training.captured import CapturedTrainer
 from p2pfl.simulation.training.function_overrides import has_convolutions
 from p2pfl.simulation.training.quiet_vmap import quiet_vmap
 from p2pfl.simulation.training.trainers import allocate_learner_states
@@ -44,37 +48,53 @@ _CPU = torch.device("cpu")
 
 def batching_failure(problem: Problem) -> str | None:
     """Return why the peers cannot be trained in blocks, or None if they can. See `reference_only_reason`."""
+    dtype = torch.float64 if problem.recipe.dtype == "float64" else torch.float32
+    device = problem.choose_device()
+    rule = problem.recipe.method.rule
+    needs_learners = problem.of_object and rule is not None and rule.asks_losses  # see `local_loss`
+    if is_gpu(device) and not needs_learners:
+        with DEFAULT_RNG_LOCK:
+            return capture_failure(problem, dtype, device) or None
     reason = reference_only_reason(problem)
     if reason is not None:
         return reason
-    dtype = torch.float64 if problem.recipe.dtype == "float64" else torch.float32
     make_trainer = partial(VectorizedTrainer, dtype=dtype, device=_CPU, block_size=2, unoptimized=True)
     with single_threaded():
         return trial_failure(problem, make_trainer, dtype, _CPU) or None
 
 
 class BatchedTrainer:
-    """A `PeerTrainer` that stacks the parameters of several peers and trains them in one vectorized call."""
+    """A `PeerTrainer` that trains several peers in one call."""
 
     def __init__(self, problem: Problem) -> None:
-        """Build the vectorized trainer. `batching_failure` must have found no failure."""
+        """Build the trainer. `batching_failure` must have found no failure."""
         recipe = problem.recipe
         self._problem = problem
         self._metrics = problem.task_metrics
         self._dtype = torch.float64 if recipe.dtype == "float64" else torch.float32
         self._module = problem.build_as(self._dtype).eval()
         self.layout: ModelLayout = recipe.model_layout(self._module)
-        self._block_size = max(4, min(512, _BLOCK_PARAMETERS // self.layout.size))
-        self._learner_state = allocate_learner_states("vectorized", problem, self._module)
-        self._stepper = VectorizedTrainer(
-            problem,
-            self._dtype,
-            _CPU,
-            block_size=None if has_convolutions(self._module) else self._block_size,  # their activations are large
-            unoptimized=True,
-            learner_states=self._learner_state,
-        )
-        self._verifier = FastPathVerifier(problem, _CPU, self._learner_state)
+        self._device = problem.choose_device()
+        self._stepper: CapturedTrainer | VectorizedTrainer
+        loss_scales = None
+        if is_gpu(self._device):
+            self._block_size = problem.peers
+            self._learner_state = allocate_learner_states("captured", problem, self._module, device=self._device)
+            with DEFAULT_RNG_LOCK:
+                self._stepper = CapturedTrainer(problem, self._dtype, self._device, self._learner_state)
+            loss_scales = self._stepper.loss_scales
+        else:
+            self._block_size = max(4, min(512, _BLOCK_PARAMETERS // self.layout.size))
+            self._learner_state = allocate_learner_states("vectorized", problem, self._module)
+            self._stepper = VectorizedTrainer(
+                problem,
+                self._dtype,
+                _CPU,
+                block_size=None if has_convolutions(self._module) else self._block_size,  # their activations are large
+                unoptimized=True,
+                learner_states=self._learner_state,
+            )
+        self._verifier = FastPathVerifier(problem, self._device, self._learner_state, loss_scales)
         self._buffers = dict(self._module.named_buffers())
         self._batched_forward = quiet_vmap(self._forward, in_dims=(0, None))
         self._test_losses = quiet_vmap(problem.loss or default_loss, in_dims=(0, None))
@@ -96,7 +116,7 @@ class BatchedTrainer:
             copy_each(models, [task.vector for task in block])
             if self._problem.recipe.reset_optimizer:
                 self._learner_state.reset_optimizer_state(list(peers))
-            with stack_step_corrections([task.step_correction for task in block]) as correction:
+            with stack_step_corrections([task.step_correction for task in block]) as correction, DEFAULT_RNG_LOCK:
                 train = partial(self._stepper.train, round, peers, models, correction, steps)
                 losses += self._verifier.run(train, round, peers, models, correction, steps)
         return losses
@@ -105,10 +125,7 @@ class BatchedTrainer:
         """Do nothing, because the batched trainer does not track steps taken before a run was resumed."""
 
     def state_dict(self) -> StateTensors:
-        """Return the optimizer state of all peers for a checkpoint.
-
-        There is no other state, because modules that modify anything besides their parameters are rejected.
-        """
+        """Return the optimizer state and the integer buffers of all peers for a checkpoint."""
         return self._learner_state.checkpoint_state()
 
     def load_state_dict(self, memory: StateTensors) -> None:
@@ -121,7 +138,8 @@ class BatchedTrainer:
         if self._problem.test is None:
             return [Evaluation() for _ in peers]
         if self._evaluator is not None:
-            return [self._evaluator.evaluate(vector) for vector in vectors]
+            buffers = map(self._learner_state.buffers, peers)
+            return list(map(self._evaluator.evaluate, vectors, buffers, strict=True))
         evaluations: list[Evaluation] = []
         with torch.no_grad():
             for block in torch.split(vectors, self._block_size):
@@ -138,16 +156,16 @@ class BatchedTrainer:
         assert problem.test is not None  # checked by `evaluate`
         is_built_in = problem.recipe.model != OWN and not is_function_reference(problem.recipe.model)
         is_simple = is_built_in and problem.loss is loss_for_dataset(problem.recipe.data)
-        is_simple &= not has_convolutions(self._module)
+        is_simple &= not has_convolutions(self._module) and not is_gpu(self._device)
         return (
             None
             if is_simple and not isinstance(problem.test, LazyExamples)
-            else VectorEvaluator(problem, self._dtype, _CPU, problem.test)
+            else VectorEvaluator(problem, self._dtype, self._device, problem.test)
         )
 
     @cached_property
     def _local_losses(self) -> LocalLossEvaluator:
-        return LocalLossEvaluator(self._problem, self._dtype, _CPU)
+        return LocalLossEvaluator(self._problem, self._dtype, self._device)
 
     def _forward(self, tensors: dict[str, torch.Tensor], inputs: torch.Tensor) -> torch.Tensor:
         outputs: torch.Tensor = functional_call(self._module, (tensors, self._buffers), (inputs,))

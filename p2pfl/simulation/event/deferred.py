@@ -5,6 +5,7 @@ peer requests them. The vectors that peers exchange are placeholder rows of matr
 by round: first all training of a round, then all of its mixing. A row must not be read before it is filled in.
 """
 
+import math
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Protocol
@@ -28,6 +29,7 @@ from p2pfl.simulation.event.slices import average_slice, resolve_slices
 from p2pfl.simulation.event.tasks import TrainingTask
 from p2pfl.simulation.setup.engine_interface import PeerCounts, PeerFloats, StateTensors
 from p2pfl.simulation.state.resuming import VectorRegistry, pack_pending_metrics, unpack_pending_metrics
+from p2pfl.torch_fallbacks import stacked_norms
 from p2pfl.types import PeerId
 from p2pfl.vectors.layout import ModelLayout, Vector
 
@@ -114,8 +116,16 @@ class _RoundBuffers:
 class DeferredWork:
     """A queue of all peers' training and mixing operations, which are executed in batches round by round."""
 
-    def __init__(self, trainer: PeerTrainer, peers: int, batched: bool, averagers: AveragerGroup | None = None) -> None:
-        """Create an empty work queue. `averagers` is None if peers only average their trained models."""
+    def __init__(
+        self, trainer: PeerTrainer, peers: int, batched: bool, averagers: AveragerGroup | None, device: torch.device
+    ) -> None:
+        """Create an empty work queue.
+
+        Args:
+            averagers: The averaging state, or None if peers only average their trained models.
+            device: The device of the vectors, which must be the CPU if there are `averagers`.
+        """
+        self.device = device
         self._trainer = trainer
         self._parameter_count = parameter_element_count(trainer.layout)
         self.checks_divergence = True  # whether diverged models are excluded from mixing
@@ -368,8 +378,9 @@ class DeferredWork:
         losses = [loss_by_peer.get(task.peer) for task in tasks]
         peers = [task.peer for task in tasks]
         work.loss[peers] = [np.nan if loss is None else loss for loss in losses]
-        for task, loss in zip(tasks, losses, strict=True):
-            if not task.may_have_diverged:
+        norms = stacked_norms([task.out for task in tasks]).tolist()
+        for task, loss, norm in zip(tasks, losses, norms, strict=True):
+            if not task.may_have_diverged and not math.isfinite(norm + (loss or 0.0)):
                 check_finite(round, task, loss)
             if task.overlaps and task.steps:
                 assert self._averagers is not None  # overlap always requires averaging state
@@ -399,7 +410,8 @@ class DeferredWork:
         if work is None:
             self.complete(round - _MAX_DEFERRED_ROUNDS)
             shape = (self._peers, self._trainer.layout.size)
-            trained, mixed = torch.empty(shape, dtype=self._dtype), torch.empty(shape, dtype=self._dtype)
+            trained = torch.empty(shape, dtype=self._dtype, device=self.device)
+            mixed = torch.empty_like(trained)
             loss, distance = np.full(self._peers, np.nan), np.full(self._peers, np.nan)
             rows = list(trained.unbind(0))
             local_shares, sent_shares = rows.copy(), rows.copy()

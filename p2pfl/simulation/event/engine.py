@@ -30,8 +30,9 @@ from dataclasses import replace
 
 import torch
 
-from p2pfl.errors import ModelError, RecipeError
+from p2pfl.errors import ModelError, RecipeError, UsageError
 from p2pfl.events import Sink
+from p2pfl.learning.devices import device_facts, is_gpu
 from p2pfl.learning.learner import Evaluation
 from p2pfl.migrations.simulations import PacingFeatures
 from p2pfl.protocol.rounds.neighborhood import why_sums_are_unsafe
@@ -83,11 +84,6 @@ class EventEngine:
                 f"topology {recipe.topology} needs the models of all peers at once, but peers may be in different "
                 "rounds here. Use --engine matrix, without delays, failures or privacy."
             )
-        if recipe.device not in ("cpu", "auto"):
-            return (
-                f"the event engine runs only on the CPU, but device is {recipe.device}. Use --device cpu. A GPU "
-                "needs --engine matrix, which simulates no delays, failures or privacy."
-            )
         if recipe.secure and recipe.averages_models:
             if recipe.dtype != "float32":
                 return f"secure aggregation requires float32 models, but dtype is {recipe.dtype}. Use --dtype float32."
@@ -96,7 +92,8 @@ class EventEngine:
                 return f"secure aggregation is enabled, but {reason}"
         try:
             NetworkModel(recipe, problem.names)
-        except RecipeError as error:
+            problem.choose_device()
+        except UsageError as error:
             return str(error)
         return ""
 
@@ -112,6 +109,11 @@ class EventEngine:
             ModelError, DataError: A live peer would reject the model or the data, or the checkpoint comes from a
                 version that produces different events.
         """
+        ending = self._run(problem, recorder, begin)
+        device = problem.choose_device()
+        return replace(ending, facts={**ending.facts, **device_facts(device)}) if is_gpu(device) else ending
+
+    def _run(self, problem: Problem, recorder: Recorder, begin: InitialState) -> FinalState:
         if problem.recipe.has_server_or_ring:
             trainer = make_trainer(problem, recorder, begin.round)
             with _tuned_runtime(trainer):
@@ -181,6 +183,7 @@ class _EventRun:
         vectors = (
             initial_model.repeat(problem.peers, 1) if begin.vectors is None else begin.vectors.to(initial_model.dtype)
         )
+        vectors = vectors.to(self._work.device)
         if averagers is not None:
             averagers.load_state_dict(algorithm_state(begin.memory), vectors.unbind(0), self._tree)
         self._clock = VirtualClock(begin.simulated_s)
@@ -257,7 +260,7 @@ class _EventRun:
         if self._averagers is not None:
             self._averagers.disable_mass_check()
             self._averagers.load_state_dict(algorithm_state(memory), self._work.start_models(vectors), self._tree)
-        reporter.restore(round, vectors, memory)
+        reporter.restore(round, vectors.to(self._work.device), memory)
         self._peers.warn = recorder.warn
 
     def run_to_end(self) -> FinalState:
@@ -294,7 +297,7 @@ class _EventRun:
         }
         failures = dict(reporter.failures + self._divergence.failures)
         epsilon = self.trainer.largest_epsilon if isinstance(self.trainer, SequentialTrainer) else None
-        ending = FinalState(reporter.vectors, self._completed_rounds, failures, facts, memory, epsilon)
+        ending = FinalState(reporter.vectors.cpu(), self._completed_rounds, failures, facts, memory, epsilon)
         return with_no_peers_left(ending, clock.now, recorder.warn) if ended_early else ending
 
     def _close_finished_rounds(self) -> bool:
@@ -316,7 +319,7 @@ class _EventRun:
             )
             self._divergence.record_round(self._completed_rounds, *reporter.diverged, masked=recipe.secure)
             self._completed_rounds += 1
-            recorder.keep(self._completed_rounds, lambda: reporter.vectors, self._checkpoint_state)
+            recorder.keep(self._completed_rounds, reporter.vectors.cpu, self._checkpoint_state)
             if is_last:
                 return True
         return False

@@ -38,6 +38,7 @@ class ImmediateWork:
         self.is_replaying = False  # whether only virtual time advances, and computation is skipped
         self._referenced_vectors = VectorRegistry()
         self._peers = peers
+        self.device = torch.device("cpu")  # of the vectors
         self.checks_divergence = True  # whether diverged models are excluded from mixing
         self._parameter_count = parameter_element_count(trainer.layout)
         self._start_models: dict[int, Vector] = {}  # each peer's model at the start of its round

@@ -11,6 +11,7 @@ from p2pfl.averaging.peer_mix import DivergenceGuard, MixInputs, MixResult, mix_
 from p2pfl.protocol.participant import Mix
 from p2pfl.simulation.setup.engine_interface import PeerFloats
 from p2pfl.torch_fallbacks import stacked_norms
+from p2pfl.vectors.chunks import chunk_size_on
 from p2pfl.vectors.layout import Vector
 
 
@@ -70,18 +71,18 @@ def mix_batched(mixes: Sequence[tuple[int, Mix]], out: torch.Tensor, distance: P
     for entry in mixes:
         by_count.setdefault(len(entry[1].received), []).append(entry)
     for count, group in by_count.items():
-        batch_size = max(1, (1 << 18) // out.shape[1])
+        batch_size = max(1, chunk_size_on(out.device, 1 << 18) // out.shape[1])
         for start in range(0, len(group), batch_size):
             peers, effects = zip(*group[start : start + batch_size], strict=True)
             local = _stack_weighted([(effect.own_weight, effect.own) for effect in effects])
             received = (_stack_weighted([effect.received[position] for effect in effects]) for position in range(count))
             mixed, squared = mix_rows(*local, received)
-            out.index_copy_(0, torch.tensor(peers), mixed)
+            out.index_copy_(0, torch.tensor(peers, device=out.device), mixed)
             if count:
-                distance[list(peers)] = (squared.double() / count).numpy()
+                distance[list(peers)] = (squared.cpu().double() / count).numpy()
 
 
 def _stack_weighted(weighted: Sequence[tuple[float, Vector]]) -> tuple[torch.Tensor, torch.Tensor]:
     """Stack (weight, vector) pairs into weights [peers, 1] and vectors [peers, size]."""
     weights, vectors = zip(*weighted, strict=True)
-    return torch.tensor(weights, dtype=vectors[0].dtype).unsqueeze(1), torch.stack(vectors)
+    return vectors[0].new_tensor(weights).unsqueeze(1), torch.stack(vectors)

@@ -20,6 +20,7 @@ from p2pfl.simulation.event.immediate import ImmediateWork
 from p2pfl.simulation.setup.engine_interface import PeerCounts, PeerFloats, RoundReport, StateTensors
 from p2pfl.simulation.state.resuming import emitted_event_count, pack_event_queue, unpack_pending_events
 from p2pfl.types import PeerId
+from p2pfl.vectors.chunks import chunk_size_on
 
 
 class RoundReporter:
@@ -203,7 +204,7 @@ class RoundReporter:
             wait_s=per_peer("wait_s"),
             mix_s=per_peer("mix_s"),
             simulated_time_s=finish_times,
-            models=lambda: self.vectors,
+            models=lambda: self.vectors.cpu(),
             memory=self._trainer.state_dict,
             **model_fields(self._shared, models, average),
             **scores,
@@ -350,7 +351,8 @@ def _none_if_nan(value: float) -> float | None:
 def _consensus_distance(models: torch.Tensor, average: torch.Tensor) -> float:
     """Return the mean squared distance of models [k, size] from their average, or NaN if there are no models."""
     total = 0.0
-    blocks: Sequence[torch.Tensor] = torch.split(models, max(1, (1 << 20) // models.shape[1])) if len(models) else ()
+    block_rows = max(1, chunk_size_on(models.device, 1 << 20) // models.shape[1])
+    blocks: Sequence[torch.Tensor] = torch.split(models, block_rows) if len(models) else ()
     for block in blocks:
         total += float((block.double() - average).square().sum())
     return total / len(models) if len(models) else float("nan")

@@ -23,7 +23,8 @@ class SequentialTrainer:
     def __init__(self, problem: Problem, first_round: int = 0) -> None:
         """Create the learners, and charge each for the rounds before `first_round` for which it was drawn."""
         dtype = torch.float64 if problem.recipe.dtype == "float64" else torch.float32
-        self._learners = [problem.make_learner(peer, dtype) for peer in range(problem.peers)]
+        device = problem.choose_device()
+        self._learners = [problem.make_learner(peer, dtype, device) for peer in range(problem.peers)]
         self._learner_state = allocate_learner_states("learners", problem, self._learners[0].model)
         if problem.recipe.privacy is not None:
             earlier_rounds = np.zeros(problem.peers, dtype=np.int64)

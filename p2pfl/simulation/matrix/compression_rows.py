@@ -1,11 +1,15 @@
 """Stores the compressor state and the decoded shares of all peers in arrays that worker processes share."""
 
 from collections.abc import Callable, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from functools import cached_property
 
 import torch
 
 from p2pfl.averaging.compression.encoding import ShareCodec
-from p2pfl.averaging.compression.row_codec import transmit_rows
+from p2pfl.averaging.compression.row_codec import MapFunction, find_row_function, transmit_on_gpu, transmit_rows
+from p2pfl.runtime.resources import available_cores
+from p2pfl.vectors.chunks import chunk_size_on
 
 _MAX_BLOCK_ELEMENTS = 1 << 16  # of the shares that are compressed together
 
@@ -47,28 +51,52 @@ class CompressionRows:
 
         `models` has all peers' model vectors at the start of the round.
         """
-        block_rows = max(1, _MAX_BLOCK_ELEMENTS // shares.shape[1])
+        block_rows = max(1, chunk_size_on(shares.device, _MAX_BLOCK_ELEMENTS) // shares.shape[1])
         sizes: list[int] = []
         for low in range(begin, end, block_rows):
-            high = min(low + block_rows, end)
-            block_sizes = None
-            if block_rows > 1 and round != self._first_round:
-                block_sizes = self._encode_block(round, slice(low, high), shares)
-            if block_sizes is None:
-                block_sizes = [self._encode_peer(round, peer, models[peer], shares[peer]) for peer in range(low, high)]
-            sizes += block_sizes
+            rows = slice(low, min(low + block_rows, end))
+            block_sizes = None if round == self._first_round else self._encode_block(round, rows, shares)
+            sizes += self._encode_each(round, rows, models, shares) if block_sizes is None else block_sizes
         return sizes
+
+    @cached_property
+    def _map(self) -> MapFunction:
+        """A `map` with threads for a built-in compressor beside a GPU, where no worker processes use the cores."""
+        if self._sent.is_cpu or find_row_function(self._codec.compressor) is None:
+            return map
+        return ThreadPoolExecutor(available_cores(), "p2pfl-compression").map  # they end when it is collected
 
     def _encode_block(self, round: int, rows: slice, shares: torch.Tensor) -> list[int] | None:
         memory = {name: values[rows] for name, values in self.memory.items()}
+        if not shares.is_cpu:
+            return transmit_on_gpu(
+                self._codec, self._seats[rows], round, shares[rows], self._sent[rows], memory, self._map
+            )
+        if 2 * shares.shape[1] > _MAX_BLOCK_ELEMENTS:
+            return None
         replicas = self._sent.numpy()[rows]
         return transmit_rows(self._codec, self._seats[rows], round, shares.numpy()[rows], replicas, memory)
 
-    def _encode_peer(self, round: int, peer: int, model: torch.Tensor, share: torch.Tensor) -> int:
-        state = {name: rows[peer] for name, rows in self.memory.items()}
-        memory = self._codec.initial_memory(model) if round == self._first_round else state
-        body, new_state = self._codec.encode(self._seats[peer], round, share, self._sent[peer], memory)
-        for name, value in new_state.items():
-            state[name].copy_(value)
-        self._codec.decode(body, self._sent[peer])
-        return len(body)
+    def _encode_each(self, round: int, rows: slice, models: torch.Tensor, shares: torch.Tensor) -> list[int]:
+        """Encode and decode each share on the CPU, as a live peer does."""
+        seats = self._seats[rows]
+        exact = shares[rows].cpu()
+        replicas = self._sent[rows].cpu()
+        states = {name: values[rows].cpu() for name, values in self.memory.items()}
+        initial_models = models[rows].cpu() if round == self._first_round else None
+
+        def encode(index: int) -> int:
+            state = {name: values[index] for name, values in states.items()}
+            memory = state if initial_models is None else self._codec.initial_memory(initial_models[index])
+            body, new_state = self._codec.encode(seats[index], round, exact[index], replicas[index], memory)
+            for name, value in new_state.items():
+                state[name].copy_(value)
+            self._codec.decode(body, replicas[index])
+            return len(body)
+
+        sizes = list(self._map(encode, range(len(seats))))
+        if not shares.is_cpu:
+            self._sent[rows] = replicas
+            for name, values in states.items():
+                self.memory[name][rows] = values
+        return sizes

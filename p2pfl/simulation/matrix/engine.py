@@ -18,9 +18,8 @@ from p2pfl.averaging.compression.named import NO_COMPRESSION
 from p2pfl.averaging.shares.shared_tensors import select_shared_tensors
 from p2pfl.errors import UsageError
 from p2pfl.graphs.schedule import cache_per_topology
-from p2pfl.learning.devices import product_name
+from p2pfl.learning.devices import device_facts
 from p2pfl.learning.learner import DEFAULT_RNG_LOCK
-from p2pfl.learning.precision import full_precision_on_gpu
 from p2pfl.recipe.checks import ALL_REDUCE
 from p2pfl.recipe.recipe import Recipe
 from p2pfl.runtime.shared_memory import SharedArena, shared_zeros
@@ -99,11 +98,6 @@ class MatrixEngine:
                 f"prox is {recipe.prox:g}, but the matrix and Ray engines do not apply the proximal term to peers "
                 "that never average. Remove --prox."
             )
-        if recipe.method.compressor != NO_COMPRESSION and recipe.device != "cpu":
-            return (
-                f"compressors run only on the CPU, but device is {recipe.device}. Use --device cpu or --compressor "
-                "none."
-            )
         return ""
 
     def objection(self, problem: Problem) -> str:
@@ -142,7 +136,7 @@ class MatrixEngine:
         steps, cpu = steps_per_peer(problem), torch.device("cpu")
         # Building a module draws random numbers. Also, a lock that another thread holds during a fork stays locked
         # forever in the child.
-        with DEFAULT_RNG_LOCK, full_precision_on_gpu(device):  # the trials of the fast paths compare values
+        with DEFAULT_RNG_LOCK:
             module = problem.build_as(dtype)
             layout = recipe.model_layout(module)
             shared = select_shared_tensors(layout, recipe.share, recipe.buffers)
@@ -156,8 +150,7 @@ class MatrixEngine:
             models[:] = module_to_vector(problem.build(), layout) if begin.vectors is None else begin.vectors
             metric_buffer = allocate((len(PEER_METRICS), problem.peers), torch.float64, cpu)
             metrics = make_metric_arrays(metric_buffer, steps, layout.framed_bytes)
-            learner_device = cpu if path == "learners" else device
-            learner_state = allocate_learner_states(path, problem, module, partial(allocate, device=learner_device))
+            learner_state = allocate_learner_states(path, problem, module, partial(allocate, device=cpu), device)
             begin = restore_learners(learner_state, begin, recorder)
             rows: ModelRows
             if needs_algorithm_state(recipe):
@@ -182,10 +175,7 @@ class MatrixEngine:
                     learner_state.reset_optimizer_state,
                 )
             run = SharedRun(problem, path, rows, shared, learner_state, zeros((layout.size,)))
-            facts["device"] = str(device)
-            if product := product_name(device):
-                facts["gpu"] = product
-            backend = create_backend(run, plan, facts)
+            backend = create_backend(run, plan, facts | device_facts(device))
             try:
                 backend.start_workers(arena, cleanup)
             except WorkersUnavailable as warning:

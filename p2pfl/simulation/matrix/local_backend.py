@@ -199,9 +199,10 @@ def _task_methods(run: SharedRun, tasks: WorkerTasks) -> TaskMethods:
         "evaluate_mean": lambda: tasks.evaluate_model(run.mean),
         **run.rows.tasks,
     }
-    if is_gpu(run.mean.device) and run.path != "learners":
-        # With TF32, the kernels for a block and for one peer differ by more than the checks of a fast path allow.
-        return {name: full_float32_precision()(method) for name, method in methods.items()}
+    if is_gpu(run.mean.device):
+        # TF32 would round the models that are mixed, and make a stack differ too much from the reference step.
+        names = ["train", *run.rows.tasks] if run.path == "stacked" else run.rows.tasks
+        return {**methods, **{name: full_float32_precision()(methods[name]) for name in names}}
     return methods
 
 

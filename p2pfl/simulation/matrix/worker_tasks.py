@@ -48,7 +48,7 @@ class WorkerTasks:
         self._rows, self._row_by_peer = rows, row_by_peer or {peer: peer for peer in range(problem.peers)}
         self._is_shard = row_by_peer is not None
         self._peers = problem.peers
-        self._uses_generator = path == "learners"  # learners are built lazily and draw random numbers
+        self._uses_generator = path in ("captured", "learners")
         self.trainer = make_trainer(path, problem, dtype, device, learner_state, is_verified)
         self._evaluator = _create_evaluator(problem, dtype, device)
         self._training_loss = cache(partial(TrainingLossEvaluator, problem, dtype, device))

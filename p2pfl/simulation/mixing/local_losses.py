@@ -45,7 +45,7 @@ class LocalLossEvaluator:
         for chunk in torch.split(torch.arange(len(peers)), max(1, _BATCH_ELEMENTS // self._layout.size)):
             inputs, targets = self._samples.batch(self._sample_indices[peers[chunk]].flatten())
             batch = [inputs.to(self._device, self._dtype), to_device(targets, self._device)]
-            full_models = self._merge_with_private(peers[chunk], models[chunk])
+            full_models = self._merge_with_private(peers[chunk], models[chunk].to(self._device))
             losses.append(
                 self._batch_losses(
                     full_models, *(part.view(len(chunk), LOCAL_LOSS_SAMPLES, *part.shape[1:]) for part in batch)

@@ -16,7 +16,8 @@ from scipy.sparse import csr_array
 from p2pfl.averaging.mixing.divergence import DivergenceCheck, diverged_mask, may_have_diverged
 from p2pfl.graphs.mixing import mixing_csr
 from p2pfl.graphs.topology import Topology
-from p2pfl.learning.devices import chunk_size_on
+from p2pfl.simulation.mixing.gpu_rows import GpuWeights, distances_on_gpu
+from p2pfl.vectors.chunks import chunk_size_on
 from p2pfl.vectors.row_views import row_range
 
 Floats: TypeAlias = npt.NDArray[np.float64]  # [nodes]
@@ -97,6 +98,7 @@ class MixingMatrix:
         self._cached_links: dict[tuple[int, int], _IncomingLinks] = {}
         self._weights = weights.astype(np.float32 if dtype == torch.float32 else np.float64)
         self._dense = dense
+        self._gpu_weights: GpuWeights | None = None
         self._links = torch.from_numpy(np.array(links, dtype=np.int64).reshape(-1, 2))  # sorted by receiver
         self._starts = np.searchsorted(self._links[:, 0].numpy(), np.arange(weights.shape[0] + 1))
 
@@ -105,9 +107,6 @@ class MixingMatrix:
 
         If the range comes from `align_range`, the result is bitwise independent of how the rows are split.
         """
-        if rows.device.type != "cpu":
-            self._mix_on_device(rows, out)
-            return
         for low, high in self.blocks(rows, begin, end):
             self.product(rows, low, high, row_range(out, low, high))
 
@@ -134,9 +133,9 @@ class MixingMatrix:
     def product(self, rows: torch.Tensor, low: int, high: int, out: torch.Tensor | None = None) -> torch.Tensor:
         """Return rows `low` to `high` of the mixing matrix times `rows`, using `out` as the buffer if given."""
         if rows.device.type != "cpu":
-            full_product = torch.empty_like(rows)
-            self._mix_on_device(rows, full_product)
-            return full_product[low:high]
+            self._gpu_weights = self._gpu_weights or GpuWeights(self._weights, self._dense, rows.device)
+            product = self._gpu_weights.times(rows)[low:high]
+            return product if out is None else out.copy_(product)
         weights = self._block_weights(low, high)
         if isinstance(weights, torch.Tensor):
             product = torch.mm(weights, rows, out=out)
@@ -207,10 +206,7 @@ class MixingMatrix:
         The rows are centered first, because cancellation would otherwise destroy the result near consensus. Pairs
         that are still too close for their distance from the center are subtracted instead.
         """
-        blocks = [
-            torch.mm(centered.rows[low : min(low + self._block_rows, end)], centered.rows.t())
-            for low in range(begin, end, self._block_rows)
-        ]
+        blocks = [torch.mm(centered.rows[low:high], centered.rows.t()) for low, high in self.blocks(rows, begin, end)]
         products = torch.cat(blocks).cpu().double()
         sums = centered.squared_norms[links.receivers] + centered.squared_norms[links.senders]
         squares = sums - 2 * products[links.positions, links.senders]
@@ -256,17 +252,6 @@ class MixingMatrix:
         row = self._weights[[peer]]
         weights = dict(zip(row.indices.tolist(), row.data.tolist(), strict=True))
         return weights.pop(peer, 0.0), [(weight, sender) for sender, weight in sorted(weights.items())]
-
-    def _mix_on_device(self, rows: torch.Tensor, out: torch.Tensor) -> None:
-        """Multiply the mixing matrix by `rows` using gather and `index_add_`, which every device supports."""
-        weights = self._weights.tocoo()
-        data = torch.from_numpy(weights.data).to(rows.device)
-        receivers, senders = (torch.from_numpy(index.astype(np.int64)).to(rows.device) for index in weights.coords)
-        out.zero_()
-        chunk_size = max(1, chunk_size_on(rows.device, _BLOCK_ELEMENTS) // rows.shape[1])
-        for low in range(0, len(data), chunk_size):
-            chunk = slice(low, low + chunk_size)
-            out.index_add_(0, receivers[chunk], rows[senders[chunk]] * data[chunk].unsqueeze(1))
 
 
 def align_to_blocks(begin: int, end: int, block_rows: int, rows: int) -> tuple[int, int]:
@@ -353,7 +338,7 @@ def sums_of_squares(rows: npt.NDArray[Any]) -> npt.NDArray[Any]:
 
 def _distances_by_subtraction(rows: torch.Tensor, receivers: Counts, senders: Counts) -> Floats:
     if rows.device.type != "cpu":
-        return _distances_on_device(rows, receivers, senders)
+        return distances_on_gpu(rows, receivers, senders)
     if rows.shape[1] >= _LONG_ROW_ELEMENTS:
         return _distances_by_loop(rows, receivers, senders)
     array = np.ascontiguousarray(rows.numpy())  # or `take` would copy it for every chunk
@@ -370,13 +355,6 @@ def _distances_of_short_rows(rows: npt.NDArray[Any], receivers: Counts, senders:
     differences = rows.take(receivers, axis=0)
     differences -= rows.take(senders, axis=0)
     return sums_of_squares(differences)
-
-
-def _distances_on_device(rows: torch.Tensor, receivers: Counts, senders: Counts) -> Floats:
-    links = torch.from_numpy(np.stack([receivers, senders])).to(rows.device)
-    chunks = torch.split(links, max(1, chunk_size_on(rows.device, _BLOCK_ELEMENTS) // rows.shape[1]), dim=1)
-    distances = [torch.linalg.vector_norm(rows[chunk[0]] - rows[chunk[1]], dim=1) for chunk in chunks]
-    return torch.cat(distances).cpu().double().square().numpy()
 
 
 def _distances_by_loop(rows: torch.Tensor, receivers: Counts, senders: Counts) -> Floats:

@@ -11,11 +11,13 @@ import numpy as np
 import torch
 from scipy.sparse import csr_array
 
+from p2pfl.averaging.mixing.kernel import mix_rows
 from p2pfl.averaging.peer_mix import MixInputs, RobustCall, mix_peer
 from p2pfl.averaging.robust.apply import aggregate_rows
 from p2pfl.averaging.robust.rule import Rule
 from p2pfl.simulation.mixing.row_mixing import CenteredRows, MixingMatrix, align_to_blocks
 from p2pfl.simulation.setup.engine_interface import PeerFloats
+from p2pfl.vectors.chunks import chunk_size_on
 
 LocalLossFunction: TypeAlias = Callable[[torch.Tensor, torch.Tensor], torch.Tensor]
 
@@ -117,7 +119,7 @@ class MatrixProductMixer:
 
 
 class SparseShareMixer:
-    """A strategy that mixes sparse shares peer by peer, filling in missing elements from the receiver's model."""
+    """A strategy that mixes sparse shares, filling in missing elements from the receiver's model."""
 
     def __init__(
         self,
@@ -141,17 +143,35 @@ class SparseShareMixer:
 
     def __call__(self, round: int, begin: int, end: int) -> Iterator[MixedBlock]:
         neighbor_index = self._neighbor_index(round)
+        device = self._vectors.device
+        if self._rule is None and device.type != "cpu":
+            block_rows = max(1, chunk_size_on(device, _BLOCK_ELEMENTS) // self._vectors.shape[1])
+            for low in range(begin, end, block_rows):
+                yield self._average_block(neighbor_index, low, min(low + block_rows, end))
+            return
         for peer in range(begin, end):
             weighted_rows = zip(neighbor_index.weights[peer].tolist(), neighbor_index.rows[peer].tolist(), strict=True)
             (local_weight, local), *received = [
-                (weight, self._vectors[row]) for weight, row in weighted_rows if row >= 0
+                (weight, self._vectors[row].cpu()) for weight, row in weighted_rows if row >= 0
             ]
             mixed = torch.empty_like(local)
             robust = (
                 None if self._rule is None else RobustCall(self._rule, round, peer_loss_function(self._losses, peer))
             )
             result = mix_peer(MixInputs(local, local_weight, received, sparse=True), mixed, robust=robust)
-            yield MixedBlock(peer, peer + 1, mixed.unsqueeze(0), distance_as_array(result.distance))
+            yield MixedBlock(peer, peer + 1, mixed.unsqueeze(0).to(device), distance_as_array(result.distance))
+
+    def _average_block(self, neighbor_index: NeighborIndex, begin: int, end: int) -> MixedBlock:
+        """Average the shares of several peers at once. A peer with fewer neighbors adds itself with the weight 0."""
+        padded_rows = neighbor_index.rows[begin:end]
+        is_present = padded_rows >= 0
+        own_rows, *sender_rows = torch.where(is_present, padded_rows, padded_rows[:, :1]).T.to(self._vectors.device)
+        own_weights, *sender_weights = neighbor_index.weights[begin:end].T.unsqueeze(2).to(self._vectors)
+        local = self._vectors[own_rows]
+        shares = (self._vectors[rows] for rows in sender_rows)
+        completed = (torch.where(values.isnan(), local, values) for values in shares)
+        mixed, squares = mix_rows(own_weights, local, zip(sender_weights, completed, strict=True))
+        return MixedBlock(begin, end, mixed, (squares.cpu().double() / (is_present.sum(dim=1) - 1)).numpy())
 
 
 class RobustMixer:

@@ -97,7 +97,7 @@ def _evaluate(
     """Return the test results of the given peers' models, and of the average model."""
     problem = record.problem
     assert record.last is not None
-    learner = problem.make_learner(int(problem.counts.argmax()), layout.torch_dtype, problem.scoring_device)
+    learner = problem.make_learner(int(problem.counts.argmax()), layout.torch_dtype, problem.choose_device())
     learner.leave_out_frozen(layout.whole is not None)
 
     def evaluate(vector: torch.Tensor, peer: int) -> Evaluation:

@@ -74,7 +74,7 @@ class OwnTestEvaluator:
             metrics=metrics,
             batch_size=recipe.batch_size,
             buffers=recipe.buffers,
-            device=problem.scoring_device,
+            device=problem.choose_device(),
         )
         learner.leave_out_frozen(self._layout.whole is not None)
         return learner

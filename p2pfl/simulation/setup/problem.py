@@ -151,7 +151,7 @@ class Problem:
 
     @property
     def scoring_device(self) -> torch.device:
-        """The device for extra scores: the CPU, unless the user's module is from a GPU and may only work there."""
+        """The device for small trials: the CPU, unless the user's module is from a GPU and may only work there."""
         return torch.device("cpu") if self.model_device == "cpu" else self.choose_device()
 
     def save_model(

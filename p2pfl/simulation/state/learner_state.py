@@ -25,6 +25,8 @@ from p2pfl.vectors.state import State, Stateful
 LEARNER_STATE_PREFIX = "learners/"  # prefix of learner state in a run's state tensors, which no algorithm uses
 _HAS_STATE_KEY = "stepped"
 _SERIALIZED_KEY = "serialized"
+_COUNT_KEYS = [f"{optimizer_state.BUILTIN_STATE_KEY}/{name}" for name in ("steps", optimizer_state.SKIPPED_KEY)]
+_CPU = torch.device("cpu")
 _MAX_SERIALIZED_BYTES = 512 << 20  # for all peers, in addition to the state that their optimizers hold
 _LENGTH_BYTES = 8
 _BYTES_PER_ENTRY = 1024  # for the names, shapes and scalars of a parameter's state, or of one step in a history
@@ -100,14 +102,16 @@ class LearnerStateTable:
         zeros: ZerosFactory = zeros,
         builtin_state: Mapping[str, torch.Tensor] = _EMPTY_STATE,
         custom_optimizer: ModuleOptimizer | None = None,
+        device: torch.device = _CPU,
     ) -> None:
         """Initialize every peer's row with the state of an untrained learner.
 
         Args:
             module: The untrained module.
-            zeros: The function that allocates the tensors.
+            zeros: The function that allocates the tensors in main memory.
             builtin_state: The state of a built-in optimizer before its first step.
             custom_optimizer: An unused custom optimizer for a copy of the module.
+            device: The device of the tensors, except for the step counts, which stay in main memory.
         """
         self.warning = ""
         self._initial_state = State()
@@ -118,10 +122,12 @@ class LearnerStateTable:
                 f"checkpoints will contain only the models, because {without_period(error)}. A resumed run resets the "
                 "optimizer state and counters."
             )
-        self.arrays = {
-            name: zeros((peers, *values.shape), values.dtype).copy_(values)
-            for name, values in self._initial_state.tensors.items()
-        }
+        self.arrays: dict[str, torch.Tensor] = {}
+        for name, values in self._initial_state.tensors.items():
+            if device == _CPU or name in _COUNT_KEYS:
+                self.arrays[name] = zeros((peers, *values.shape), values.dtype).copy_(values)
+            else:
+                self.arrays[name] = values.to(device).unsqueeze(0).repeat_interleave(peers, dim=0)
         self._initial_tensors = dict(self._initial_state.tensors)
         # A flag for each peer, with shape [peers, 1], that is set if its custom optimizer has state.
         self._has_state = None if custom_optimizer is None else zeros((peers, 1), torch.uint8)

@@ -114,7 +114,7 @@ class VectorRegistry:
         tensors: dict[str, torch.Tensor] = {}
         for size, entries in by_size.items():
             tensors[f"{_VECTOR_IDS_PREFIX}{size}"] = torch.tensor([key for key, _ in entries])
-            tensors[f"{_VECTORS_PREFIX}{size}"] = torch.stack([vector for _, vector in entries])
+            tensors[f"{_VECTORS_PREFIX}{size}"] = torch.stack([vector for _, vector in entries]).cpu()
         return tensors
 
     def restore(self, memory: StateTensors) -> None:

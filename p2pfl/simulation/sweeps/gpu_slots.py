@@ -12,11 +12,13 @@ from p2pfl.errors import P2pflError, suppress_warnings
 from p2pfl.learning.devices import count_gpus, find_device, has_slow_calls
 from p2pfl.recipe.from_settings import build_run_recipe
 from p2pfl.recipe.user_code.loading import register_custom_functions
-from p2pfl.simulation.engines import may_train_on_gpu
 from p2pfl.simulation.sweeps.jobs import SweepJob, resolve_job
 
 _CUDA_VARIABLE = "CUDA_VISIBLE_DEVICES"
 VISIBLE_GPU_VARIABLES = ("HIP_VISIBLE_DEVICES", _CUDA_VARIABLE)  # only AMD's GPUs use the first, and prefer it
+_MAX_RUNS_PER_GPU = 4
+_RUN_BYTES = 6 << 30  # for a process, the libraries' workspaces and the activations
+_JOB_COPIES = 4  # because mixing and verification need further copies of the models
 _STEP_SIZE_SETTINGS = ("model", "data", "image_size", "peers", "batch_size", "dtype")
 
 
@@ -75,13 +77,16 @@ def _requested_device(job: SweepJob) -> str:
         recipe = build_run_recipe(register_custom_functions(job.settings))
     except P2pflError:  # the run fails at once, and reports the error
         return "cpu"
-    return device if "engine" in job.objects or may_train_on_gpu(recipe) else "cpu"
+    return device if "engine" in job.objects or recipe.engine in ("auto", "matrix", "event") else "cpu"
 
 
-def plan_slots(jobs: Sequence[SweepJob], count: int, is_requested: bool) -> list[Slot]:
-    """Return one slot for each GPU that the jobs use, and the rest of `count` slots for the jobs on the CPU.
+def plan_slots(jobs: Sequence[SweepJob], count: int, is_requested: bool, job_bytes: int = 0) -> list[Slot]:
+    """Return a few slots for each GPU that the jobs use, and the rest of `count` slots for the jobs on the CPU.
 
     If the user has requested the count, there are exactly that many slots, which take the GPUs in turns.
+
+    Args:
+        job_bytes: The memory for the data and the models of the largest job, or 0 if it is unknown.
     """
     if count <= 1:
         return [Slot(frozenset(job.folder for job in jobs))]
@@ -96,8 +101,22 @@ def plan_slots(jobs: Sequence[SweepJob], count: int, is_requested: bool) -> list
     on_cpu = folders.pop("cpu", [])
     slots = []
     for device, on_gpu in folders.items():
-        slots += [Slot(frozenset(on_gpu), each) for each in _gpu_environments(device)[: min(count, len(on_gpu))]]
+        gpu_environments = _gpu_environments(device) * _runs_per_gpu(device, job_bytes)
+        slots += [Slot(frozenset(on_gpu), each) for each in gpu_environments[: min(count, len(on_gpu))]]
     return slots + [Slot(frozenset(on_cpu))] * min(len(on_cpu), max(1, count - len(slots)))
+
+
+def _runs_per_gpu(device: str, job_bytes: int) -> int:
+    """Return how many runs share each GPU that a device name may mean. A small run mostly waits for its own process."""
+    kind, _, index = device.partition(":")
+    if kind != "cuda" or not job_bytes:
+        return 1
+    try:  # unlike the free memory, this does not open the GPU
+        indices = [int(index)] if index else range(count_gpus(kind))
+        memory_bytes = min(torch.cuda.get_device_properties(each).total_memory for each in indices)
+    except RuntimeError, AssertionError:  # the run reports a GPU that cannot be used
+        return 1
+    return int(max(1, min(_MAX_RUNS_PER_GPU, memory_bytes // (_RUN_BYTES + _JOB_COPIES * job_bytes))))
 
 
 def _device_for_model(job: SweepJob) -> str:

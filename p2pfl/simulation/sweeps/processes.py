@@ -74,17 +74,19 @@ def run_in_processes(
         warn("the sweep has stopped, because one of its workers received SIGTERM. Start it again to resume.")
 
 
-def _count_workers(jobs: Sequence[SweepJob], requested: int, stopped: Callable[[], bool]) -> int:
+def _plan_workers(jobs: Sequence[SweepJob], requested: int, stopped: Callable[[], bool]) -> list[Slot]:
     count = min(requested or available_cores(), len(jobs), MAX_WORKERS)
     if requested or count <= 1:
-        return count
-    return min(count, workers_fitting_memory(INTERPRETER_BYTES + estimate_job_bytes(jobs, stopped)))
+        return plan_slots(jobs, count, is_requested=bool(requested))
+    job_bytes = estimate_job_bytes(jobs, stopped)
+    count = min(count, workers_fitting_memory(INTERPRETER_BYTES + job_bytes))
+    return plan_slots(jobs, count, is_requested=False, job_bytes=job_bytes)
 
 
 def _run_all(
     jobs: Sequence[SweepJob], workers: int, stopped: Callable[[], bool], warn: Callable[[str], None]
 ) -> Generator[Row]:
-    slots = plan_slots(jobs, _count_workers(jobs, workers, stopped), is_requested=bool(workers))
+    slots = _plan_workers(jobs, workers, stopped)
     if len(slots) <= 1:
         yield from _run_here(jobs, stopped)
     elif not any(map(uses_in_memory_objects, jobs)):
@@ -113,7 +115,7 @@ def _run_here_then_spawn(
     deadline = time.monotonic() + (0 if selects_gpus else SPAWN_S)
     while pending and not stopped() and time.monotonic() < deadline and _estimate_job_s(pending[0]) < SPAWN_S:
         yield run_job(pending.pop(0), stopped)
-    slots = plan_slots(pending, min(len(slots), len(pending)), is_requested=False)
+    slots = _plan_workers(pending, 0, stopped)
     if len(slots) <= 1 or stopped():
         yield from _run_here(pending, stopped)
     else:

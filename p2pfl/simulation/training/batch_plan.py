@@ -8,9 +8,9 @@ from typing import NamedTuple, TypeAlias
 import numpy as np
 import numpy.typing as npt
 
+from p2pfl.data.lazy_examples import LazyExamples
 from p2pfl.learning.learner import shuffle_seeds
 from p2pfl.simulation.setup.problem import Problem
-from p2pfl.simulation.training.batches import steps_per_round
 from p2pfl.simulation.training.permutations import permutation_prefixes
 
 _Integers: TypeAlias = npt.NDArray[np.int64]
@@ -72,7 +72,11 @@ class BatchPlan:
     def __init__(self, problem: Problem, skips_single_samples: bool = False) -> None:
         """With `skips_single_samples`, a last batch of one sample is left out, as by a learner with buffers."""
         self._problem = problem
+        train = problem.data.train
+        self._is_like_loader = isinstance(train, LazyExamples) and train.shuffles_like_loader
         self._min_last_size = 2 if skips_single_samples else 1
+        if problem.recipe.drop_last or (isinstance(train, LazyExamples) and train.loader.drop_last):
+            self._min_last_size = problem.recipe.batch_size
         self._plans: dict[tuple[int, ...], _PlannedRounds] = {}
 
     def batches(
@@ -98,7 +102,7 @@ class BatchPlan:
         recipe = self._problem.recipe
         counts = np.array([len(self._problem.parts[peer]) for peer in peers])
         if steps is None:
-            steps = [steps_per_round(recipe, count) for count in counts.tolist()]
+            steps = [self._problem.steps(peer) for peer in peers]
         full_batches, last_sizes = np.divmod(counts, recipe.batch_size)
         uses_last_batch = last_sizes >= self._min_last_size
         batches_per_epoch = np.maximum(1, np.where(uses_last_batch, full_batches + 1, full_batches))
@@ -129,7 +133,8 @@ class BatchPlan:
             positions = layout.positions[steps, columns]
             seats = [str(peers[member]) for member in members.tolist()]
             seeds = shuffle_seeds(self._problem.recipe.seed, seats, rounds, epoch)
-            orders = permutation_prefixes(seeds, counts[members].tolist(), int(positions.max()) + 1)
+            length = int(positions.max()) + 1
+            orders = permutation_prefixes(seeds, counts[members].tolist(), length, self._is_like_loader)
             shuffled[:, steps, columns] = orders.swapaxes(0, 1)[:, member_by_batch[:, None], positions]
         part_starts = counts.cumsum() - counts
         samples: _Integers = np.concatenate(parts, dtype=np.int64)[part_starts[:, None] + shuffled]

@@ -2,14 +2,16 @@
 
 Blocks keep a step within the CPU cache, and give several workers something to do. But each block repeats the overhead
 of every call. Rounding depends on the blocks, so they depend only on the problem, and never on the number of workers.
-On a GPU, `gpu_blocks` decides instead.
+On a GPU, they depend on its free memory instead.
 """
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import replace
+from math import ceil
 from typing import Protocol
 
 from p2pfl.averaging.algorithms.algorithm import StepCorrection
+from p2pfl.learning.step_correction import split_step_correction, stack_step_corrections
 from p2pfl.simulation.setup.problem import Problem
 from p2pfl.simulation.training.batches import steps_per_round
 from p2pfl.simulation.training.forward_cost import ForwardCost
@@ -58,6 +60,28 @@ def cheap_block_size(problem: Problem, cost: ForwardCost, model_bytes: int) -> i
 def group_into_blocks(peers: int, block_size: int) -> list[list[int]]:
     """Split the peers into blocks of consecutive peers, of which the last may be smaller."""
     return [list(range(start, min(start + block_size, peers))) for start in range(0, peers, block_size)]
+
+
+def equal_block_size(peers: int, max_size: int) -> int:
+    """Return the size of the fewest equal blocks that have at most `max_size` peers, or 1 peer."""
+    return ceil(peers / ceil(peers / max(1, max_size)))
+
+
+def train_longest_first(
+    train: Callable[[Sequence[int], Vectors, StepCorrection | None], list[float]],
+    steps: list[int],
+    peers: Sequence[int],
+    rows: Vectors,
+    steering: StepCorrection | None,
+) -> list[float]:
+    """Call `train` with the peers sorted by descending `steps`, and return the losses in the original order."""
+    if steps == sorted(steps, reverse=True):
+        return train(peers, rows, steering)
+    order = sorted(range(len(peers)), key=steps.__getitem__, reverse=True)
+    corrections = split_step_correction(steering, len(peers))
+    with stack_step_corrections([corrections[k] for k in order]) as correction:
+        losses = train([peers[k] for k in order], [rows[k] for k in order], correction)
+    return [loss for _, loss in sorted(zip(order, losses, strict=True))]
 
 
 def slice_step_correction(steering: StepCorrection | None, peer_slice: slice) -> StepCorrection | None:

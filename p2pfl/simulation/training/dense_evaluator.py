@@ -8,11 +8,12 @@ import torch
 
 from p2pfl.data.examples import Examples
 from p2pfl.data.lazy_examples import LazyExamples
-from p2pfl.learning.devices import chunk_size_on, is_gpu, widest_float_dtype
+from p2pfl.learning.devices import is_gpu, widest_float_dtype
 from p2pfl.learning.modules import perturbed_weights
 from p2pfl.simulation.setup.engine_interface import PeerFloats
 from p2pfl.simulation.setup.problem import Problem
 from p2pfl.simulation.training.dense_layers import ACTIVATION_FORWARD, DenseLayer, extract_dense_layers
+from p2pfl.vectors.chunks import chunk_size_on
 
 _CHUNK_SAMPLES = 1024
 _MAX_BLOCK_ACTIVATIONS = 1 << 19  # of a block's widest layer on one chunk, so that they stay in the CPU cache

@@ -8,8 +8,9 @@ import torch
 from p2pfl.data.examples import Examples
 from p2pfl.data.lazy_examples import LazyExamples
 from p2pfl.errors import suppress_warnings
-from p2pfl.learning.devices import chunk_size_on
+from p2pfl.learning.devices import free_memory_bytes, is_gpu
 from p2pfl.learning.modules import copy_module, perturbed_weights, preserve_rng_state
+from p2pfl.learning.precision import full_precision_on_gpu
 from p2pfl.learning.step.loss import BatchLoss
 from p2pfl.simulation.setup.problem import Problem
 from p2pfl.simulation.training.forward_cost import forward_cost
@@ -17,6 +18,8 @@ from p2pfl.simulation.training.function_overrides import channels_last_mode, ima
 
 _MAX_BATCH_SIZE = 256  # larger batches save little, and a model may need memory for all pairs of samples
 _MAX_ACTIVATION_BYTES = 8 << 20  # larger activations leave the CPU cache, and their memory is requested anew each time
+_MAX_GPU_BATCH_SIZE = 2048
+_USABLE_GPU_MEMORY = 0.1  # of the free memory, for the activations of a batch
 _TOLERANCE = {torch.float32: 1e-4, torch.float64: 1e-10}  # relative to the largest value
 
 
@@ -39,10 +42,8 @@ def fast_forward(problem: Problem, examples: Examples, dtype: torch.dtype, devic
         return plain
     if not (sample_bytes := forward_cost(problem, dtype).sample_bytes):
         return plain
-    batches = max(
-        1, min(chunk_size_on(device, _MAX_ACTIVATION_BYTES) // sample_bytes, _MAX_BATCH_SIZE) // plain.batch_size
-    )
-    with preserve_rng_state(device, seed=0), suppress_warnings(".*"), torch.no_grad():
+    batches = max(1, _max_batch_size(sample_bytes, device) // plain.batch_size)
+    with preserve_rng_state(device, seed=0), full_precision_on_gpu(device), suppress_warnings(".*"), torch.no_grad():
         step = BatchLoss(copy_module(problem.build_as(dtype)).to(device).eval(), problem.loss)
         is_channels_last = image_layout(step.model, dtype, device) == torch.channels_last
         fast = ForwardSettings(batches * plain.batch_size, is_channels_last, passed_trial=True)
@@ -56,6 +57,12 @@ def fast_forward(problem: Problem, examples: Examples, dtype: torch.dtype, devic
         except Exception:  # a custom module may depend on the batch size or the layout, or return several tensors
             return plain
     return fast if is_same else plain
+
+
+def _max_batch_size(sample_bytes: int, device: torch.device) -> int:
+    if is_gpu(device):
+        return min(int(_USABLE_GPU_MEMORY * free_memory_bytes(device)) // sample_bytes, _MAX_GPU_BATCH_SIZE)
+    return min(_MAX_ACTIVATION_BYTES // sample_bytes, _MAX_BATCH_SIZE)
 
 
 def _run(

@@ -5,9 +5,9 @@ from collections.abc import Callable, Iterator, Mapping
 import numpy as np
 import torch
 
-from p2pfl.data.examples import Examples
+from p2pfl.data.examples import Examples, scale_pixels
 from p2pfl.data.lazy_examples import LazyExamples
-from p2pfl.learning.devices import is_gpu
+from p2pfl.learning.devices import is_gpu, to_device
 from p2pfl.learning.modules import has_only_known_layers
 from p2pfl.learning.step.flat_module import FlatModule
 from p2pfl.simulation.setup.engine_interface import PeerFloats
@@ -16,7 +16,7 @@ from p2pfl.simulation.training.dense_evaluator import has_plain_targets
 from p2pfl.simulation.training.fast_forward import fast_forward
 from p2pfl.vectors.layout import load_constants
 
-_MAX_CHUNK_BYTES = 64 << 20  # of the inputs that are on the GPU at one time
+_MAX_CHUNK_BYTES = 256 << 20  # of the inputs that are on the GPU at one time
 
 
 class GpuEvaluator:
@@ -64,7 +64,10 @@ class GpuEvaluator:
         batch_bytes = self._batch_size * self._examples.inputs[0].numel() * self._step.dtype.itemsize
         size = self._batch_size * max(1, _MAX_CHUNK_BYTES // batch_bytes)
         for indices in torch.split(self._indices, size):
-            inputs, targets = self._step.prepare(*self._examples.batch(indices))
+            stored = (
+                to_device(values.index_select(0, indices), self._step.device) for values in self._examples.tensors()
+            )
+            inputs, targets = self._step.prepare(*map(scale_pixels, stored))
             yield inputs, targets.long(), self._weights[indices].to(self._step.device, self._step.dtype)
 
 

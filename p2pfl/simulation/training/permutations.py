@@ -21,26 +21,31 @@ _SEEDS_PER_CHUNK = 1 << 14  # so that their words stay in the CPU cache
 _TWIST_OFFSET = 397  # output i of MT19937 depends on the words i, i + 1 and i + 397 of its state
 
 
-def permutation_prefixes(seeds: _Integers, counts: Sequence[int], length: int) -> _Integers:
+def permutation_prefixes(
+    seeds: _Integers, counts: Sequence[int], length: int, is_like_loader: bool = False
+) -> _Integers:
     """Return `length` leading elements of `torch.randperm(counts[i])` for each of `seeds[i]`, as [i, seed, length].
 
-    A shorter permutation is followed by zeros.
+    A shorter permutation is followed by zeros. With `is_like_loader`, each generator first draws one 64-bit number.
     """
-    if seeds.size >= _MIN_SEEDS and length <= _MAX_LENGTH:
+    if seeds.size >= _MIN_SEEDS and length <= _MAX_LENGTH and not is_like_loader:
         prefixes = _shuffle_fronts(seeds, counts, length)
         distinct_counts, rows = np.unique(counts, return_index=True)
         expected = _draw_with_torch(seeds[rows, :_CHECKED_SEEDS], distinct_counts.tolist(), length)
         if np.array_equal(prefixes[rows, :_CHECKED_SEEDS], expected):
             return prefixes
-    return _draw_with_torch(seeds, counts, length)
+    return _draw_with_torch(seeds, counts, length, is_like_loader)
 
 
-def _draw_with_torch(seeds: _Integers, counts: Sequence[int], length: int) -> _Integers:
+def _draw_with_torch(seeds: _Integers, counts: Sequence[int], length: int, is_like_loader: bool = False) -> _Integers:
     generator = torch.Generator()
     prefixes = np.zeros((*seeds.shape, length), dtype=np.int64)
     for row, count in enumerate(counts):
         for column, seed in enumerate(seeds[row].tolist()):
-            order = torch.randperm(count, generator=generator.manual_seed(seed))
+            generator.manual_seed(seed)
+            if is_like_loader:
+                torch.empty((), dtype=torch.int64).random_(generator=generator)
+            order = torch.randperm(count, generator=generator)
             prefixes[row, column, :count] = order.numpy()[:length]
     return prefixes
 

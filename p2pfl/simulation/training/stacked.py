@@ -7,7 +7,7 @@ weights. Smaller batches are padded with samples of weight 0, and peers that hav
 
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
-from functools import reduce
+from functools import partial, reduce
 from typing import TypeAlias
 
 import numpy as np
@@ -15,15 +15,22 @@ import numpy.typing as npt
 import torch
 
 from p2pfl.averaging.algorithms.algorithm import StepCorrection
-from p2pfl.learning.devices import is_gpu, widest_float_dtype
-from p2pfl.learning.step_correction import StepCorrector, split_step_correction, stack_step_corrections
+from p2pfl.learning.devices import free_memory_bytes, is_gpu, to_device, widest_float_dtype
+from p2pfl.learning.step_correction import StepCorrector
 from p2pfl.simulation.setup.problem import Problem
 from p2pfl.simulation.state.learner_state import LearnerStateTable
 from p2pfl.simulation.training.batch_plan import BatchLayout, BatchPlan
 from p2pfl.simulation.training.batches import steps_per_round
-from p2pfl.simulation.training.blocks import cheap_block_size, has_small_rounds, slice_step_correction
+from p2pfl.simulation.training.blocks import (
+    cheap_block_size,
+    equal_block_size,
+    has_small_rounds,
+    slice_step_correction,
+    train_longest_first,
+)
 from p2pfl.simulation.training.dense_layers import ACTIVATION_BACKWARD, ACTIVATION_FORWARD, DenseLayer
 from p2pfl.simulation.training.forward_cost import forward_cost
+from p2pfl.simulation.training.gpu.samples import DeviceSamples
 from p2pfl.simulation.training.optimizer_state import BlockOptimizerState
 from p2pfl.simulation.training.parameter_stack import ParameterStack
 from p2pfl.vectors.row_views import Vectors
@@ -35,6 +42,7 @@ _MAX_BLOCK_BYTES = 4 << 20  # size limit for a block's parameters plus the input
 _EFFICIENT_BLOCK_BYTES = 1 << 20  # the same size from which a step's arithmetic outweighs its call overhead
 _MAX_SINGLE_WORKER_STEPS = 256  # total steps per round up to which a second worker does not pay off
 _STEPS_PER_CHUNK = 16  # number of steps whose targets and scores are buffered together
+_GPU_MEMORY_FACTOR = 32  # free bytes per byte of a block; it has about 16 copies of its models, with Adam's state
 
 
 def stacked_block_size(problem: Problem, layers: Sequence[DenseLayer]) -> int:
@@ -56,6 +64,12 @@ def stacked_block_size(problem: Problem, layers: Sequence[DenseLayer]) -> int:
     cheap_peers = cheap_block_size(problem, forward_cost(problem, dtype), model_bytes)
     preferred_peers = max(min(max_peers, _MAX_BLOCK_PEERS), cheap_peers)
     return max(1, min(_MAX_BLOCK_BYTES // peer_bytes, preferred_peers))
+
+
+def _gpu_block_size(problem: Problem, layers: Sequence[DenseLayer], dtype: torch.dtype, device: torch.device) -> int:
+    sample_elements = layers[0].inputs + sum(layer.outputs for layer in layers) + _STEPS_PER_CHUNK * layers[-1].outputs
+    peer_bytes = (_parameter_count(layers) + problem.recipe.batch_size * sample_elements) * dtype.itemsize
+    return equal_block_size(problem.peers, free_memory_bytes(device) // (_GPU_MEMORY_FACTOR * peer_bytes))
 
 
 def _parameter_count(layers: Sequence[DenseLayer]) -> int:
@@ -183,27 +197,24 @@ class StackedTrainer:
         dtype: torch.dtype,
         device: torch.device,
         learner_states: LearnerStateTable | None = None,
-        block_size: int | None = None,
     ) -> None:
-        """Set up block training.
-
-        Args:
-            learner_states: The peers' optimizer state, if the optimizer has any.
-            block_size: The maximum number of peers per block, or None to choose it for the CPU.
-        """
+        """Set up block training. `learner_states` has the peers' optimizer state, if the optimizer has any."""
         self._optimizer_config, self._learner_states = problem.recipe.optimizer_config, learner_states
         self._lr, self._decay_factor = 0.0, 0.0  # set for each round (see `_StackedLayer.accumulate_gradient`)
         self._steps = [steps_per_round(problem.recipe, len(part)) for part in problem.parts]
         self._layers = layers
         self._dtype, self._device = dtype, device
-        self._peers_per_block = block_size or stacked_block_size(problem, layers)
         train = problem.data.train
-        self._targets = train.targets.to(device)
+        self._samples = DeviceSamples(train, device)
+        if is_gpu(device):
+            self._peers_per_block = _gpu_block_size(problem, layers, dtype, device)
+        else:
+            self._peers_per_block = stacked_block_size(problem, layers)
+        self._targets = to_device(train.targets, device)
         self._is_classification = not train.targets.is_floating_point()
         self._class_indices = torch.arange(layers[-1].outputs, device=device).view(-1, 1)
         # The number of loss terms averaged per sample, and the constant factor in the derivative of the loss.
         self._terms_per_sample, self._derivative_factor = (1, 1) if self._is_classification else (layers[-1].outputs, 2)
-        self._examples = train
         self._batch_plan = BatchPlan(problem)
         self._total_dtype = widest_float_dtype(device)
         self._stacks: dict[tuple[int, int], _DenseStack] = {}
@@ -227,13 +238,7 @@ class StackedTrainer:
         self, round: int, peers: Sequence[int], rows: Vectors, steering: StepCorrection | None
     ) -> list[float]:
         steps = [self._steps[peer] for peer in peers]
-        if steps == sorted(steps, reverse=True):
-            return self._train_sorted(round, peers, rows, steering)
-        order = sorted(range(len(peers)), key=steps.__getitem__, reverse=True)
-        corrections = split_step_correction(steering, len(peers))
-        with stack_step_corrections([corrections[k] for k in order]) as correction:
-            losses = self._train_sorted(round, [peers[k] for k in order], [rows[k] for k in order], correction)
-        return [loss for _, loss in sorted(zip(order, losses, strict=True))]
+        return train_longest_first(partial(self._train_sorted, round), steps, peers, rows, steering)
 
     def _train_sorted(
         self, round: int, peers: Sequence[int], rows: Vectors, steering: StepCorrection | None
@@ -265,13 +270,13 @@ class StackedTrainer:
         """Train a block on the batches `indices` [steps, peers, width], and return the sums [peers] of its losses."""
         totals = []
         for start in range(0, len(indices), _STEPS_PER_CHUNK):
-            chunk_indices = indices[start : start + _STEPS_PER_CHUNK]
+            chunk_indices = torch.from_numpy(indices[start : start + _STEPS_PER_CHUNK]).to(self._samples.device)
             chunk = self._chunk_weights(layout.sizes[start : start + _STEPS_PER_CHUNK], indices.shape[2])
-            targets = self._targets[torch.from_numpy(chunk_indices).to(self._device)]
+            targets = self._targets[chunk_indices]
             dense_targets = self._encode_targets(stack, targets)
             scales = chunk.weights * ((-self._lr if stack.optimizer_state is None else 1.0) * self._derivative_factor)
             for k, count in enumerate(chunk.active):
-                self._step(stack, k, count, torch.from_numpy(chunk_indices[k, :count].ravel()), scales[k, :count])
+                self._step(stack, k, count, chunk_indices[k, :count].flatten(), scales[k, :count])
                 if apply_correction is not None:
                     apply_correction(range(count))
             totals.append(self._sum_batch_losses(stack.scores[: len(chunk_indices)], targets, dense_targets, chunk))
@@ -290,7 +295,7 @@ class StackedTrainer:
         `scale` has shape [count, 1, batch] and multiplies the loss gradient of each sample.
         """
         x, layers = stack.first_peers(count)
-        x.copy_(self._examples.batch(indices)[0].reshape(x.shape))
+        x.copy_(self._samples.inputs(indices).reshape(x.shape))
         layer_inputs = [x.transpose(1, 2)]
         for layer in layers[:-1]:
             layer_inputs.append(layer.activate(layer.forward(layer_inputs[-1], layer.outputs)))

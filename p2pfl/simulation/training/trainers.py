@@ -10,14 +10,16 @@ from p2pfl.averaging.algorithms.algorithm import StepCorrection
 from p2pfl.errors import TrainingDiverged
 from p2pfl.learning.devices import is_gpu
 from p2pfl.learning.modules import copy_module
+from p2pfl.learning.precision import full_precision_on_gpu
 from p2pfl.learning.step.optimizer_step import ModuleOptimizer, initial_builtin_state
 from p2pfl.learning.step_correction import split_step_correction
 from p2pfl.learning.training.torch_learner import TorchLearner
 from p2pfl.simulation.setup.problem import Problem
 from p2pfl.simulation.state.learner_state import LearnerStateTable, ZerosFactory, zeros
 from p2pfl.simulation.training.blocks import BlockTrainer
+from p2pfl.simulation.training.capture_trial import capture_failure
+from p2pfl.simulation.training.captured import CapturedTrainer
 from p2pfl.simulation.training.dense_layers import extract_dense_layers
-from p2pfl.simulation.training.gpu_blocks import ShrinkingTrainer, peers_fitting_gpu
 from p2pfl.simulation.training.stacked import StackedTrainer
 from p2pfl.simulation.training.trial import reference_only_reason, trial_failure
 from p2pfl.simulation.training.vectorized import VectorizedTrainer
@@ -27,8 +29,10 @@ from p2pfl.vectors.row_views import Vectors
 TRAINING_PATHS = {
     "stacked": "handwritten backward pass, applied to a block of peers at once",
     "vectorized": "vectorized with torch.func, applied to a block of peers at once",
+    "captured": "the unchanged module on a GPU, as CUDA graphs that run for several peers at once",
     "learners": "a separate learner for each peer, trained sequentially",
 }
+_CPU = torch.device("cpu")
 
 
 class PerLearnerTrainer:
@@ -119,25 +123,33 @@ class ResettingTrainer:
 def fastest_training_path(problem: Problem, dtype: torch.dtype, device: torch.device) -> tuple[str, str]:
     """Return the fastest training path that passes a trial step, and why faster paths are not used, if known."""
     reason = reference_only_reason(problem)
-    if reason is not None:
-        return "learners", reason
-    layers = extract_dense_layers(problem.build(), problem)
-    paths = [] if isinstance(layers, str) else ["stacked"]
-    reason = layers if isinstance(layers, str) else ""
-    for path in (*paths, "vectorized"):
-        make = partial(VectorizedTrainer, block_size=2) if path == "vectorized" else partial(make_trainer, path)
-        failure = trial_failure(problem, partial(make, dtype=dtype, device=device), dtype, device)
-        if not failure:
-            is_slower = path == "vectorized" and not _is_vectorizing_faster(problem, dtype, device)
-            return ("learners", "") if is_slower else (path, reason)
-        reason = failure
-    return "learners", reason
-
-
-def _is_vectorizing_faster(problem: Problem, dtype: torch.dtype, device: torch.device) -> bool:
+    is_stackable = reason is None
+    if reason is None:
+        reason = _stacking_failure(problem, dtype, device)
+        if not reason:
+            return "stacked", ""
     if is_gpu(device):
-        return peers_fitting_gpu(problem, dtype, device) > 1
-    return VectorizedTrainer(problem, dtype, device).is_faster_than_learners
+        failure = capture_failure(problem, dtype, device)
+        return ("learners", failure) if failure else ("captured", reason)
+    if not is_stackable:
+        return "learners", reason
+    if failure := trial_failure(
+        problem, partial(VectorizedTrainer, dtype=dtype, device=device, block_size=2), dtype, device
+    ):
+        return "learners", failure
+    return (
+        ("vectorized", reason)
+        if VectorizedTrainer(problem, dtype, device).is_faster_than_learners
+        else ("learners", "")
+    )
+
+
+def _stacking_failure(problem: Problem, dtype: torch.dtype, device: torch.device) -> str:
+    layers = extract_dense_layers(problem.build(), problem)
+    if isinstance(layers, str):
+        return layers
+    with full_precision_on_gpu(device):
+        return trial_failure(problem, partial(make_trainer, "stacked", dtype=dtype, device=device), dtype, device)
 
 
 def make_trainer(
@@ -154,39 +166,34 @@ def make_trainer(
     is compared with the reference step while it trains.
     """
     if learner_states is None and not problem.recipe.optimizer_config.optimizer.plain:
-        learner_states = allocate_learner_states(path, problem, problem.build_as(dtype))
+        learner_states = allocate_learner_states(path, problem, problem.build_as(dtype), device=device)
     if path == "learners":
         return PerLearnerTrainer(problem, dtype, device, learner_states)
-    make = partial(_make_fast_trainer, path, problem, dtype, device, learner_states)
-    trainer = (
-        ShrinkingTrainer(make, peers_fitting_gpu(problem, dtype, device), learner_states) if is_gpu(device) else make()
-    )
-    if problem.recipe.reset_optimizer and learner_states is not None:
-        trainer = ResettingTrainer(trainer, learner_states)
-    return VerifiedTrainer(trainer, FastPathVerifier(problem, device, learner_states)) if is_verified else trainer
-
-
-def _make_fast_trainer(
-    path: str,
-    problem: Problem,
-    dtype: torch.dtype,
-    device: torch.device,
-    learner_states: LearnerStateTable | None,
-    block_size: int | None = None,
-) -> BlockTrainer:
+    trainer: BlockTrainer
+    loss_scales = None
     if path == "stacked":
         layers = extract_dense_layers(problem.build(), problem)
         assert not isinstance(layers, str)  # already checked by `fastest_training_path`
-        return StackedTrainer(problem, layers, dtype, device, learner_states, block_size)
-    return VectorizedTrainer(problem, dtype, device, block_size=block_size, learner_states=learner_states)
+        trainer = StackedTrainer(problem, layers, dtype, device, learner_states)
+    elif path == "captured":
+        assert learner_states is not None  # only the other paths have trial runs without it
+        trainer = CapturedTrainer(problem, dtype, device, learner_states)
+        loss_scales = trainer.loss_scales
+    else:
+        trainer = VectorizedTrainer(problem, dtype, device, learner_states=learner_states)
+    if problem.recipe.reset_optimizer and learner_states is not None:
+        trainer = ResettingTrainer(trainer, learner_states)
+    if not is_verified:
+        return trainer
+    return VerifiedTrainer(trainer, FastPathVerifier(problem, device, learner_states, loss_scales))
 
 
 def allocate_learner_states(
-    path: str, problem: Problem, module: nn.Module, zeros: ZerosFactory = zeros
+    path: str, problem: Problem, module: nn.Module, zeros: ZerosFactory = zeros, device: torch.device = _CPU
 ) -> LearnerStateTable:
     """Allocate the per-peer state that persists between rounds, such as optimizer state and integer buffers.
 
-    Module buffers are included only if they can change on the path.
+    Module buffers are included only if they can change on the path. Only a fast path keeps the state on `device`.
     """
     layout = problem.recipe.model_layout(module)
     optimizer_config = problem.recipe.optimizer_config
@@ -196,9 +203,13 @@ def allocate_learner_states(
             copy_module(module), optimizer_config, schedule=problem.scheduler, resets=problem.recipe.reset_optimizer
         )
         return LearnerStateTable(module, peers, zeros, custom_optimizer=custom_optimizer)
-    initial_state = initial_builtin_state(optimizer_config, module, layout, torch.device("cpu"))
-    has_changing_buffers = path == "learners" or layout.buffers
-    return LearnerStateTable(module if has_changing_buffers else nn.Module(), peers, zeros, initial_state)
+    initial_state = initial_builtin_state(optimizer_config, module, layout, _CPU)
+    if path == "learners":
+        return LearnerStateTable(module, peers, zeros, initial_state)
+    has_changing_buffers = path == "captured" or layout.buffers
+    return LearnerStateTable(
+        module if has_changing_buffers else nn.Module(), peers, zeros, initial_state, device=device
+    )
 
 
 def non_finite_loss_error(loss: float, peer: int, round: int) -> TrainingDiverged:

@@ -16,6 +16,7 @@ from p2pfl.data.lazy_examples import LazyExamples
 from p2pfl.data.nested import tensors_in
 from p2pfl.errors import suppress_warnings
 from p2pfl.learning.modules import copy_module, gradient_hooks, preserve_rng_state, runs_user_code
+from p2pfl.learning.step.loss import BatchLoss
 from p2pfl.runtime.random_state import python_rng_states
 from p2pfl.simulation.setup.problem import Problem
 from p2pfl.simulation.training.python_state import StateSnapshot
@@ -33,23 +34,30 @@ class _Trainer(Protocol):
     def train(self, round: int, peers: Sequence[int], rows: Sequence[torch.Tensor]) -> list[float]: ...
 
 
-def reference_only_reason(problem: Problem) -> str | None:
-    """Return why no fast path can be tried, or None. The reason is empty if it is normal for a built-in model."""
+def learners_only_reason(problem: Problem) -> str:
+    """Return which setting excludes every fast path on every device, or an empty string."""
     if problem.fast_path_mismatch:
         return problem.fast_path_mismatch
-    train = problem.data.train
     if problem.recipe.optimizer_config.optimizer.own is not None:
         return "the optimizer is custom, and only sgd, adam and adamw can update many peers at once"
-    if problem.recipe.drop_last:
-        return ""
     if problem.recipe.class_weight:
         return "the classes are weighted"
+    if problem.recipe.has_prox_in_loss:
+        return "reset_optimizer makes prox a term of the loss"
+    return ""
+
+
+def reference_only_reason(problem: Problem) -> str | None:
+    """Return why the peers cannot be stacked, or None. The reason is empty if it is normal for a built-in model."""
+    train = problem.data.train
+    if reason := learners_only_reason(problem):
+        return reason
+    if problem.recipe.drop_last:
+        return ""
     if problem.recipe.mixed_precision:
         return "mixed precision is enabled"
     if problem.recipe.max_grad_norm:
         return "the gradients are clipped"
-    if problem.recipe.has_prox_in_loss:
-        return "reset_optimizer makes prox a term of the loss"
     if isinstance(train, LazyExamples):
         return f"batches are read on demand, because {train.reason}"
     if problem.of_object:
@@ -65,22 +73,27 @@ def trial_failure(
     The step uses plain SGD, because Adam would magnify rounding errors. This only selects a path, which
     `FastPathVerifier` then checks with the real batches and settings.
     """
-    trial = _trial_problem(problem)
+    trial = trial_problem(problem)
     try:
         with preserve_rng_state(device, seed=0), suppress_warnings("Converting a tensor with requires_grad"):
-            return _side_effect(problem, trial.build_as(dtype).train()) or _difference(
+            return _side_effect(problem, trial.build_as(dtype).train()) or step_difference(
                 trial, make_trainer(trial), dtype, device
             )
     except Exception as error:  # a custom module that fails on a fast path may still train with the reference step
-        text = str(error).strip().partition("\n")[0] or type(error).__name__
+        text = summarize_failure(error)
         if "randomness" in text:
             return "the model's forward pass uses random numbers (for example, dropout)"
         if "Batching rule not implemented for aten::" in text:
             return f"torch.func.vmap does not support the operation {text.partition('::')[2].partition('.')[0]}"
-        return text.rstrip(".")
+        return text
 
 
-def _trial_problem(problem: Problem) -> Problem:
+def summarize_failure(error: Exception) -> str:
+    return str(error).strip().partition("\n")[0].rstrip(".") or type(error).__name__
+
+
+def trial_problem(problem: Problem) -> Problem:
+    """Return the problem with two peers that take one step of plain SGD on a few samples."""
     parts = [part for part in problem.parts if len(part)]
     size = min(_TRIAL_SAMPLES, problem.recipe.batch_size)
     train = problem.data.train.subset(torch.from_numpy(np.concatenate([np.resize(parts[k], size) for k in (0, -1)])))
@@ -101,25 +114,40 @@ def _side_effect(problem: Problem, module: nn.Module) -> str:
     if not runs_user_code(module, problem.loss) and not [*module.buffers()]:
         return ""
     step = problem.batch_loss(module)
+
+    def take_step(inputs: object, targets: object, is_repeated: bool) -> str:
+        calls = _UnsupportedCalls(module)
+        with calls:
+            step(inputs, targets)
+        return calls.reason
+
+    return python_side_effect(problem, step, _batch_norm_statistics(module), take_step)
+
+
+def python_side_effect(
+    problem: Problem, step: BatchLoss, own_tensors: set[int], take_step: Callable[[object, object, bool], str]
+) -> str:
+    """Take two steps, and return what they change outside a peer's own tensors, or an empty string.
+
+    Args:
+        own_tensors: The IDs of the tensors that may change, because each peer has its own.
+        take_step: A function of the inputs, the targets and whether it has run before. It may return a finding too.
+    """
     indices = torch.from_numpy(max(problem.parts, key=len)[: problem.recipe.batch_size])
-    statistics = _batch_norm_statistics(module)
     # Global variables outlive a run, so they are watched only in a second pass. A cache that the first pass fills
     # would otherwise give the first run of a process another path than the next.
     for follows_code in (False, True):
         inputs, targets = step.prepare(*problem.data.train.batch(indices))
-        watched: dict[str, object] = {"model": module}
+        watched: dict[str, object] = {"model": step.model}
         if follows_code or isinstance(step.loss, nn.Module):
             watched["loss"] = step.loss
-        before = StateSnapshot(watched, statistics, follows_code=follows_code)
+        before = StateSnapshot(watched, own_tensors, follows_code=follows_code)
         generators = python_rng_states()
-        calls = _UnsupportedCalls(module)
-        with calls:
-            step(inputs, targets)
-        if calls.reason:
-            return calls.reason
+        if finding := take_step(inputs, targets, follows_code):
+            return finding
         if python_rng_states() != generators:
             return "the forward pass uses random numbers from Python's or NumPy's generator"
-        if changed := StateSnapshot(watched, statistics, follows_code=follows_code).first_change(before):
+        if changed := StateSnapshot(watched, own_tensors, follows_code=follows_code).first_change(before):
             return f"the forward pass modifies {changed}"
     return ""
 
@@ -149,7 +177,8 @@ def _batch_norm_statistics(module: nn.Module) -> set[int]:
     return {id(buffer) for layer in layers for name, buffer in layer.named_buffers() if name in _STATISTICS}
 
 
-def _difference(trial: Problem, trainer: _Trainer, dtype: torch.dtype, device: torch.device) -> str:
+def step_difference(trial: Problem, trainer: _Trainer, dtype: torch.dtype, device: torch.device) -> str:
+    """Return how a trainer's result for a `trial_problem` differs from the reference, or an empty string."""
     learners = [trial.make_learner(peer, dtype, device) for peer in range(2)]
     layout = learners[0].layout
     start = module_to_vector(learners[0].model, layout).cpu() + _WEIGHT_NOISE * torch.randn(2, layout.size, dtype=dtype)

@@ -14,12 +14,15 @@ import torch
 
 from p2pfl.averaging.algorithms.algorithm import StepCorrection
 from p2pfl.errors import FastPathMismatch, TrainingError, suppress_warnings
+from p2pfl.learning.devices import is_gpu
 from p2pfl.learning.modules import copy_module, preserve_rng_state
 from p2pfl.learning.step_correction import split_step_correction
 from p2pfl.seeds import derive_seed
 from p2pfl.simulation.setup.problem import Problem
 from p2pfl.simulation.setup.round_topologies import participants
 from p2pfl.simulation.state.learner_state import LearnerStateTable
+from p2pfl.simulation.training.gpu.loss_scales import LossScales
+from p2pfl.simulation.training.gpu.replica import seeded_dropout
 from p2pfl.simulation.training.trial import TOLERANCE
 from p2pfl.vectors.layout import ModelLayout
 from p2pfl.vectors.row_views import Vectors
@@ -61,13 +64,21 @@ class _RoundInputs:
     vector: torch.Tensor  # on the CPU
     learner_state: dict[str, torch.Tensor]
     correction: StepCorrection | None
+    loss_scale: dict[str, float]
 
 
 class FastPathVerifier:
-    """A verifier that checks the peers of `checked_peers`, and a peer whose loss is not finite."""
+    """A verifier that checks the peers of `checked_peers`, and on the CPU a peer whose loss is not finite."""
 
-    def __init__(self, problem: Problem, device: torch.device, learner_states: LearnerStateTable | None) -> None:
+    def __init__(
+        self,
+        problem: Problem,
+        device: torch.device,
+        learner_states: LearnerStateTable | None,
+        loss_scales: LossScales | None = None,
+    ) -> None:
         self._problem = problem
+        self._loss_scales = loss_scales
         self._device = device
         self._state_arrays = {} if learner_states is None else learner_states.arrays
         self._round = -1
@@ -90,10 +101,13 @@ class FastPathVerifier:
         if round != self._round:
             self._round = round
             self._checked_peers = set(checked_peers(self._problem, round))
+        if is_gpu(self._device) and self._checked_peers.isdisjoint(peers):
+            return train()
         # Any loss may turn out not to be finite, so the inputs of every round are copied.
         vectors = rows.clone() if isinstance(rows, torch.Tensor) else torch.stack(list(rows))
         states = {name: array[list(peers)] for name, array in self._state_arrays.items()}
         initial_correction = _copy_correction(correction)
+        scales = {} if self._loss_scales is None else {peer: self._loss_scales.scaler_state(peer) for peer in peers}
         losses = train()
         if not self._checked_peers and math.isfinite(sum(losses)):
             return losses
@@ -107,6 +121,7 @@ class FastPathVerifier:
                 vectors[k].cpu(),
                 {name: values[k] for name, values in states.items()},
                 split_step_correction(initial_correction, len(peers))[k],
+                scales.get(peers[k], {}),
             )
             with preserve_rng_state(self._device, seed=0), suppress_warnings(), torch.set_grad_enabled(True):
                 difference = self._difference(inputs, _as_result(rows[k], losses[k]))
@@ -168,11 +183,14 @@ class FastPathVerifier:
         if inputs.learner_state:
             state = learner.state()
             learner.restore(State({**state.tensors, **inputs.learner_state}, state.facts))
+        if inputs.loss_scale:
+            learner.set_loss_scale(inputs.loss_scale)
         learner.load(inputs.vector)
         learner.steer(_copy_correction(inputs.correction))
         step_numbers = count(1)
         try:
-            loss = learner.train(inputs.round, None, lambda: next(step_numbers) >= inputs.steps).loss
+            with seeded_dropout(learner.model):
+                loss = learner.train(inputs.round, None, lambda: next(step_numbers) >= inputs.steps).loss
         except TrainingError:
             loss = None
         vector = torch.empty_like(inputs.vector)

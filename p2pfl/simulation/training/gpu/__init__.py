@@ -1,0 +1,1 @@
+"""The parts with which the trainers use a GPU: its samples, lanes, module copies and loss scales."""
