@@ -95,7 +95,7 @@ def test_memory_and_http_transports_give_bit_identical_models(
     settings |= {"batch_size": 8, "lr": 0.2}
 
     in_memory: dict[str, RecordingLearner] = {}
-    network = LocalNetwork(sinks=(), **settings)
+    network = LocalNetwork(sinks=(), common_model=False, **settings)  # as for the drivers below
     for name in names:
         network.add(name, torch_build(name, in_memory), NO_DATA)
     threads_before = set(threading.enumerate())
