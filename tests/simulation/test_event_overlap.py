@@ -7,6 +7,7 @@ import torch
 from torch import nn
 
 import p2pfl
+from p2pfl.errors import TrainingDiverged
 from p2pfl.graphs.mixing import mixing_csr
 from p2pfl.protocol.messages import ModelOffer
 from p2pfl.simulation.event.churn_driver import ChurnDriver
@@ -48,23 +49,11 @@ def test_overlap_adds_local_update_to_average_of_starting_models() -> None:
 @pytest.mark.parametrize("engine", ["event", "matrix"])
 def test_overlap_is_stable_up_to_lr_of_one_plus_lowest_eigenvalue(engine: str) -> None:
     """The lowest eigenvalue of a ring of 8 is −1/3, and these losses have curvature 1."""
-    norms = []
-    for lr in (0.6, 0.75):
-        final = p2pfl.simulate(
-            data="quadratic:dim=2",
-            peers=8,
-            topology="ring",
-            steps=1,
-            rounds=150,
-            lr=lr,
-            overlap=True,
-            dtype="float64",
-            evaluate_every=150,
-            engine=engine,
-            progress=False,
-        )
-        norms.append(float(final.vectors.norm()))
-    assert norms[0] < 100 < norms[1]
+    settings = {"data": "quadratic:dim=2", "peers": 8, "topology": "ring", "steps": 1, "rounds": 150, "overlap": True}
+    settings |= {"dtype": "float64", "evaluate_every": 150, "engine": engine, "progress": False}
+    assert p2pfl.simulate(lr=0.6, **settings).vectors.norm() < 100
+    with pytest.raises(TrainingDiverged):
+        p2pfl.simulate(lr=0.75, **settings)
 
 
 @pytest.mark.exhaustive

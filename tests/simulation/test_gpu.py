@@ -10,6 +10,7 @@ import pytest
 import torch
 from torch import nn
 
+from p2pfl.errors import TrainingDiverged
 from p2pfl.simulation.results.simulated_run import SimulatedRun
 from p2pfl.simulation.simulate import simulate
 from tests.support import emulated_gpu
@@ -150,11 +151,12 @@ def test_algorithms_and_options_match_cpu() -> None:
         {"algorithm": "choco", "compressor": "top-k"},
         {"algorithm": "push-sum", "weighting": "examples"},
         {"overlap": True, "prox": 0.1},
-        {"algorithm": "d2", "lr": 1e12},
         {"robust": "ubar", "model": "mlp:hidden=4", "share": "*bias", "tune": 2},
         {"validation": 0.3, "metrics": metrics, "references": ["alone", "pooled", "fedavg"]},
         {"loss": nn.CrossEntropyLoss(weight=torch.linspace(1, 2, 10)), "robust": "ubar", "tune": 1},
     )
+    with pytest.raises(TrainingDiverged):
+        simulate(**{**SMALL, "algorithm": "d2", "lr": 1e12, "device": "auto"})
 
 
 @pytest.mark.exhaustive
