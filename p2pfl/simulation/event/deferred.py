@@ -380,7 +380,8 @@ class DeferredWork:
         work.loss[peers] = [np.nan if loss is None else loss for loss in losses]
         norms = stacked_norms([task.out for task in tasks]).tolist()
         for task, loss, norm in zip(tasks, losses, norms, strict=True):
-            if not task.may_have_diverged and not math.isfinite(norm + (loss or 0.0)):
+            is_finite = math.isfinite(norm) and (loss is None or math.isfinite(loss))
+            if not (task.may_have_diverged or is_finite):
                 check_finite(round, task, loss)
             if task.overlaps and task.steps:
                 assert self._averagers is not None  # overlap always requires averaging state

@@ -9,6 +9,7 @@ import math
 from collections import defaultdict
 from collections.abc import Sequence
 from functools import partial
+from typing import Any
 
 import torch
 
@@ -72,11 +73,7 @@ class CapturedTrainer:
         self._stored_buffers = learner_states.buffers_of_all()
         self._buffers = {name: rows[:count].clone() for name, rows in self._stored_buffers.items()}
         width = max_batch_size(recipe, problem.parts)
-        first_samples = torch.from_numpy(max(problem.parts, key=len)[:width]).repeat(count).to(self._samples.device)
-        self._batches = map_tensors(
-            lambda values: torch.unflatten(to_device(values, device), 0, (count, width)),
-            self._samples.batch(first_samples),
-        )
+        self._batches = self._first_batches(width, device)
 
         replicas = [Replica(problem, self._lane_tensors(lane)) for lane in range(count)]
         self._module = replicas[0].module
@@ -85,6 +82,15 @@ class CapturedTrainer:
         self._spans = _spans(self._layout, replicas[0].trained_names or ())
         self._trained_parts = [[vector[span] for span in self._spans] for vector in self._vectors]
         self._gradient_parts = [[gradient[span] for span in self._spans] for gradient in self._gradients]
+
+    def _first_batches(self, width: int, device: torch.device) -> Any:
+        """Return the tensors from which the lanes read their batches, each filled with the same valid samples."""
+        count = self._lane_count
+        largest_part = max(self._problem.parts, key=len)
+        samples = torch.from_numpy(largest_part[:width]).repeat(count).to(self._samples.device)
+        return map_tensors(
+            lambda values: torch.unflatten(to_device(values, device), 0, (count, width)), self._samples.batch(samples)
+        )
 
     def _lane_tensors(self, lane: int) -> LaneTensors:
         return LaneTensors(
