@@ -230,8 +230,8 @@ class Data:
         public_classes: The class folder names or declared classes, if `labels` were inferred.
         left_out: The samples of classes that the network does not use. Its labels continue those of this dataset.
         option_hints: The notes about a table that suggest a command-line option.
-        details: The notes about a table that need no check, such as that spaces around values were removed.
         encoding_version: For a table, the version of the encoding of `auto` that it was read with, or else 0.
+        details: The notes about a table that need no check, such as that spaces around values were removed.
     """
 
     name: str
@@ -251,8 +251,8 @@ class Data:
     public_classes: tuple[str, ...] = ()
     left_out: "Data | None" = None
     option_hints: tuple[str, ...] = ()
-    details: tuple[str, ...] = ()
     encoding_version: int = 0
+    details: tuple[str, ...] = ()
 
     def for_owner(self, name: str) -> "Data":
         """Return the training and test samples that belong to the data owner `name`."""
