@@ -8,7 +8,7 @@ from torch.utils.data import DataLoader, Subset, TensorDataset
 
 import p2pfl
 from p2pfl.errors import ModelError
-from p2pfl.loop.meaning import describe_data, describe_model
+from p2pfl.loop.peer.meaning import describe_data, describe_model
 from tests.support.loops import TIMEOUT_S, Loops, Site, have_same_weights, results, start
 from tests.support.messages import mentions
 

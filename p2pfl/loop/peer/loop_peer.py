@@ -26,13 +26,13 @@ from p2pfl.loop.epochs.rounds import LoopActions
 from p2pfl.loop.final_scores import held_out_names, with_logged_values
 from p2pfl.loop.learner import LoopLearner
 from p2pfl.loop.logged_values import LoggedValues
-from p2pfl.loop.meaning import describe_data, describe_model
 from p2pfl.loop.optimizers import hooks
 from p2pfl.loop.optimizers.watcher import OptimizerWatcher
 from p2pfl.loop.output import LoopOutput
 from p2pfl.loop.pace import Pace
 from p2pfl.loop.peer.mean_places import MeanPlaces
 from p2pfl.loop.peer.mean_values import WeightedValue
+from p2pfl.loop.peer.meaning import describe_data, describe_model
 from p2pfl.loop.peer.network import MemberSetup
 from p2pfl.loop.peer.rank_channel import find_process_group
 from p2pfl.loop.peer.ranks import create_member
