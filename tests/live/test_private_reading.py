@@ -6,7 +6,7 @@ import pytest
 from torch import nn
 
 from p2pfl import load_data, simulate
-from p2pfl.errors import RecipeError
+from p2pfl.errors import DataError, RecipeError
 from p2pfl.live.driver.learner_setup import LearnerSetup
 
 pytestmark = pytest.mark.slow
@@ -31,6 +31,16 @@ def write_table(folder, fault):
     return folder / "rows.csv"
 
 
+def read_privately(file, fault):
+    """Read a table without detection. A possible code must then be declared as one, or as a real value."""
+    options = {"preparation": DECLARED, "private": True}
+    if fault == "time order":
+        return load_data(file, **options)
+    with pytest.raises(DataError, match="dose=off"):
+        load_data(file, **options)
+    return load_data(file, missing_code="dose=off", **options)
+
+
 def build_private(data):
     setup = LearnerSetup(nn.Linear(1, 2), datasets=(data.train, None), has_real_data=True)
     return setup.build({"noise": 1.0, "rounds": 1})[1]
@@ -41,7 +51,7 @@ def test_detected_split_or_code_is_refused(fault, tmp_path):
     file = write_table(tmp_path, fault)
     with pytest.raises(RecipeError, match="private=True"):
         build_private(load_data(file, preparation=DECLARED))
-    assert build_private(load_data(file, preparation=DECLARED, private=True)).plan.noise == 1
+    assert build_private(read_privately(file, fault)).plan.noise == 1
 
 
 @pytest.mark.parametrize("fault", ["time order", 99])
@@ -52,7 +62,7 @@ def test_simulation_refuses_a_detected_split_or_code(fault, tmp_path):
     for samples in ({"train": data}, {"train": data.train}, {"clients": {"a": data, "b": data}}):
         with pytest.raises(RecipeError, match="private=True"):
             simulate(**settings, **samples)
-    assert simulate(**settings, train=load_data(file, preparation=DECLARED, private=True)).summary["rounds"] == 1
+    assert simulate(**settings, train=read_privately(file, fault)).summary["rounds"] == 1
 
 
 def test_code_outside_the_declared_scale_is_accepted(tmp_path):
