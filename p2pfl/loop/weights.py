@@ -89,7 +89,7 @@ class LoopWeights:
         self._model = model
         local = [name for name, buffer in model.named_buffers() if _is_mask(buffer) or _belongs_to_loss(model, name)]
         layout = module_layout(model, buffers, include_frozen=False, any_dtype=True)
-        local += filter(is_replaced_head, layout.frozen)
+        local += [name for name in layout.frozen if is_replaced_head(model, name)]
         self.complete = _without(layout.whole or layout, local)
         # The peer's threads read these tensors to send them to a joining peer, which some devices do not allow.
         frozen = {name: value if is_thread_safe(value.device) else value.cpu() for name, value in layout.frozen.items()}
@@ -203,9 +203,10 @@ class LoopWeights:
         self._snapshot.check()
 
 
-def is_replaced_head(parameter: str) -> bool:
+def is_replaced_head(model: nn.Module, parameter: str) -> bool:
     """Return whether a frozen parameter is one that peft has replaced by a trained copy. Nothing uses or saves it."""
-    return "original_module" in parameter.split(".")
+    wrapper, found, _ = parameter.rpartition(".original_module.")
+    return bool(found) and hasattr(submodule(model, wrapper), "modules_to_save")
 
 
 def _belongs_to_loss(model: nn.Module, buffer: str) -> bool:

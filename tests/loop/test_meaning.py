@@ -4,6 +4,7 @@ import threading
 
 import pytest
 import torch
+from torch import nn
 from torch.utils.data import DataLoader, Subset, TensorDataset
 
 import p2pfl
@@ -129,6 +130,18 @@ def test_base_of_adapters_is_never_replaced(classifier, base_seed):
     errors = [future.exception(TIMEOUT_S) for future in (start(enter, 0), start(enter, 1))]
     assert all(isinstance(error, ModelError) if base_seed else error is None for error in errors)
     assert all(torch.equal(models[1].get_parameter(name), value) for name, value in frozen.items())
+
+
+def test_frozen_layer_that_only_has_the_name_of_a_replaced_head_is_equal_at_all_sites():
+    def enter(number):
+        frozen = nn.Linear(1, 1).requires_grad_(False)
+        nn.init.constant_(frozen.weight, number)
+        model = nn.Sequential(nn.ModuleDict({"original_module": frozen}), nn.Linear(1, 1))
+        with p2pfl.gossip(model, **loops.options(f"site-{number}")):
+            return frozen.weight.item()
+
+    loops = Loops()
+    assert results(start(enter, 1), start(enter, 2)) == [1, 1]
 
 
 @pytest.mark.fast

@@ -100,7 +100,7 @@ def _describe_base(base: nn.Module) -> dict[str, str]:
     hashes = {}
     for name, parameter in base.named_parameters():
         is_embedding = parameter.shape[:1] == (tokens,)  # peft saves one that was resized, so it may be replaced
-        if not (parameter.requires_grad or is_embedding or is_replaced_head(name)) and is_dense_float(parameter):
+        if not (parameter.requires_grad or is_embedding or is_replaced_head(base, name)) and is_dense_float(parameter):
             digest = frozen_parameters_digest({"": parameter.detach()})
             hashes[name] = f"{dtype_name(parameter)} with the hash {digest[:8]}"
     return _list_fields("the frozen base's tensor", hashes)
