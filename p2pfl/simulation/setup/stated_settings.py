@@ -17,7 +17,7 @@ def saved_defaults(recipe: RecipeSource, settings: Mapping[str, Any], folder: Pa
     if folder is None or not (folder / RECIPE_FILE).exists():
         return {}
     saved = RunFolder(folder).read_settings()
-    names = saved.keys() & {"lr", "clip", "fair_baselines"}
+    names = saved.keys() & {"lr", "clip", "fair_baselines", "reading_version"}
     return {name: saved[name] for name in names if not is_set(name, recipe, settings)}
 
 
