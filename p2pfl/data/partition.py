@@ -18,6 +18,8 @@ Indices: TypeAlias = npt.NDArray[np.int64]  # [k] sample indices in ascending or
 
 FILLED_SIZE = 2  # BatchNorm cannot train on a single sample
 _MAX_DRAWS = 1000
+_DRAWS_AT_ONCE = 100
+_GROUP_PARTS = 10  # equal Dirichlet partitions that divide one pool of samples, as in the papers' code
 # NumPy's Dirichlet sampler underflows or overflows outside this range. At the lower end, each partition already has a
 # single class. At the upper end, the partitions are already uniform.
 _ALPHA_RANGE = (1e-3, 1e6)
@@ -66,14 +68,8 @@ def split_dirichlet(
     classification", 2019, section 3, with the per-class split of Yurochkin et al., "Bayesian nonparametric federated
     learning of neural networks", 2019, section 4.
     """
-    if labels.ndim != 1 or labels.dtype.kind == "f":
-        raise DataError(
-            "a Dirichlet split requires one class label per sample. Omit alpha to split the data into equal partitions."
-        )
-    if not _ALPHA_RANGE[0] <= alpha <= _ALPHA_RANGE[1]:
-        raise DataError(
-            f"alpha={alpha:g} is out of range. Use a value from {_ALPHA_RANGE[0]:g} to {_ALPHA_RANGE[1]:g}."
-        )
+    _check_class_labels(labels)
+    _check_alpha(alpha)
     n = len(labels)
     _check_partition_count(n, parts)
     if min_samples * parts > n:
@@ -203,10 +199,7 @@ def split_by_quantity(n: int, parts: int, alpha: float, key: int, samples: int =
 
     Source: Li et al., "Federated learning on non-IID data silos: an experimental study", 2022, section 4.3.
     """
-    if not _ALPHA_RANGE[0] <= alpha <= _ALPHA_RANGE[1]:
-        raise DataError(
-            f"alpha={alpha:g} is out of range. Use a value from {_ALPHA_RANGE[0]:g} to {_ALPHA_RANGE[1]:g}."
-        )
+    _check_alpha(alpha)
     _check_partition_count(n, parts)
     rng = np.random.default_rng(key)
     total = samples * parts or n
@@ -255,6 +248,48 @@ def split_by_group(groups: npt.NDArray[Any], parts: int, key: int, samples: int 
     return tuple(_sample_indices(pool, samples, rng) for pool in pools) if samples else tuple(pools)
 
 
+def split_equal_iid(n: int, parts: int, samples: int, key: int) -> tuple[Indices, ...]:
+    """Give each partition `samples` random samples. No sample is used again until all have been used.
+
+    If the partitions add up to `n`, they are those of `split_iid`.
+
+    Raises:
+        DataError: If the dataset is empty or `parts` is less than 1.
+    """
+    _check_partition_count(n, min(parts, 1))
+    return tuple(map(np.sort, _deal_samples(n, [samples] * parts, np.random.default_rng(key))))
+
+
+def split_equal_dirichlet(
+    labels: npt.NDArray[Any], parts: int, alpha: float, samples: int, key: int
+) -> tuple[Indices, ...]:
+    """Give each partition `samples` samples with label skew. No sample is used again until all have been used.
+
+    Groups of ten partitions each get a random pool. Every class of a pool is divided by proportions from
+    Dirichlet(alpha) among the partitions that are not yet full. The results are joined, and cut into equal partitions.
+
+    Raises:
+        DataError: If `alpha`, `parts` or `labels` is invalid.
+
+    Source: the code of Lin et al., "Quasi-global momentum", 2021, and of Vogels et al., "RelaySum for decentralized
+    deep learning on heterogeneous data", 2021.
+    """
+    _check_class_labels(labels)
+    _check_alpha(alpha)
+    _check_partition_count(len(labels), min(parts, 1))
+    rng = np.random.default_rng(key)
+    groups = [min(_GROUP_PARTS, parts - first) for first in range(0, parts, _GROUP_PARTS)]
+    if parts > 1 and groups[-1] == 1:  # a partition with a pool of its own would have no skew
+        groups[-2:] = [_GROUP_PARTS + 1]
+    partitions: list[Indices] = []
+    for group, pool in zip(groups, _deal_samples(len(labels), [group * samples for group in groups], rng), strict=True):
+        by_class = pool[np.argsort(labels[pool], kind="stable")]
+        counts = _draw_balanced_counts(rng, np.unique(labels[pool], return_counts=True)[1], group, alpha)
+        owners = np.repeat(np.tile(np.arange(group), len(counts)), counts.ravel())
+        partitions += map(np.sort, np.split(by_class[np.argsort(owners, kind="stable")], group))
+    return tuple(partitions)
+
+
 def sample_iid(n: int, parts: int, samples: int, key: int) -> tuple[Indices, ...]:
     """Draw a fixed number of samples for each partition, independently and uniformly from the whole dataset.
 
@@ -288,14 +323,8 @@ def sample_dirichlet(labels: npt.NDArray[Any], parts: int, alpha: float, samples
     Source: Hsu, Qi and Brown, "Measuring the effects of non-identical data distribution for federated visual
     classification", 2019, section 3.
     """
-    if labels.ndim != 1 or labels.dtype.kind == "f":
-        raise DataError(
-            "a Dirichlet split requires one class label per sample. Omit alpha to split the data into equal partitions."
-        )
-    if not _ALPHA_RANGE[0] <= alpha <= _ALPHA_RANGE[1]:
-        raise DataError(
-            f"alpha={alpha:g} is out of range. Use a value from {_ALPHA_RANGE[0]:g} to {_ALPHA_RANGE[1]:g}."
-        )
+    _check_class_labels(labels)
+    _check_alpha(alpha)
     _check_partition_count(len(labels), min(parts, 1))
     rng = np.random.default_rng(key)
     classes, inverse, sizes = np.unique(labels, return_inverse=True, return_counts=True)
@@ -323,6 +352,51 @@ def _sample_indices(pool: Indices, count: int, rng: np.random.Generator) -> Indi
     repeats, remainder = divmod(count, len(pool))
     chosen = rng.choice(pool, remainder, replace=False)
     return np.sort(np.concatenate([*[pool] * repeats, chosen]))
+
+
+def _deal_samples(n: int, sizes: Sequence[int], rng: np.random.Generator) -> list[Indices]:
+    """Deal pieces of the given sizes from the shuffled indices, which are shuffled again when they run out.
+
+    A piece has duplicates only if it is larger than `n`.
+    """
+    pieces = []
+    deck = rng.permutation(n)
+    for size in sizes:
+        repeats, remainder = divmod(size, n)
+        if len(deck) < remainder:
+            shuffled = rng.permutation(n)
+            is_left = np.isin(shuffled, deck)
+            deck = np.concatenate([deck, shuffled[~is_left], shuffled[is_left]])
+        pieces.append(np.concatenate([deck[:remainder], *(rng.permutation(n) for _ in range(repeats))]))
+        deck = deck[remainder:]
+    return pieces
+
+
+def _draw_balanced_counts(rng: np.random.Generator, sizes: Indices, parts: int, alpha: float) -> Indices:
+    """Divide classes of the given sizes, and return the number of samples of each class and partition [classes, parts].
+
+    The result is the first draw that gives every partition half of its share. If no draw does, it is the draw with
+    the largest smallest partition.
+    """
+    share = sizes.sum() / parts
+    shape = (_DRAWS_AT_ONCE, parts)
+    candidates = []
+    for _ in range(_MAX_DRAWS // _DRAWS_AT_ONCE):
+        counts = np.zeros((len(sizes), *shape), dtype=np.int64)
+        totals = np.zeros(shape, dtype=np.int64)
+        for position, size in enumerate(sizes):
+            # These are the logarithms of Gamma(alpha) variables, which would underflow for a small alpha.
+            logarithms = np.log(rng.standard_gamma(alpha + 1, shape)) - rng.standard_exponential(shape) / alpha
+            logarithms[totals >= share] = -np.inf
+            weights = np.exp(logarithms - logarithms.max(axis=1, keepdims=True)).cumsum(axis=1)
+            ends = np.rint(weights / weights[:, -1:] * size).astype(np.int64)
+            counts[position] = np.diff(ends, prepend=0, axis=1)
+            totals += counts[position]
+        smallest = np.minimum(totals.min(axis=1), share // 2)
+        candidates.append((smallest.max(), counts[:, smallest.argmax()]))
+        if smallest.max() == share // 2:
+            break
+    return max(candidates, key=lambda candidate: candidate[0])[1]
 
 
 def _take_window(order: Indices, position: float, size: int) -> Indices:
@@ -364,6 +438,20 @@ def _fill_small_partitions(owner: Indices, parts: int, min_samples: int, rng: np
         sizes[owner[sample]] -= 1
         owner[sample] = part
     return len(small)
+
+
+def _check_class_labels(labels: npt.NDArray[Any]) -> None:
+    if labels.ndim != 1 or labels.dtype.kind == "f":
+        raise DataError(
+            "a Dirichlet split requires one class label per sample. Omit alpha to split the data into equal partitions."
+        )
+
+
+def _check_alpha(alpha: float) -> None:
+    if not _ALPHA_RANGE[0] <= alpha <= _ALPHA_RANGE[1]:
+        raise DataError(
+            f"alpha={alpha:g} is out of range. Use a value from {_ALPHA_RANGE[0]:g} to {_ALPHA_RANGE[1]:g}."
+        )
 
 
 def _check_partition_count(n: int, parts: int) -> None:

@@ -51,6 +51,11 @@ class ReadingVersion(IntEnum):
         return self >= ReadingVersion.CORRECTIONS
 
     @property
+    def has_disjoint_parts(self) -> bool:
+        """Whether peers with a fixed number of `samples` divide the dataset, instead of each drawing from all of it."""
+        return self >= ReadingVersion.CORRECTIONS
+
+    @property
     def for_new_files(self) -> "ReadingVersion":
         """The rules for a table of image labels or of rows to predict. Version 4 has replaced all earlier ones."""
         return max(self, ReadingVersion.CODE_SYSTEMS)

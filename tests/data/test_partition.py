@@ -18,6 +18,8 @@ from p2pfl.data.partition import (
     split_by_quantity,
     split_by_shards,
     split_dirichlet,
+    split_equal_dirichlet,
+    split_equal_iid,
     split_iid,
     split_samples,
     union_of_partitions,
@@ -225,6 +227,26 @@ def test_group_split_keeps_groups_intact_and_balances_sizes() -> None:
     assert [len(partition) for partition in split_by_group(sites, 3, key=0, samples=4)] == [4, 4, 4]
 
 
+@pytest.mark.parametrize(("parts", "samples"), [(1, 1000), (16, 50), (20, 50), (11, 91), (3, 2500)])
+def test_equal_parts_use_every_sample_before_they_repeat_one(parts: int, samples: int) -> None:
+    iid = split_equal_iid(1000, parts, samples, key=0)
+    for partitions in (iid, split_equal_dirichlet(TEN_CLASSES, parts, 0.1, samples, key=0)):
+        assert [len(partition) for partition in partitions] == [samples] * parts
+        assert np.ptp(np.bincount(np.concatenate(partitions), minlength=1000)) <= 1
+    assert {len(set(partition.tolist())) for partition in iid} == {min(samples, 1000)}
+
+
+def test_equal_iid_parts_of_the_whole_dataset_are_those_of_live_peers() -> None:
+    assert np.array_equal(split_equal_iid(60, 4, 15, key=3), split_iid(60, 4, key=3))
+
+
+@pytest.mark.parametrize(("alpha", "low", "high"), [(0.001, 0.6, 1), (0.1, 0.45, 0.75), (1e6, 0.1, 0.2)])
+def test_alpha_sets_the_skew_of_equal_parts(alpha: float, low: float, high: float) -> None:
+    partitions = split_equal_dirichlet(TEN_CLASSES, 11, alpha, 90, key=1)
+    largest_class_shares = [np.bincount(TEN_CLASSES[partition]).max() / 90 for partition in partitions]
+    assert low <= np.mean(largest_class_shares) <= high
+
+
 def test_iid_sampling_repeats_samples_only_when_necessary() -> None:
     few, many = sample_iid(10, 3, 7, key=0), sample_iid(10, 3, 25, key=0)
     assert all(len(set(partition.tolist())) == 7 for partition in few)
@@ -267,6 +289,8 @@ def test_union_of_partitions_removes_duplicates() -> None:
         (lambda: split_by_quantity(3, 4, 1.0, 0), ("3 samples", "4 partitions", "at most 3")),
         (lambda: split_by_quantity(9, 4, 0.0, 0), ("alpha", "0", "0.001")),
         (lambda: split_by_group(np.array(["a", "b", "a"]), 3, 0), ("2 groups", "3 partitions", "at most 2")),
+        (lambda: split_equal_dirichlet(np.linspace(0, 1, 5), 2, 1.0, 3, 0), ("alpha", "equal partitions")),
+        (lambda: split_equal_dirichlet(TEN_CLASSES, 2, 0.0, 3, 0), ("alpha", "0", "0.001")),
         (lambda: sample_dirichlet(np.linspace(0, 1, 5), 2, 1.0, 3, 0), ("alpha", "equal partitions")),
         (lambda: sample_dirichlet(TEN_CLASSES, 2, 0.0, 3, 0), ("alpha", "0", "0.001")),
     ],

@@ -7,6 +7,7 @@ import tomllib
 import msgspec
 import pytest
 
+import p2pfl
 from p2pfl.grid.policy.proposal import pin_current_defaults
 from p2pfl.migrations import settings as frozen
 from p2pfl.migrations.settings import complete_settings
@@ -62,6 +63,22 @@ def test_requests_in_a_checkpoint_give_the_recipe_that_its_run_stored(run, origi
     checkpoint = read_checkpoint_metadata(originals / "7" / run / "checkpoints/a.safetensors")
     assert len(checkpoint.settings) < 10
     assert checkpoint.recipe == {name: stored[name] for name in checkpoint.recipe}
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("alpha", "parts_of_format_7"),
+    [(0.0, [[2, 740, 795], [288, 1038, 1221]]), (0.1, [[101, 113, 646], [123, 802, 1076]])],
+)
+def test_earlier_run_keeps_its_parts_of_a_fixed_size(alpha, parts_of_format_7, tmp_path):
+    settings = {"data": "digits", "model": "logistic", "peers": 2, "samples": 3, "alpha": alpha}
+    p2pfl.simulate(**settings, rounds=1, reading_version=4, out=tmp_path)
+    recipe = tmp_path / "recipe.toml"
+    recipe.write_text(recipe.read_text(encoding="utf-8").replace("reading_version = 4", ""), encoding="utf-8")
+    repeated = p2pfl.simulate(recipe)
+    resumed = p2pfl.simulate(settings, out=tmp_path, resume=True, rounds=2)
+    for run in (repeated, resumed):
+        assert [part.tolist() for part in run.problem.parts] == parts_of_format_7
 
 
 def test_settings_that_a_user_has_written_are_not_completed():

@@ -81,6 +81,12 @@ def test_sampled_dirichlet_partitions_have_few_classes() -> None:
     assert np.mean([len(class_counts(resolved, peer)) for peer in range(50)]) < 6
 
 
+@pytest.mark.parametrize("alpha", [0.0, 0.1])
+def test_equal_parts_together_are_the_training_set(alpha: float) -> None:
+    resolved = problem(peers=16, samples=500, alpha=alpha)
+    assert sorted(np.concatenate(resolved.parts).tolist()) == list(range(8000))
+
+
 @pytest.mark.parametrize(("split", "max_classes"), [("shards", 4), ("shards:each=1", 3), ("dirichlet:alpha=0.01", 6)])
 def test_skewed_splits_give_each_peer_few_classes(split: str, max_classes: int) -> None:
     resolved = problem(split=split, peers=10)

@@ -253,7 +253,7 @@ class RunSettings(NetworkSettings, frozen=True, kw_only=True, forbid_unknown_fie
     samples: Annotated[
         Count,
         SettingInfo(
-            "Number of samples per peer, drawn with replacement if the dataset is too small. With 0, all samples are "
+            "Number of samples per peer, which are repeated if the dataset is too small. With 0, all samples are "
             "distributed.",
             DATA,
         ),

@@ -19,6 +19,7 @@ from p2pfl.data.tables.parsing.decoding import is_table
 from p2pfl.data.validation import validation_mask
 from p2pfl.errors import DataError, RecipeError
 from p2pfl.limits import MIN_ROWS
+from p2pfl.migrations.table_reading import ReadingVersion
 from p2pfl.printable import format_names, pluralize, shell_quote
 from p2pfl.recipe.folds import parse_fold
 from p2pfl.recipe.recipe import Recipe
@@ -39,7 +40,9 @@ SPLITS = {  # the option that each split accepts
 }
 
 
-def split_among_peers(recipe: Recipe, data: Data, notes: list[str]) -> tuple[Indices, ...]:
+def split_among_peers(
+    recipe: Recipe, data: Data, reading_version: ReadingVersion, notes: list[str]
+) -> tuple[Indices, ...]:
     """Partition the training set using the recipe's split, and return the sample indices of each peer.
 
     Args:
@@ -66,12 +69,18 @@ def split_among_peers(recipe: Recipe, data: Data, notes: list[str]) -> tuple[Ind
         case "group":
             return parts_of(data, peers, None, recipe.seed_for("data"))
         case "iid":
-            return partition.sample_iid(n, peers, samples, key) if samples else partition.split_iid(n, peers, key)
+            if not samples:
+                return partition.split_iid(n, peers, key)
+            if reading_version.has_disjoint_parts:
+                return partition.split_equal_iid(n, peers, samples, key)
+            return partition.sample_iid(n, peers, samples, key)
         case "dirichlet":
             _require_class_labels(name, data)
             if not samples:
                 return parts_of(data, peers, alpha, recipe.seed_for("data"), notes)
             assert labels is not None
+            if reading_version.has_disjoint_parts:
+                return partition.split_equal_dirichlet(labels, peers, alpha, samples, key)
             return partition.sample_dirichlet(labels, peers, alpha, samples, key)
         case "shards":
             sort_keys = labels if labels is not None else _training_targets(data)[:, 0]

@@ -132,8 +132,7 @@ def resolve(
             recipe, train, test, has_module=isinstance(model, nn.Module), reading_version=reading_version
         )
         recipe, data = _complete_from_data(recipe, data, has_model=model is not None)
-        named_by = (custom_schedule or recipe.topology) if reading_version.excludes_client_column else None
-        recipe, divided = split_dataset(recipe, data, named_by)
+        recipe, divided = split_dataset(recipe, data, custom_schedule or recipe.topology, reading_version)
         data = divided.data
     names = divided.names
     parts, validation_indices = without_validation(recipe, replace(divided, data=data))
@@ -266,16 +265,18 @@ def _check_loss_parameters(model: nn.Module | Builder | None, used: Collection[i
         )
 
 
-def split_dataset(recipe: Recipe, data: Data, topology: Schedule | str | None) -> tuple[Recipe, ClientData]:
+def split_dataset(
+    recipe: Recipe, data: Data, topology: Schedule | str, reading_version: ReadingVersion
+) -> tuple[Recipe, ClientData]:
     """Divide a dataset by the recipe's split.
 
     If the split is by a column whose values are the names of the topology's nodes, each value becomes a named client.
     """
     fill_notes: list[str] = []
-    parts = split_among_peers(recipe, data, fill_notes)
+    parts = split_among_peers(recipe, data, reading_version, fill_notes)
     data = replace(data, notes=(*data.notes, *fill_notes))
     key = client_key(recipe)
-    if key and topology is not None and not recipe.samples:
+    if key and reading_version.excludes_client_column and not recipe.samples:
         with suppress(TopologyError, DataError):  # reported later if it matters
             labels = load_topology(topology, recipe.peers).labels
             sites = group_by_client(data, read_client_ids(data, recipe.data, key))

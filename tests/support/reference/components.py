@@ -146,8 +146,8 @@ _SPLITS = {
     "iid": "Shuffle the samples and split them into partitions of equal size.",
     "dirichlet": "Split each class among the peers in proportions drawn from a Dirichlet distribution. A smaller "
     "`alpha` gives more label skew. The option defaults to the `alpha` setting. If 1,000 draws all leave a peer "
-    "empty, the last draw is used, and random samples fill each peer up to two. For peers of equal size, set "
-    "`samples`.",
+    "empty, the last draw is used, and random samples fill each peer up to two. With `samples`, the parts are "
+    "equal and disjoint, as in Lin et al., 2021.",
     "shards": "Sort the samples by class, cut them into equal shards, and give each peer `each` random shards. The "
     "default is 2, which gives most peers two classes.",
     "quantity": "Draw the sizes of the partitions from a Dirichlet distribution. A smaller `alpha` gives more uneven "
