@@ -154,7 +154,8 @@ def check_simulation_size(settings: Mapping[str, Any]) -> None:
         check_quadratic_size(peers, samples_per_peer, dim)
         parameters = dim
     if engine != "ray" and algorithm != "pooled" and device == "cpu":
-        needed_bytes = peers * (_PEER_BYTES + 4 * parameters)
+        models = 1 if algorithm == "fedavg" else peers  # a server may sample few of its clients
+        needed_bytes = peers * _PEER_BYTES + models * 4 * parameters
         require_memory(f"{peers} peers with model {model}", needed_bytes, "Use fewer peers.", RecipeError)
 
 

@@ -29,6 +29,7 @@ from p2pfl.simulation.setup.engine_interface import (
 )
 from p2pfl.simulation.setup.problem import Problem
 from p2pfl.simulation.state.checkpoints import read_rounds_before
+from p2pfl.simulation.state.one_model import copy_models, is_repeated, mean_model, select_models, stored_rows
 from p2pfl.storage.run_layout import VALIDATION_COLUMNS
 from p2pfl.vectors.layout import ModelLayout, module_to_vector
 
@@ -92,18 +93,24 @@ class _Supervisor:
 
     def _state(self) -> StateTensors:
         """Return the moving averages and the best rounds of all peers for a checkpoint."""
-        best = [rule.best_model for _, rule in self._rules if rule.best_model is not None]
-        if self._average.average is None or not best:
+        best = self._best_models()
+        if self._average.average is None or best is None:
             return {}
         losses = [rule.best_losses.get(peer, np.nan) for group, rule in self._rules for peer in group]
         state = {
             "average": self._average.average,
             "count": torch.tensor([self._average.count]),
-            "best": torch.cat(best),
+            "best": stored_rows(best).clone(),
             "losses": torch.tensor(losses, dtype=torch.float64),
             "rules": torch.tensor([(rule.best_round, rule.has_converged) for _, rule in self._rules]),
         }
         return {_STATE_PREFIX + name: tensor for name, tensor in state.items()}
+
+    def _best_models(self) -> torch.Tensor | None:
+        best = [rule.best_model for _, rule in self._rules if rule.best_model is not None]
+        if not best:
+            return None
+        return best[0] if len(best) == 1 else torch.cat(best)
 
     def _restore(self, state: StateTensors) -> None:
         self._average = MovingAverage(state["average"], int(state["count"]))
@@ -111,7 +118,7 @@ class _Supervisor:
         for (group, rule), (best_round, has_converged) in zip(self._rules, state["rules"].tolist(), strict=True):
             rule.best_round = best_round
             rule.has_converged = bool(has_converged)
-            rule.best_model = state["best"][group]
+            rule.best_model = select_models(state["best"].expand(self._problem.peers, -1), group)
             rule.best_losses = {peer: losses[peer] for peer in group if not np.isnan(losses[peer])}
 
     @property
@@ -141,11 +148,11 @@ class _Supervisor:
             self.warn("this simulation engine does not provide intermediate models, so stop_after has no effect")
             self._record.report(report)
             return
-        models = report.models().clone()
+        models = copy_models(report.models())
         present = np.flatnonzero(report.present).tolist()
 
         if self._problem.recipe.rollback and present:
-            loss = self._training_loss(models[present].mean(0))
+            loss = self._training_loss(mean_model(models, present))
             diverged = has_diverged(loss, self._first_loss, self._previous_loss, is_retry=bool(self.pending_warning))
             if diverged and not self._problem.recipe.attack:  # a lower learning rate does not help against an attack
                 raise TrainingDiverged(f"the loss became {loss:.3g} in round {report.round + 1}. Check the data.")
@@ -157,7 +164,7 @@ class _Supervisor:
             self.warn(self.pending_warning)
             self.pending_warning = ""
         if self._problem.recipe.stops_early:
-            self._validate_and_report(report, self._average.update(models), present)
+            self._validate_and_report(report, self._average.update(stored_rows(models)).expand_as(models), present)
         else:
             self._record.report(report)
 
@@ -187,7 +194,7 @@ class _Supervisor:
                 loss = totals.get(peer)
                 if loss is not None:
                     losses[peer] = loss
-            rule.record(report.round, losses, candidates[group])
+            rule.record(report.round, losses, select_models(candidates, group))
 
     def with_best_models(self, ending: FinalState) -> FinalState:
         """Replace the last round's models by those that validated best, or by one common model if the recipe asks."""
@@ -198,11 +205,11 @@ class _Supervisor:
         if last is None or record.stopped or not (has_best or recipe.common_model):
             return replace(ending, memory={**ending.memory, **self._state()})  # a stopped run may be resumed
 
-        best = ending.vectors
+        best = self._best_models()
+        if best is None or not has_best:
+            best = ending.vectors
         present = np.flatnonzero(last.present).tolist()
-        if has_best:
-            best = torch.cat([rule.best_model for _, rule in self._rules if rule.best_model is not None])
-        if recipe.common_model and present:
+        if recipe.common_model and present and not is_repeated(best):
             best = self._with_common_model(best, present)
 
         # Look up the metrics of the best round, which may be from before the run was resumed.

@@ -142,9 +142,12 @@ def _keep_copy(folder: Path) -> None:
 
 def _run_once(problem: Problem, options: SimulationOptions, records: list[SimulationRecorder]) -> SimulatedRun:
     layout = problem.recipe.model_layout(module := problem.build())
-    if options.engine is not None and not is_built_in_engine(options.engine):
-        layout = layout.whole or layout  # a custom engine's vectors include the frozen parameters
+    has_custom_engine = options.engine is not None and not is_built_in_engine(options.engine)
+    if has_custom_engine:
+        layout = layout.whole or layout  # its vectors include the frozen parameters
     begin, steps, previous_summary = _load_starting_state(problem, options, layout)
+    if has_custom_engine and begin.vectors is not None:
+        begin = replace(begin, vectors=begin.vectors.contiguous())  # it may write to each row
     if revision := hub_revision(module):
         problem = replace(problem, revision=revision)
     del module
@@ -152,7 +155,9 @@ def _run_once(problem: Problem, options: SimulationOptions, records: list[Simula
         problem = _with_frozen_parameters(problem, layout)
     problem, record_warnings = _with_training_record(problem, options)
     hidden = find_hidden_state(problem)
-    problem = replace(problem, memories=unpack_memories(begin.memory), shared_state=hidden.shared)
+    problem = replace(
+        problem, memories=unpack_memories(begin.memory), shared_state=hidden.shared, model_state=hidden.in_model
+    )
     if not options.baseline:
         record_warnings += state_warnings(problem, hidden, unsaved_state(begin.memory))
     begin = replace(begin, memory=without_memories(begin.memory))

@@ -2,6 +2,7 @@
 
 import time
 from dataclasses import replace
+from functools import partial
 from typing import Any
 
 import numpy as np
@@ -37,6 +38,7 @@ from p2pfl.simulation.setup.engine_interface import (
 )
 from p2pfl.simulation.setup.network_model import NetworkModel
 from p2pfl.simulation.setup.problem import Problem
+from p2pfl.simulation.state.one_model import copy_models, select_models, stored_rows
 from p2pfl.simulation.state.resuming import ReplayPosition, read_replay_position
 from p2pfl.vectors.layout import ModelLayout, Vector, module_to_vector
 
@@ -74,10 +76,12 @@ class ExactAverageRun:
         trainer.load_state_dict(begin.memory)
         self._divergence = DivergenceTracker(problem.names, recorder.warn)
         self._steps = np.array([problem.steps(peer) for peer in range(problem.peers)], dtype=np.int64)
-        self._models = module_to_vector(problem.build(), trainer.layout).repeat(problem.peers, 1)
+        rows = 1 if self._shared.is_full_model else problem.peers
+        self._stored = module_to_vector(problem.build(), trainer.layout).repeat(rows, 1)
+        self._models = self._stored.expand(problem.peers, -1)
         if begin.vectors is not None:
-            self._models.copy_(begin.vectors)
-            check_global_model(self._shared.extract(self._models))
+            check_global_model(self._shared.extract(stored_rows(begin.vectors)))
+            self._stored.copy_(begin.vectors[:rows])
         self._round = begin.round
         position = read_replay_position(begin.memory, recipe.rounds)
         self._now = begin.simulated_s if position is None else position.time_s
@@ -95,7 +99,7 @@ class ExactAverageRun:
             is_stopping = self._run_round(timed)
             self._round += 1
             self._now = timed.end_s
-            recorder.keep(self._round, self._models.clone, self._state_dict)
+            recorder.keep(self._round, partial(copy_models, self._models), self._state_dict)
             if is_stopping:
                 return self._final_state()
         if warning := late_churn_warning(self._network.churn, max(self._now, self._problem.recipe.duration_s)):
@@ -158,7 +162,7 @@ class ExactAverageRun:
         weights[self._exclude_diverged(peers, trained)] = 0
         if weights.any():
             mean_update = torch.from_numpy(weights / weights.sum()).to(updates) @ updates
-            self._shared.copy_into(self._global_model + mean_update, self._models)
+            self._shared.copy_into(self._global_model + mean_update, self._stored)
         return sizes
 
     def _exclude_diverged(self, peers: list[int], trained: torch.Tensor) -> list[int]:
@@ -186,7 +190,7 @@ class ExactAverageRun:
         steps = np.zeros(peers, dtype=np.int64)
         steps[timed.contributors] = self._steps[timed.contributors]
         train_s = steps * np.array(self._network.step_s)
-        models = self._models[present]
+        models = stored_rows(select_models(self._models, present))
         average = models.mean(0, dtype=torch.float64)
         scores = self._evaluate(present, models, average) if is_due and self._problem.test is not None else {}
         return RoundReport(

@@ -2,6 +2,7 @@
 
 import math
 from collections.abc import Sequence
+from functools import partial
 from itertools import count
 
 import numpy as np
@@ -9,23 +10,30 @@ import torch
 
 from p2pfl.errors import TrainingError
 from p2pfl.learning.learner import Evaluation
+from p2pfl.learning.training.torch_learner import TorchLearner
 from p2pfl.simulation.event.tasks import TrainingTask
 from p2pfl.simulation.setup.engine_interface import StateTensors
 from p2pfl.simulation.setup.problem import Problem
 from p2pfl.simulation.setup.round_topologies import participants
-from p2pfl.simulation.training.trainers import allocate_learner_states
+from p2pfl.simulation.training.trainers import allocate_learner_states, discards_learners
 from p2pfl.vectors.layout import ModelLayout, Vector
 
 
 class SequentialTrainer:
-    """A trainer that has one `TorchLearner` per peer, configured in the same way as on a live peer."""
+    """A trainer that has one `TorchLearner` per peer, configured in the same way as on a live peer.
+
+    If `discards_learners` applies, a peer's learner is created whenever it is needed, and a table keeps its state.
+    """
 
     def __init__(self, problem: Problem, first_round: int = 0) -> None:
         """Create the learners, and charge each for the rounds before `first_round` for which it was drawn."""
         dtype = torch.float64 if problem.recipe.dtype == "float64" else torch.float32
         device = problem.choose_device()
-        self._learners = [problem.make_learner(peer, dtype, device) for peer in range(problem.peers)]
-        self._learner_state = allocate_learner_states("learners", problem, self._learners[0].model)
+        self._make_learner = partial(problem.make_learner, dtype=dtype, device=device)
+        self._learners = [] if discards_learners(problem) else list(map(self._make_learner, range(problem.peers)))
+        first = self._learners[0] if self._learners else self._make_learner(0)
+        self.layout: ModelLayout = first.layout
+        self._learner_state = allocate_learner_states("learners", problem, first.model)
         if problem.recipe.privacy is not None:
             earlier_rounds = np.zeros(problem.peers, dtype=np.int64)
             for round in range(first_round):
@@ -61,15 +69,18 @@ class SequentialTrainer:
         """A warning about learner state that checkpoints cannot store, or an empty string."""
         return self._learner_state.warning
 
-    @property
-    def layout(self) -> ModelLayout:
-        return self._learners[0].layout
+    def _learner_of(self, peer: int) -> TorchLearner:
+        if self._learners:
+            return self._learners[peer]
+        learner = self._make_learner(peer)
+        self._learner_state.load_into(peer, learner)
+        return learner
 
     def train(self, round: int, tasks: Sequence[TrainingTask]) -> list[float | None]:
         return [self._train(round, task) for task in tasks]
 
     def _train(self, round: int, task: TrainingTask) -> float | None:
-        learner = self._learners[task.peer]
+        learner = self._learner_of(task.peer)
         learner.load(task.vector)
         learner.steer(task.step_correction)
         step_counter = count(1)
@@ -81,6 +92,8 @@ class SequentialTrainer:
             task.out.fill_(math.nan)
             return None
         learner.parameters(task.out)
+        if not self._learners:
+            self._learner_state.store_from(task.peer, learner)
         return result.loss
 
     def skip(self, round: int, tasks: Sequence[TrainingTask]) -> None:
@@ -99,7 +112,10 @@ class SequentialTrainer:
             self._learner_state.load_into(peer, learner)
 
     def reset_optimizer(self, peer: int) -> None:
-        self._learners[peer].forget_steps()
+        if self._learners:
+            self._learners[peer].forget_steps()
+        else:
+            self._learner_state.reset_optimizer_state(peer)
 
     def local_loss(self, peer: int, vector: Vector) -> float:
         self._learners[peer].load(vector)
@@ -109,5 +125,6 @@ class SequentialTrainer:
         return [self._evaluate(peer, vector) for peer, vector in zip(peers, vectors, strict=True)]
 
     def _evaluate(self, peer: int, vector: torch.Tensor) -> Evaluation:
-        self._learners[peer].load(vector)
-        return self._learners[peer].evaluate()
+        learner = self._learner_of(peer)
+        learner.load(vector)
+        return learner.evaluate()

@@ -42,9 +42,11 @@ from p2pfl.simulation.matrix.worker_plan import WorkerPlan, plan_workers
 from p2pfl.simulation.mixing.attackers import with_poisoned_labels
 from p2pfl.simulation.mixing.row_mixing import MixingMatrix
 from p2pfl.simulation.setup.engine_interface import FinalState, InitialState, Recorder, SpanRecorder
+from p2pfl.simulation.setup.memory import has_global_model, stored_model_count
 from p2pfl.simulation.setup.problem import Problem
 from p2pfl.simulation.setup.round_topologies import with_round_topologies
 from p2pfl.simulation.state.learner_state import LearnerStateTable
+from p2pfl.simulation.state.one_model import copy_models, is_repeated, repeat_if_equal
 from p2pfl.simulation.state.resuming import algorithm_state
 from p2pfl.simulation.training.trainers import (
     TRAINING_PATHS,
@@ -146,10 +148,12 @@ class MatrixEngine:
             arena = cleanup.enter_context(closing(SharedArena()))
             allocate = partial(_zeros, plan, arena)
             zeros = partial(allocate, dtype=dtype, device=device)
-            models = zeros((problem.peers, layout.size))
-            models[:] = module_to_vector(problem.build(), layout) if begin.vectors is None else begin.vectors
-            metric_buffer = allocate((len(PEER_METRICS), problem.peers), torch.float64, cpu)
-            metrics = make_metric_arrays(metric_buffer, steps, layout.framed_bytes)
+            has_server_rows = has_global_model(recipe, layout) and _starts_with_one_model(begin)
+            count = stored_model_count(problem, layout) if has_server_rows else problem.peers
+            models = zeros((count, layout.size))
+            models[:] = module_to_vector(problem.build(), layout) if begin.vectors is None else begin.vectors[:count]
+            metric_buffer = allocate((len(PEER_METRICS), count), torch.float64, cpu)
+            metrics = make_metric_arrays(metric_buffer, steps[:count], layout.framed_bytes)
             learner_state = allocate_learner_states(path, problem, module, partial(allocate, device=cpu), device)
             begin = restore_learners(learner_state, begin, recorder)
             rows: ModelRows
@@ -174,7 +178,7 @@ class MatrixEngine:
                     mixing,
                     learner_state.reset_optimizer_state,
                 )
-            run = SharedRun(problem, path, rows, shared, learner_state, zeros((layout.size,)))
+            run = SharedRun(problem, path, rows, shared, learner_state, zeros((layout.size,)), has_server_rows)
             backend = create_backend(run, plan, facts | device_facts(device))
             try:
                 backend.start_workers(arena, cleanup)
@@ -187,8 +191,12 @@ class MatrixEngine:
         loop = RoundLoop(problem, recorder, backend, layout, adapt, pending)
         result = loop.build_result(loop.run(begin.round))
         if plan.is_spawned:  # every result that the user keeps would otherwise keep a file descriptor open
-            return replace(result, vectors=result.vectors.clone())
+            return replace(result, vectors=copy_models(result.vectors))
         return result
+
+
+def _starts_with_one_model(begin: InitialState) -> bool:
+    return begin.vectors is None or is_repeated(repeat_if_equal(begin.vectors))
 
 
 def choose_training_path(

@@ -25,10 +25,11 @@ from p2pfl.simulation.matrix.rows import ModelRows
 from p2pfl.simulation.matrix.worker_plan import WorkerPlan
 from p2pfl.simulation.matrix.worker_tasks import WorkerTasks
 from p2pfl.simulation.mixing.row_mixing import columns_per_block, mean_and_spread, set_rows_to_average
-from p2pfl.simulation.setup.engine_interface import EvaluationMetrics, PeerFloats, StateTensors
+from p2pfl.simulation.setup.engine_interface import EvaluationMetrics, PeerCounts, PeerFloats, StateTensors
 from p2pfl.simulation.setup.problem import Problem
 from p2pfl.simulation.setup.round_topologies import is_adaptive
 from p2pfl.simulation.state.learner_state import LearnerStateTable
+from p2pfl.simulation.state.one_model import have_equal_buffers, is_repeated, repeat_if_equal, stored_rows
 from p2pfl.simulation.training.blocks import group_into_blocks
 from p2pfl.simulation.training.verification import checked_peers
 from p2pfl.simulation.workers.spawning import WorkerProgram, WorkerSpawner
@@ -44,6 +45,7 @@ class SharedRun:
         path: The training implementation, one of `trainers.TRAINING_PATHS`.
         shared: The tensors of a model that peers average.
         mean: The averaged model [size].
+        has_server_rows: Whether `rows` has only the models that a round of FedAvg's server needs.
     """
 
     problem: Problem
@@ -52,6 +54,12 @@ class SharedRun:
     shared: SharedTensors
     learner_state: LearnerStateTable
     mean: torch.Tensor
+    has_server_rows: bool
+
+    def make_tasks(self, is_verified: bool = True) -> WorkerTasks:
+        """Return the tasks of one process. See `WorkerTasks`."""
+        arguments = self.problem, self.path, self.rows, self.learner_state
+        return WorkerTasks(*arguments, is_verified=is_verified, has_server_rows=self.has_server_rows)
 
 
 class LocalBackend:
@@ -62,17 +70,17 @@ class LocalBackend:
         self._run = run
         self._plan = plan
         self._problem = run.problem
+        self._counts = run.problem.counts
         self._rows = run.rows
         self._learner_state = run.learner_state
         self._facts = {**facts, "workers": 1}
         self._is_adaptive = is_adaptive(run.problem.recipe)
         self._is_pinned = run.path == "learners"  # a learner stays in the worker that created it
-        make_tasks = partial(WorkerTasks, run.problem, run.path, run.rows, run.learner_state)
         # Beside a GPU, forks can run the stacked path, but not autograd. This process then runs the checks.
         workers_can_verify = plan.count == 1 or plan.is_spawned or can_train_in_fork()
-        tasks = make_tasks(is_verified=workers_can_verify)
+        tasks = run.make_tasks(is_verified=workers_can_verify)
         self._trainer = tasks.trainer
-        self._verifying_tasks = None if workers_can_verify else make_tasks()
+        self._verifying_tasks = None if workers_can_verify else run.make_tasks()
         peers = run.problem.peers
         block_size = tasks.block_size if tasks.block_size > 1 else max(1, peers // (_TASKS_PER_WORKER * plan.count))
         self._blocks = group_into_blocks(peers, block_size)
@@ -80,7 +88,7 @@ class LocalBackend:
         self._row_ranges = _split_range(peers, row_tasks)
         self._evaluation_ranges = _split_range(peers, row_tasks, tasks.evaluation_block_size)
         column_tasks = 2 * plan.count if plan.count > 1 else 1
-        self._column_ranges = _split_range(len(run.mean), column_tasks, columns_per_block(peers))
+        self._column_ranges = _split_range(len(run.mean), column_tasks, columns_per_block(len(run.rows.models)))
         self._methods = _task_methods(run, tasks)
         self._workers = WorkerPool(self._methods)
 
@@ -130,7 +138,17 @@ class LocalBackend:
     def set_to_average(self, excluded: Sequence[int], diverged: Sequence[int]) -> None:
         for peer in diverged:
             self._learner_state.reset_optimizer_state(peer)
-        self._workers.run_tasks([("level", (low, high, *excluded)) for low, high in self._column_ranges])
+        weights = self._row_weights(excluded)
+        unequal_weights = weights.tolist() if np.ptp(weights) else []
+        self._workers.run_tasks([("level", (low, high, *unequal_weights)) for low, high in self._column_ranges])
+
+    def _row_weights(self, excluded: Sequence[int]) -> PeerCounts:
+        """Return the weight of each row in the exact average, up to a common factor."""
+        weights = self._counts.copy()
+        if self._problem.recipe.sample_weight_fn is None:
+            weights[:] = 1
+        weights[list(excluded)] = 0
+        return weights
 
     def measure_consensus(self) -> tuple[float, float]:
         return self._measure(before_mixing=False)
@@ -139,13 +157,26 @@ class LocalBackend:
         return self._measure(before_mixing=True)[0]
 
     def evaluate(self) -> EvaluationMetrics:
+        is_one_model = self._has_equal_models() and have_equal_buffers(self._learner_state.buffers_of_all())
+        scores = self._score_first() if is_one_model else self._score_each()
+        average = self._run.mean
+        if self._problem.objective is not None:  # the distance to a known optimum needs float64, which some GPUs lack
+            average = stored_rows(self.vectors()).mean(dim=0, dtype=torch.float64)
+        return EvaluationMetrics(*scores, average)
+
+    def _has_equal_models(self) -> bool:
+        return self._problem.peers == 1 or is_repeated(repeat_if_equal(self._rows.models))
+
+    def _score_first(self) -> tuple[PeerFloats, PeerFloats, float, float]:
+        """Return what `_score_each` would if all models are equal."""
+        loss, accuracy = self._workers.run_tasks([("evaluate_first", (0,))])[0]
+        return np.full(self._problem.peers, loss), np.full(self._problem.peers, accuracy), loss, accuracy
+
+    def _score_each(self) -> tuple[PeerFloats, PeerFloats, float, float]:
+        """Return the peers' test losses and accuracies, followed by those of the average model."""
         tasks: list[Task] = [("evaluate_mean", ()), *(("evaluate", rows) for rows in self._evaluation_ranges)]
         loss, accuracy = self._workers.run_tasks(tasks)[0]
-        # Measuring the distance to a known optimum at full precision requires float64, which some GPUs lack.
-        average = self._run.mean if self._problem.objective is None else self.vectors().mean(dim=0, dtype=torch.float64)
-        return EvaluationMetrics(
-            self._copy_metric("test_loss"), self._copy_metric("test_accuracy"), loss, accuracy, average
-        )
+        return self._copy_metric("test_loss"), self._copy_metric("test_accuracy"), loss, accuracy
 
     def training_losses(self, block_size: int) -> PeerFloats | None:
         if self._problem.recipe.attack:  # the workers' labels may be poisoned
@@ -170,7 +201,7 @@ class LocalBackend:
             [("measure", (int(before_mixing), low, high)) for low, high in self._column_ranges]
         )
         squared_distance, squared_norm = np.array(partial_sums, dtype=np.float64).sum(axis=0)
-        return float(squared_distance) / self._problem.peers, float(np.sqrt(squared_norm))
+        return float(squared_distance) / len(self._rows.models), float(np.sqrt(squared_norm))
 
     def _copy_metric(self, name: str) -> PeerFloats:
         return self._rows.metrics[name].copy()
@@ -178,7 +209,7 @@ class LocalBackend:
 
 def _serve(pipe: Connection, load_run: Callable[[], SharedRun]) -> None:
     run = load_run()
-    serve_tasks(pipe, _task_methods(run, WorkerTasks(run.problem, run.path, run.rows, run.learner_state)))
+    serve_tasks(pipe, _task_methods(run, run.make_tasks()))
 
 
 def _task_methods(run: SharedRun, tasks: WorkerTasks) -> TaskMethods:
@@ -197,6 +228,7 @@ def _task_methods(run: SharedRun, tasks: WorkerTasks) -> TaskMethods:
         "evaluate": tasks.evaluate,
         "training_losses": tasks.training_losses,
         "evaluate_mean": lambda: tasks.evaluate_model(run.mean),
+        "evaluate_first": lambda peer: tasks.evaluate_model(run.rows.models[0], peer),
         **run.rows.tasks,
     }
     if is_gpu(run.mean.device):
@@ -206,17 +238,12 @@ def _task_methods(run: SharedRun, tasks: WorkerTasks) -> TaskMethods:
     return methods
 
 
-def _average_columns(run: SharedRun, begin: int, end: int, *excluded: int) -> TaskResult:
-    """Set the shared columns from `begin` to `end` to their exact average, without the peers in `excluded`."""
-    problem = run.problem
+def _average_columns(run: SharedRun, begin: int, end: int, *row_weights: int) -> TaskResult:
+    """Set the shared columns from `begin` to `end` to their exact average. Without weights, all rows count equally."""
     rows = run.rows
     weights = None
-    if problem.recipe.sample_weight_fn is not None:
-        weights = torch.from_numpy(problem.counts / problem.counts.sum()).to(rows.models)
-    if excluded:
-        weights = rows.models.new_ones(problem.peers) if weights is None else weights
-        weights[list(excluded)] = 0
-        weights /= weights.sum()
+    if row_weights:
+        weights = torch.from_numpy(np.array(row_weights) / sum(row_weights)).to(rows.models)
     mask = None if run.shared.is_full_model else run.shared.mask.to(rows.models.device)
     set_rows_to_average(rows.models, begin, end, weights, mask)
     return ()

@@ -35,6 +35,7 @@ from p2pfl.simulation.setup.engine_interface import (
 )
 from p2pfl.simulation.setup.problem import Problem
 from p2pfl.simulation.setup.round_topologies import Adapt, participants
+from p2pfl.simulation.state.one_model import stored_rows
 from p2pfl.simulation.training.trainers import non_finite_loss_error
 from p2pfl.vectors.layout import ModelLayout
 
@@ -278,18 +279,19 @@ class RoundLoop:
         exact = self._test_objective
         if exact is None:
             return self._backend.evaluate()
-        models = self._backend.vectors().double()
+        models = stored_rows(self._backend.vectors()).double()
         average = models.mean(dim=0)
-        losses = exact.lowest + exact.excess(models.numpy())
+        losses = np.full(self._problem.peers, exact.lowest) + exact.excess(models.numpy())
         mean_loss = exact.lowest + float(exact.excess(average.numpy()))
         losses[~np.isfinite(losses)] = np.nan
         return EvaluationMetrics(losses, np.full(len(losses), np.nan), mean_loss, math.nan, average)
 
     def _train(self, round: int) -> tuple[PeerFloats, PeerFloats]:
         losses, seconds = self._backend.train(round, then_mix=self._mixes and self._adapt is None)
-        for peer, loss in enumerate(losses.tolist()):
-            if not math.isfinite(loss) and participants(self._problem.recipe, len(losses), round)[peer]:
-                raise non_finite_loss_error(loss, peer, round)
+        if not np.isfinite(losses).all():
+            failed = np.flatnonzero(~np.isfinite(losses) & participants(self._problem.recipe, len(losses), round))
+            if len(failed):
+                raise non_finite_loss_error(float(losses[failed[0]]), int(failed[0]), round)
         if self._adapt is not None:
             self._adapt(round, self._backend.trained_vectors(), losses)
         return losses, seconds

@@ -12,6 +12,7 @@ from p2pfl.simulation.matrix.local_backend import LocalBackend, SharedRun
 from p2pfl.simulation.matrix.pending_rounds import are_models_small
 from p2pfl.simulation.matrix.rounds import MixReport, mixes_plainly
 from p2pfl.simulation.matrix.rows import PlainRows, row_norms
+from p2pfl.simulation.matrix.server_backend import ServerBackend
 from p2pfl.simulation.matrix.worker_plan import WorkerPlan
 from p2pfl.simulation.mixing.row_mixing import sums_of_squares
 from p2pfl.simulation.setup.engine_interface import PeerFloats
@@ -21,6 +22,8 @@ _NORM_MARGIN = 1.01  # because the full check for divergence rounds its norms di
 
 def create_backend(run: SharedRun, plan: WorkerPlan, facts: dict[str, Any]) -> LocalBackend:
     """Return the fastest backend for a run on this machine."""
+    if run.has_server_rows:
+        return ServerBackend(run, plan, facts)
     if mixes_plainly(run.problem) and plan.count == 1 and are_models_small(run.rows.models):
         return SmallModelBackend(run, plan, facts)
     return LocalBackend(run, plan, facts)

@@ -8,7 +8,7 @@ from p2pfl.data.lazy_examples import LazyExamples
 from p2pfl.runtime.processes import MAX_WORKERS, can_fork, can_train_in_fork, is_worker_process
 from p2pfl.runtime.resources import FORK_BYTES, INTERPRETER_BYTES, available_cores, workers_fitting_memory
 from p2pfl.simulation.matrix.rounds import steps_per_peer
-from p2pfl.simulation.setup.memory import estimate_run_bytes, model_bytes
+from p2pfl.simulation.setup.memory import estimate_run_bytes, model_bytes, stored_model_count
 from p2pfl.simulation.setup.problem import Problem
 from p2pfl.simulation.training.blocks import cheap_block_size
 from p2pfl.simulation.training.forward_cost import ForwardCost, forward_cost
@@ -35,7 +35,7 @@ class WorkerPlan:
 def plan_workers(problem: Problem, path: str, layout: ModelLayout, device: torch.device, rounds: int) -> WorkerPlan:
     """Plan the requested number of workers, or as many as fit in memory and repay their start in `rounds`."""
     requested = problem.recipe.workers
-    count = min(requested or available_cores(), problem.peers, MAX_WORKERS)
+    count = min(requested or available_cores(), stored_model_count(problem, layout), MAX_WORKERS)
     if count <= 1 or device.type != "cpu" or problem.shared_state:
         return WorkerPlan()
     is_forked = can_fork() if path == "stacked" else can_train_in_fork()  # "stacked" does not use autograd
@@ -62,11 +62,11 @@ def plan_workers(problem: Problem, path: str, layout: ModelLayout, device: torch
 
 
 def estimate_round_s(problem: Problem, path: str, layout: ModelLayout) -> float:
-    """Estimate the time that one core needs to train all peers for a round."""
+    """Estimate the time that one core needs to train the participants of a round."""
     step_s = _STEP_OVERHEAD_S[path] + 6 * problem.recipe.batch_size * layout.size / _FLOPS_PER_CORE
     if path != "stacked":  # convolutions and sequence models use each parameter many times
         step_s += forward_cost(problem, layout.torch_dtype).seconds
-    return int(steps_per_peer(problem).sum()) * step_s
+    return int(steps_per_peer(problem).sum()) * problem.participant_share * step_s
 
 
 def _estimate_evaluation_s(problem: Problem, cost: ForwardCost) -> float:

@@ -13,7 +13,7 @@ from p2pfl.learning.learner import DEFAULT_RNG_LOCK
 from p2pfl.runtime.worker_pool import TaskResult
 from p2pfl.simulation.matrix.rows import ModelRows
 from p2pfl.simulation.setup.problem import Problem
-from p2pfl.simulation.setup.round_topologies import participants
+from p2pfl.simulation.setup.round_topologies import participants, server_rows
 from p2pfl.simulation.state.learner_state import LearnerStateTable
 from p2pfl.simulation.training.dense_evaluator import DenseEvaluator, create_dense_evaluator
 from p2pfl.simulation.training.gpu_evaluator import GpuEvaluator, create_gpu_evaluator
@@ -35,6 +35,7 @@ class WorkerTasks:
         row_by_peer: Mapping[int, int] | None = None,
         *,
         is_verified: bool = True,
+        has_server_rows: bool = False,
     ) -> None:
         """Build the trainer and the evaluator.
 
@@ -43,6 +44,7 @@ class WorkerTasks:
             learner_state: The state of the peers' learners.
             row_by_peer: The row of each peer, if it differs from the index of the peer.
             is_verified: Whether to compare a fast path with the reference step, which needs autograd.
+            has_server_rows: Whether the rows are those of `server_rows`.
         """
         dtype, device = rows.models.dtype, rows.models.device
         self._rows, self._row_by_peer = rows, row_by_peer or {peer: peer for peer in range(problem.peers)}
@@ -54,18 +56,20 @@ class WorkerTasks:
         self._training_loss = cache(partial(TrainingLossEvaluator, problem, dtype, device))
         self._learner_state, self._peer_by_row = learner_state, {row: peer for peer, row in self._row_by_peer.items()}
         self._participants = partial(participants, problem.recipe, problem.peers)
+        self._server_rows = partial(server_rows, problem.recipe, problem.peers) if has_server_rows else None
         self.block_size = self.trainer.peers_per_block
         self.evaluation_block_size = self._evaluator.block_size if isinstance(self._evaluator, DenseEvaluator) else 1
 
     def train(self, round: int, peers: Sequence[int]) -> TaskResult:
         """Train a block of peers for one round, and record their training losses and times."""
         takes_part = self._participants(round).tolist()
-        if absent := [self._row_by_peer[peer] for peer in peers if not takes_part[peer]]:
+        row_by_peer = self._rows_of_round(round)
+        if absent := [row_by_peer[peer] for peer in peers if not takes_part[peer]]:
             with self._rows.training(round, absent):  # their unchanged models count as trained
                 self._rows.metrics["train_s"][absent], self._rows.metrics["train_loss"][absent] = 0, np.nan
         if not (peers := [peer for peer in peers if takes_part[peer]]):
             return ()
-        rows = [self._row_by_peer[peer] for peer in peers]
+        rows = [row_by_peer[peer] for peer in peers]
         start_time = time.perf_counter()
         with (
             DEFAULT_RNG_LOCK if self._uses_generator else nullcontext(),
@@ -76,6 +80,11 @@ class WorkerTasks:
         self._rows.metrics["train_s"][index] = (time.perf_counter() - start_time) / len(peers)
         self._rows.metrics["train_loss"][index] = losses
         return ()
+
+    def _rows_of_round(self, round: int) -> Mapping[int, int]:
+        if self._server_rows is None:
+            return self._row_by_peer
+        return {peer: row for row, peer in enumerate(self._server_rows(round))}
 
     def evaluate(self, begin: int, end: int) -> TaskResult:
         """Evaluate the models in rows `begin` to `end`, and record their test losses and accuracies."""

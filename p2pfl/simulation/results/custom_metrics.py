@@ -4,7 +4,7 @@ import copy
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
-from functools import cached_property, partial
+from functools import cached_property, lru_cache, partial
 from typing import Any
 
 import numpy as np
@@ -23,6 +23,7 @@ from p2pfl.runtime.worker_pool import single_threaded
 from p2pfl.seeds import derive_seed
 from p2pfl.simulation.setup.engine_interface import PeerFloats, RoundReport
 from p2pfl.simulation.setup.problem import FunctionMemories, Problem
+from p2pfl.simulation.state.one_model import is_repeated, mean_model, repeat_if_equal
 from p2pfl.storage.run_layout import VALIDATION_COLUMNS
 from p2pfl.telemetry.run_folder.tables import METRICS_COLUMNS, ROUNDS_COLUMNS
 from p2pfl.vectors.layout import ModelLayout, load_vector_into_module, module_to_vector
@@ -184,8 +185,12 @@ class CustomMetricEvaluator:
 
         common_providers = self._run_providers(round)
         validates = self._problem.validation is not None and not self._problem.recipe.stops_early
+        vectors = repeat_if_equal(vectors)
+        validation_scores = lru_cache(1)(lambda row: self._validation_scores(vectors[row]))
+        test_outputs = lru_cache(1)(lambda row: self._test_outputs(vectors[row]))
         with single_threaded():
             for peer in honest:
+                row = 0 if is_repeated(vectors) else peer
                 providers: dict[str, Callable[[], Any]] = {
                     "model": partial(self._model_from_vector, vectors[peer]),
                     "train": partial(self._training_data, peer),
@@ -194,9 +199,9 @@ class CustomMetricEvaluator:
                 for metric in self._model_metrics:
                     store(peer, measure(metric, providers, peer))
                 if validates:
-                    store(peer, self._validation_scores(vectors[peer]))
+                    store(peer, validation_scores(row))
                 if self._output_metrics:
-                    outputs, targets = self._test_outputs(vectors[peer])
+                    outputs, targets = test_outputs(row)
                     providers["outputs"] = partial(map_tensors, torch.clone, outputs)
                     providers["targets"] = partial(map_tensors, torch.clone, targets)
                     for metric in self._output_metrics:
@@ -205,7 +210,7 @@ class CustomMetricEvaluator:
             if self._network_metrics:
                 providers = {
                     "models": lambda: [self._model_from_vector(vectors[peer]) for peer in present],
-                    "average": lambda: self._model_from_vector(vectors[list(present)].mean(0, dtype=torch.float64)),
+                    "average": lambda: self._model_from_vector(mean_model(vectors, present, torch.float64)),
                     "train": self._training_data,
                     **common_providers,
                 }

@@ -11,7 +11,8 @@ from p2pfl.recipe.user_code.fresh_state import without_traces
 from p2pfl.runtime.worker_pool import single_threaded
 from p2pfl.simulation.results.record import SimulationRecorder, mean_extra_metrics
 from p2pfl.simulation.setup.engine_interface import FinalState, PeerFloats, RoundReport
-from p2pfl.simulation.state.learner_state import integer_buffers
+from p2pfl.simulation.state.learner_state import integer_buffers, integer_buffers_of_all
+from p2pfl.simulation.state.one_model import have_equal_buffers, is_repeated, mean_model, repeat_if_equal
 from p2pfl.storage.run_layout import VALIDATION_COLUMNS
 from p2pfl.vectors.layout import ModelLayout, load_constants, module_to_vector
 
@@ -32,9 +33,9 @@ def score_final_models(record: SimulationRecorder, ending: FinalState, layout: M
         )
     if record.has_replaced_models or (problem.test is not None and not last.evaluated):
         _replace_scores(record, last, ending, layout)
-    elif problem.test is not None and problem.optimum is None and problem.peers <= _MAX_PEERS_FOR_TASK_METRICS:
+    elif problem.test is not None and problem.optimum is None:
         skipped = problem.task_metrics.keys() - {"accuracy", *last.metrics}
-        if skipped:
+        if skipped and (problem.peers <= _MAX_PEERS_FOR_TASK_METRICS or _has_one_model(ending)):
             metrics = _task_metrics(_evaluate(record, ending, layout, honest)[0], problem.peers)
             record.figures |= mean_extra_metrics(metrics, last.present)
 
@@ -107,12 +108,19 @@ def _evaluate(
         return learner.evaluate_on(problem.test)
 
     with single_threaded():
+        if _has_one_model(ending):
+            result = evaluate(ending.vectors[0], 0)
+            return dict.fromkeys(peers, result), result
         results = {peer: evaluate(ending.vectors[peer], peer) for peer in peers}
         return results, evaluate(_average(ending, record.last), 0)
 
 
 def _average(ending: FinalState, last: RoundReport) -> torch.Tensor:
-    return ending.vectors[torch.from_numpy(last.present)].mean(0)
+    return mean_model(ending.vectors, np.flatnonzero(last.present).tolist())
+
+
+def _has_one_model(ending: FinalState) -> bool:
+    return is_repeated(repeat_if_equal(ending.vectors)) and have_equal_buffers(integer_buffers_of_all(ending.memory))
 
 
 def _task_metrics(results: dict[int, Evaluation], peers: int) -> dict[str, PeerFloats]:

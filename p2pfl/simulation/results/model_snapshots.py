@@ -7,6 +7,7 @@ import torch
 
 from p2pfl.recipe.saved_rounds import SavedRounds
 from p2pfl.simulation.setup.problem import Problem
+from p2pfl.simulation.state.one_model import mean_model
 from p2pfl.storage.run_layout import MEAN_MODEL
 from p2pfl.telemetry.run_folder.folder import RunFolder
 from p2pfl.vectors.layout import ModelLayout
@@ -54,7 +55,7 @@ class ModelSnapshotWriter:
         return ""
 
     def _write(self, folder_name: str, round: int, present: Sequence[int], models: torch.Tensor) -> None:
-        mean = models[list(present)].mean(0, dtype=torch.float64).to(self._layout.torch_dtype)
+        mean = mean_model(models, present, torch.float64).to(self._layout.torch_dtype)
         self._problem.save_model(self._folder.model_file(MEAN_MODEL, folder_name), mean, self._layout, round)
         for peer in present if self._saves_peer_models else ():
             name = self._problem.names[peer]

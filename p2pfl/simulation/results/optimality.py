@@ -13,6 +13,7 @@ from p2pfl.simulation.results.linear_model import LinearModel
 from p2pfl.simulation.results.weight_decay import objective_decay
 from p2pfl.simulation.setup.engine_interface import RoundReport
 from p2pfl.simulation.setup.problem import Problem
+from p2pfl.simulation.state.one_model import mean_model
 from p2pfl.simulation.training.batches import steps_per_round
 from p2pfl.simulation.training.full_gradient import FullGradient
 
@@ -135,7 +136,7 @@ class OptimalityMonitor:
 def _average_model(report: RoundReport) -> torch.Tensor | None:
     if report.models is None or not report.present.any():
         return None
-    return report.models().cpu()[torch.tensor(report.present)].mean(dim=0, dtype=torch.float64)
+    return mean_model(report.models().cpu(), np.flatnonzero(report.present).tolist(), torch.float64)
 
 
 def _gradient_interval(problem: Problem, parameters: int) -> int:
@@ -146,7 +147,7 @@ def _gradient_interval(problem: Problem, parameters: int) -> int:
     """
     recipe, interval = problem.recipe, 1
     samples = sum(map(len, problem.parts))
-    samples_per_round = sum(
+    samples_per_round = problem.participant_share * sum(
         steps_per_round(recipe, len(part)) * min(recipe.batch_size, len(part)) for part in problem.parts
     )
     if samples * parameters <= _NEGLIGIBLE_COST:

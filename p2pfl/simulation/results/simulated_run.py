@@ -21,6 +21,7 @@ from p2pfl.simulation.setup.data_split import partition_class_counts
 from p2pfl.simulation.setup.engine_interface import StateTensors
 from p2pfl.simulation.setup.problem import Problem
 from p2pfl.simulation.state.learner_state import integer_buffers
+from p2pfl.simulation.state.one_model import is_repeated, stored_rows
 from p2pfl.storage.models.replaced_models import keep_replaced_model
 from p2pfl.storage.run_layout import (
     EDGES_FILE,
@@ -80,16 +81,16 @@ class SimulatedRun:
     def __post_init__(self) -> None:
         attributes = self.__dict__
         attributes["_trained"] = self.vectors, self.layout
-        if self.layout.whole is not None:
-            attributes["layout"] = self.layout.whole
+        if self.layout.whole is not None or is_repeated(self.vectors):
+            attributes["layout"] = self.layout.whole or self.layout
             del attributes["vectors"]
 
     def __getattr__(self, name: str) -> torch.Tensor:
-        """Build the `vectors` attribute, including frozen parameters, on first access."""
+        """Build the `vectors` attribute, with frozen parameters and a row for every peer, on first access."""
         if name != "vectors":
             raise AttributeError(f"{type(self).__name__!r} object has no attribute {name!r}", name=name, obj=self)
         vectors, layout = self.trained
-        self.__dict__[name] = complete = complete_vector(layout, vectors)
+        self.__dict__[name] = complete = complete_vector(layout, vectors).contiguous()
         return complete
 
     @property
@@ -183,7 +184,9 @@ class SimulatedRun:
         """The mean parameter vector [size] of the peers that were present in the last round, accumulated in float64."""
         last = self.record.last
         vectors, layout = self.trained
-        if last is not None and not last.present.all():
+        if is_repeated(vectors):
+            vectors = stored_rows(vectors)
+        elif last is not None and not last.present.all():
             vectors = vectors[torch.from_numpy(last.present)]
         elif last is None and self.record.first_round:
             table = self.metrics  # the resumed run had no rounds left

@@ -14,8 +14,17 @@ from p2pfl.printable import without_period
 from p2pfl.runtime.worker_pool import single_threaded
 from p2pfl.simulation.results.weight_decay import objective_decay
 from p2pfl.simulation.setup.engine_interface import PeerFloats, RoundReport
+from p2pfl.simulation.setup.memory import has_global_model
 from p2pfl.simulation.setup.problem import Problem
-from p2pfl.simulation.state.learner_state import integer_buffers
+from p2pfl.simulation.state.learner_state import integer_buffers, integer_buffers_of_all
+from p2pfl.simulation.state.one_model import (
+    have_equal_buffers,
+    is_repeated,
+    mean_model,
+    repeat_if_equal,
+    select_models,
+    stored_rows,
+)
 from p2pfl.simulation.training.batches import steps_per_round
 from p2pfl.simulation.training.forward_cost import forward_cost
 from p2pfl.simulation.training.training_loss import TrainingLossEvaluator
@@ -63,11 +72,12 @@ class ObjectiveMonitor:
         """Return the report with the objective at the models [peers, size] of `peers`, and at the average model."""
         if not peers:
             return report
-        present = models if report.present.all() else models[torch.from_numpy(report.present)]
-        average = present.mean(dim=0, dtype=torch.float64, keepdim=True)
-        selected = models if len(peers) == len(models) else models[list(peers)]
+        models = repeat_if_equal(models)
+        average = mean_model(models, np.flatnonzero(report.present).tolist(), torch.float64)[None]
+        selected = select_models(models, peers)
         if (exact := self._closed_form) is not None:
-            of_average, values = (exact.lowest + exact.excess(vectors.numpy()) for vectors in (average, selected))
+            of_average = exact.lowest + exact.excess(average.numpy())
+            values = exact.lowest + exact.excess(stored_rows(selected).numpy())
         else:
             try:
                 of_average, values = self._evaluate(report, average.to(models.dtype), selected, peers)
@@ -90,10 +100,13 @@ class ObjectiveMonitor:
         state = report.memory() if self._has_integer_buffers else {}
         with single_threaded():
             of_average = self._evaluator.losses(average, lambda _: integer_buffers(state, 0))
+            of_average = of_average + self._penalties(average)
+            if is_repeated(models) and have_equal_buffers(integer_buffers_of_all(state)):
+                return of_average, of_average
             losses = report.training_losses(self._evaluator.block_size)
             if losses is None:
                 losses = self._evaluator.losses(models, lambda row: integer_buffers(state, peers[row]))
-        return of_average + self._penalties(average), losses + self._penalties(models)
+        return of_average, losses + self._penalties(stored_rows(models))
 
     def _penalties(self, vectors: torch.Tensor) -> PeerFloats:
         """Return ½ λ ‖x‖² over the trainable parameters of each model."""
@@ -112,10 +125,11 @@ class ObjectiveMonitor:
         if self._closed_form is not None:
             return recipe.evaluate_every
         evaluations = math.ceil(recipe.rounds / recipe.evaluate_every)
-        passes = (problem.peers + 1) * int(problem.counts.sum())  # samples that one measurement evaluates
+        models = 1 if has_global_model(recipe, self._layout) else problem.peers + 1
+        passes = models * int(problem.counts.sum())  # samples that one measurement evaluates
         trained = sum(steps_per_round(recipe, count) * min(recipe.batch_size, count) for count in problem.counts)
-        tested = 0 if problem.test is None else (problem.peers + 1) * len(problem.test)
-        run_passes = _STEP_COST * trained * recipe.rounds + tested * evaluations
+        tested = 0 if problem.test is None else models * len(problem.test)
+        run_passes = _STEP_COST * trained * problem.participant_share * recipe.rounds + tested * evaluations
         allowed_passes = max(_MAX_COST_FRACTION * run_passes, _NEGLIGIBLE_S / self._seconds_per_sample)
         measurements = min(_MAX_MEASUREMENTS, int(allowed_passes / passes))
         if not measurements and problem.test is not None:

@@ -90,6 +90,7 @@ class Problem:
         pooled_steps: The steps per round of a pooled model with `fair_baselines`, or else 0.
         memories: The `memory` of each of the user's functions in the current run.
         shared_state: The name of a variable that training changes for all peers, which then need a single process.
+        model_state: The name of an attribute that training changes in each peer's module, outside its tensors.
         has_secret_noise: Whether the privacy noise comes from the system's randomness, and not from the seed.
     """
 
@@ -120,6 +121,7 @@ class Problem:
     pooled_steps: int = 0
     memories: FunctionMemories = field(default_factory=dict, repr=False, compare=False)
     shared_state: str = ""
+    model_state: str = ""
     provenance: Provenance | None = None
     has_secret_noise: bool = False
     _tried_devices: dict[str, DeviceChoice] = field(default_factory=dict, repr=False, compare=False)
@@ -219,6 +221,11 @@ class Problem:
     @property
     def peers(self) -> int:
         return len(self.parts)
+
+    @property
+    def participant_share(self) -> float:
+        """The fraction of the peers that train in a round."""
+        return self.recipe.participant_count(self.peers) / self.peers
 
     def examples(self, peer: int) -> Examples:
         """Return a copy of one peer's training samples."""

@@ -45,6 +45,12 @@ def participants(recipe: Recipe, peers: int, round: int) -> npt.NDArray[np.bool_
     return _draw_participants(recipe.participant_count(peers), recipe.seed, peers, round)
 
 
+def server_rows(recipe: Recipe, peers: int, round: int) -> list[int]:
+    """Return the peers whose models a server's round needs: the sampled ones, and one that keeps the global model."""
+    is_sampled = participants(recipe, peers, round)
+    return [*np.flatnonzero(is_sampled).tolist(), *np.flatnonzero(~is_sampled)[:1].tolist()]
+
+
 def sample_clients(recipe: Recipe, round: int, present: npt.NDArray[np.bool_]) -> list[int]:
     """Return the clients that a server samples among the present peers. Without churn, they are `participants`."""
     candidates = np.flatnonzero(present)

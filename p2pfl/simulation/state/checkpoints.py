@@ -28,6 +28,7 @@ from p2pfl.recipe.settings import SETTINGS
 from p2pfl.recipe.user_code.loading import PLUGIN_SETTINGS
 from p2pfl.simulation.setup.engine_interface import InitialState, StateTensors
 from p2pfl.simulation.setup.problem import Problem
+from p2pfl.simulation.state.one_model import stored_rows
 from p2pfl.simulation.state.resuming import read_replay_position
 from p2pfl.specs import parse_name, plugins
 from p2pfl.storage.files import atomic_files
@@ -79,8 +80,8 @@ def write(
 ) -> None:
     """Write a checkpoint with the models [peers, size] and the algorithm state at the start of `round`.
 
-    For a run with churn, nothing is written if the checkpoint could not be resumed, so that a usable one is not
-    replaced.
+    A repeated model is stored once. For a run with churn, nothing is written if the checkpoint could not be resumed,
+    so that a usable one is not replaced.
 
     Raises:
         OSError: The disk is full or not writable.
@@ -96,6 +97,7 @@ def write(
         round=round,
         settings=msgspec.structs.asdict(recipe),
     )
+    vectors = stored_rows(vectors)
     extra_tensors = dict(memory or {})
     if layout.frozen:
         extra_tensors[_FROZEN_PARAMETERS_KEY] = torch.cat([tensor.reshape(-1) for tensor in layout.frozen.values()])
@@ -141,7 +143,8 @@ def read(
         changeable.discard("rounds")
     saved_layout = read_layout(path)
     settings = msgspec.structs.asdict(saved_recipe)
-    settings["share"] = stored_share(saved_recipe.share, recipe.share, saved_layout == _stacked_layout(layout, peers))
+    rows = 1 if dict(saved_layout.tensors).get("peers", ())[:1] == (1,) else peers
+    settings["share"] = stored_share(saved_recipe.share, recipe.share, saved_layout == _stacked_layout(layout, rows))
     for name, value in settings.items():
         current = getattr(recipe, name)
         if name in PLUGIN_SETTINGS and plugins.strip_directory(value) == plugins.strip_directory(current):
@@ -159,26 +162,29 @@ def read(
         raise UsageError(
             f"the run in {folder} has already completed its {pluralize(checkpoint.round, 'round')}. {hint}"
         )
-    return _read_state(path, checkpoint.round, saved_layout, layout, peers)
+    vectors, memory = _read_state(path, saved_layout, layout, rows)
+    return InitialState(checkpoint.round, vectors.expand(peers, -1), memory)
 
 
-def _read_state(path: Path, round: int, saved_layout: ModelLayout, layout: ModelLayout, peers: int) -> InitialState:
-    """Read the models and the algorithm's state from a checkpoint, and restore the frozen tensors of `layout`."""
+def _read_state(
+    path: Path, saved_layout: ModelLayout, layout: ModelLayout, rows: int
+) -> tuple[torch.Tensor, StateTensors]:
+    """Read the models [rows, size] and the algorithm's state, and restore the frozen tensors of `layout`."""
     memory = read_extra_tensors(path)
-    if layout.whole is not None and saved_layout == _stacked_layout(layout.whole, peers):  # as a custom engine saves it
-        vectors = read_vector(path, saved_layout).view(peers, layout.whole.size)
+    if layout.whole is not None and saved_layout == _stacked_layout(layout.whole, rows):  # as a custom engine saves it
+        vectors = read_vector(path, saved_layout).view(rows, layout.whole.size)
         replace_frozen(layout, layout.whole.views(vectors[0]))
         memory = without_frozen(layout, {"vectors": vectors, **memory})
-        return InitialState(round, memory.pop("vectors"), memory)
+        return memory.pop("vectors"), memory
 
-    vectors = read_vector(path, _stacked_layout(layout, peers)).view(peers, layout.size)
+    vectors = read_vector(path, _stacked_layout(layout, rows)).view(rows, layout.size)
     if (frozen := memory.pop(_FROZEN_PARAMETERS_KEY, None)) is not None:
         parts = torch.split(frozen, [tensor.numel() for tensor in layout.frozen.values()])
         for tensor, values in zip(layout.frozen.values(), parts, strict=True):
             tensor.copy_(values.view_as(tensor))
     for key, buffer in _frozen_buffers(layout).items():
         buffer.copy_(memory.pop(key, buffer))
-    return InitialState(round, vectors, memory)
+    return vectors, memory
 
 
 def _setting_that_fixes_rounds(recipe: Recipe) -> str:

@@ -25,7 +25,8 @@ from p2pfl.vectors.state import State, Stateful
 LEARNER_STATE_PREFIX = "learners/"  # prefix of learner state in a run's state tensors, which no algorithm uses
 _HAS_STATE_KEY = "stepped"
 _SERIALIZED_KEY = "serialized"
-_COUNT_KEYS = [f"{optimizer_state.BUILTIN_STATE_KEY}/{name}" for name in ("steps", optimizer_state.SKIPPED_KEY)]
+_BUILTIN_PREFIX = f"{optimizer_state.BUILTIN_STATE_KEY}/"
+_COUNT_KEYS = [_BUILTIN_PREFIX + name for name in ("steps", optimizer_state.SKIPPED_KEY)]
 _CPU = torch.device("cpu")
 _MAX_SERIALIZED_BYTES = 512 << 20  # for all peers, in addition to the state that their optimizers hold
 _LENGTH_BYTES = 8
@@ -42,8 +43,13 @@ def zeros(shape: Sequence[int], dtype: torch.dtype) -> torch.Tensor:
 
 def integer_buffers(memory: StateTensors, peer: int) -> dict[str, torch.Tensor]:
     """Return the integer buffers of one peer that a run's state tensors contain, by name."""
+    return {name: rows[peer] for name, rows in integer_buffers_of_all(memory).items()}
+
+
+def integer_buffers_of_all(memory: StateTensors) -> dict[str, torch.Tensor]:
+    """Return the integer buffers [peers, …] that a run's state tensors contain, by name."""
     prefix = f"{LEARNER_STATE_PREFIX}buffers/"
-    return {name.removeprefix(prefix): rows[peer] for name, rows in memory.items() if name.startswith(prefix)}
+    return {name.removeprefix(prefix): rows for name, rows in memory.items() if name.startswith(prefix)}
 
 
 def _has_optimizer_state(state: Mapping[str, torch.Tensor]) -> bool:
@@ -103,6 +109,7 @@ class LearnerStateTable:
         builtin_state: Mapping[str, torch.Tensor] = _EMPTY_STATE,
         custom_optimizer: ModuleOptimizer | None = None,
         device: torch.device = _CPU,
+        keeps_builtin_state: bool = True,
     ) -> None:
         """Initialize every peer's row with the state of an untrained learner.
 
@@ -112,7 +119,9 @@ class LearnerStateTable:
             builtin_state: The state of a built-in optimizer before its first step.
             custom_optimizer: An unused custom optimizer for a copy of the module.
             device: The device of the tensors, except for the step counts, which stay in main memory.
+            keeps_builtin_state: Whether `builtin_state` gets rows. Without them, it starts anew in every round.
         """
+        self.keeps_builtin_state = keeps_builtin_state
         self.warning = ""
         self._initial_state = State()
         try:
@@ -124,6 +133,8 @@ class LearnerStateTable:
             )
         self.arrays: dict[str, torch.Tensor] = {}
         for name, values in self._initial_state.tensors.items():
+            if self._is_omitted(name):
+                continue
             if device == _CPU or name in _COUNT_KEYS:
                 self.arrays[name] = zeros((peers, *values.shape), values.dtype).copy_(values)
             else:
@@ -137,14 +148,17 @@ class LearnerStateTable:
                 torch.zeros(1, dtype=torch.uint8),
             )
 
+    def _is_omitted(self, name: str) -> bool:
+        return name.startswith(_BUILTIN_PREFIX) and not self.keeps_builtin_state
+
     def optimizer_tensor(self, name: str) -> torch.Tensor:
         """Return the optimizer state tensor with the given name for all peers, with shape [peers, …]."""
-        return self.arrays[f"{optimizer_state.BUILTIN_STATE_KEY}/{name}"]
+        return self.arrays[_BUILTIN_PREFIX + name]
 
     def reset_optimizer_state(self, peer: int | list[int]) -> None:
         """Reset the optimizer state of one or several peers."""
         for name, rows in self.arrays.items():
-            if name.startswith(f"{optimizer_state.BUILTIN_STATE_KEY}/"):
+            if name.startswith(_BUILTIN_PREFIX):
                 rows[peer] = 0
         if self._has_state is not None:
             self._has_state[peer] = 0
@@ -188,7 +202,8 @@ class LearnerStateTable:
         """Restore a learner's state from the given peer's row."""
         if not self.arrays or self.is_optimizer_reset(peer):
             return
-        rows = {name: self.arrays[name][peer] for name in self._initial_state.tensors}
+        rows = dict(self._initial_state.tensors)
+        rows |= {name: self.arrays[name][peer] for name in rows if name in self.arrays}
         if _SERIALIZED_KEY not in rows:
             learner.restore(State(rows, self._initial_state.facts))
         elif rows[_SERIALIZED_KEY][:_LENGTH_BYTES].any():
@@ -210,6 +225,8 @@ class LearnerStateTable:
             if name.startswith(LEARNER_STATE_PREFIX)
         }
         for name, rows in saved.items():
+            if self._is_omitted(name):
+                continue
             if name not in self.arrays or rows.shape != self.arrays[name].shape:
                 raise ModelError(
                     f"the checkpoint contains the state tensor {name!r} with shape {list(rows.shape)}, which does not "

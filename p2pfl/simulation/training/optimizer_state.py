@@ -29,19 +29,29 @@ class BlockOptimizerState:
             shapes: The shapes of the model's tensors.
         """
         self._optimizer = optimizer
-        self._rows = [learner_states.optimizer_tensor(name) for name in optimizer.remembers]
-        self._steps = learner_states.optimizer_tensor("steps")
+        self._is_kept = learner_states.keeps_builtin_state
+        if self._is_kept:
+            self._rows = [learner_states.optimizer_tensor(name) for name in optimizer.remembers]
+            self._steps = learner_states.optimizer_tensor("steps")
         self._stacks = [ParameterStack(shapes, peers, dtype, device) for _ in optimizer.remembers]
         self._block_steps: list[int] = []  # step count of each peer in the block
 
     def load(self, peers: Sequence[int]) -> None:
         """Copy the optimizer state of the given peers into the stacked tensors."""
+        if not self._is_kept:
+            for stack in self._stacks:
+                for values in stack.tensors:
+                    values.zero_()
+            self._block_steps = [0] * len(peers)
+            return
         for rows, stack in zip(self._rows, self._stacks, strict=True):
             stack.load(row_views(rows, row_index(peers)))
         self._block_steps = self._steps[row_index(peers)].flatten().long().tolist()
 
     def store(self, peers: Sequence[int]) -> None:
         """Copy the stacked optimizer state back to the per-peer storage."""
+        if not self._is_kept:
+            return
         for rows, stack in zip(self._rows, self._stacks, strict=True):
             stack.store(row_views(rows, row_index(peers)))
         self._steps[row_index(peers)] = self._steps.new_tensor(self._block_steps).view(-1, *self._steps.shape[1:])

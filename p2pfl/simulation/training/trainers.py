@@ -7,6 +7,7 @@ import torch
 from torch import nn
 
 from p2pfl.averaging.algorithms.algorithm import StepCorrection
+from p2pfl.data.lazy_examples import LazyExamples
 from p2pfl.errors import TrainingDiverged
 from p2pfl.learning.devices import is_gpu
 from p2pfl.learning.modules import copy_module
@@ -33,6 +34,18 @@ TRAINING_PATHS = {
     "learners": "a separate learner for each peer, trained sequentially",
 }
 _CPU = torch.device("cpu")
+_MIN_KEPT_PARTICIPATION = 0.5  # from which a server's clients keep their learners, which at most doubles their memory
+
+
+def discards_learners(problem: Problem) -> bool:
+    """Return whether a client's learner lasts for only one round, because a `LearnerStateTable` has all its state."""
+    recipe, train = problem.recipe, problem.data.train
+    if not recipe.has_server or recipe.participation >= _MIN_KEPT_PARTICIPATION:
+        return False
+    keeps_own_optimizer = recipe.optimizer_config.optimizer.own is not None and not recipe.reset_optimizer
+    is_stream = isinstance(train, LazyExamples) and train.is_stream
+    has_loss_scale = recipe.mixed_precision == "float16"
+    return not any((keeps_own_optimizer, is_stream, has_loss_scale, problem.scheduler, problem.model_state))
 
 
 class PerLearnerTrainer:
@@ -50,6 +63,7 @@ class PerLearnerTrainer:
         self._learner_states = learner_states
         self._dtype, self._device = dtype, device
         self._learners: dict[int, TorchLearner] = {}
+        self._discards_learners = learner_states is not None and discards_learners(problem)
 
     @property
     def peers_per_block(self) -> int:
@@ -81,6 +95,8 @@ class PerLearnerTrainer:
         learner.parameters(row)
         if self._learner_states is not None:
             self._learner_states.store_from(peer, learner)
+        if self._discards_learners:
+            del self._learners[peer]
         return float("nan") if loss is None else loss
 
 
@@ -181,7 +197,7 @@ def make_trainer(
         loss_scales = trainer.loss_scales
     else:
         trainer = VectorizedTrainer(problem, dtype, device, learner_states=learner_states)
-    if problem.recipe.reset_optimizer and learner_states is not None:
+    if problem.recipe.reset_optimizer and learner_states is not None and learner_states.keeps_builtin_state:
         trainer = ResettingTrainer(trainer, learner_states)
     if not is_verified:
         return trainer
@@ -204,12 +220,11 @@ def allocate_learner_states(
         )
         return LearnerStateTable(module, peers, zeros, custom_optimizer=custom_optimizer)
     initial_state = initial_builtin_state(optimizer_config, module, layout, _CPU)
+    is_kept = path == "captured" or not problem.recipe.reset_optimizer  # that path updates the rows in place
     if path == "learners":
-        return LearnerStateTable(module, peers, zeros, initial_state)
-    has_changing_buffers = path == "captured" or layout.buffers
-    return LearnerStateTable(
-        module if has_changing_buffers else nn.Module(), peers, zeros, initial_state, device=device
-    )
+        return LearnerStateTable(module, peers, zeros, initial_state, keeps_builtin_state=is_kept)
+    with_buffers = module if path == "captured" or layout.buffers else nn.Module()
+    return LearnerStateTable(with_buffers, peers, zeros, initial_state, device=device, keeps_builtin_state=is_kept)
 
 
 def non_finite_loss_error(loss: float, peer: int, round: int) -> TrainingDiverged:
