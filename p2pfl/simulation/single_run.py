@@ -423,6 +423,9 @@ def _delete_local_only_models(folder: Path, problem: Problem) -> None:
 
 
 def _create_recorder(problem: Problem, options: SimulationOptions, layout: ModelLayout) -> SimulationRecorder:
+    log = options.log
+    if log is None and not is_in_sweep():  # a sweep would show the note only after the run
+        log = options.warnings.show
     return SimulationRecorder(
         problem,
         layout,
@@ -430,7 +433,7 @@ def _create_recorder(problem: Problem, options: SimulationOptions, layout: Model
         name=options.baseline,
         progress=options.progress,
         warn=options.warnings.show,
-        log=options.log,
+        log=log,
         stopped=options.stopped,
         checkpointed=not options.baseline,
         snapshots=_create_model_saver(problem, options, layout),

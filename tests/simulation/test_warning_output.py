@@ -11,6 +11,7 @@ from torch.utils.data import DataLoader, TensorDataset
 import p2pfl
 from p2pfl.averaging.algorithms.outer_momentum import outer_momentum
 from p2pfl.errors import UnusedInput
+from p2pfl.simulation.results import long_run
 from tests.support.messages import mentions
 from tests.support.spawned_workers import use_snapshots_in_forks
 
@@ -29,6 +30,14 @@ def test_script_sees_a_warning_once_although_the_baseline_repeats_it(caplog):
     run = p2pfl.simulate(**PAIR, optimizer=torch.optim.Adagrad, references="alone")
     assert len(caplog.messages) == 1
     assert caplog.messages == run.summary["warnings"] == run.references["alone"].summary["warnings"]
+
+
+@pytest.mark.slow
+def test_script_learns_that_its_run_will_take_hours(caplog, monkeypatch):
+    monkeypatch.setattr(long_run, "_LONG_FIRST_ROUND_S", 0.0)
+    monkeypatch.setattr(long_run, "_LONG_RUN_S", -1.0)
+    p2pfl.simulate(**PAIR)
+    assert [mentions(message, "hours") for message in caplog.messages] == [True]
 
 
 @pytest.mark.slow
