@@ -142,6 +142,15 @@ def test_objective_reads_at_most_a_twentieth_as_many_samples_as_the_run(monkeypa
 
 
 @pytest.mark.slow
+def test_only_the_sampled_clients_count_toward_the_allowance_of_the_objective(monkeypatch):
+    monkeypatch.setattr(train_objective, "_NEGLIGIBLE_S", 0.0)
+    settings = {"algorithm": "fedavg", "peers": 12, "participation": 0.25, "rounds": 40, "workers": 1}
+    run = p2pfl.simulate(settings, train=TRAIN, test=TEST, model=dense)
+    run_samples = 40 * (3 * 30 + 30)  # three clients train, and only the global model is tested
+    assert run.rounds["train_objective"].count() == run_samples // 20 // 120 == 2
+
+
+@pytest.mark.slow
 def test_diagnostics_can_be_turned_off_and_a_custom_metric_keeps_its_name():
     assert "train_objective" not in p2pfl.simulate(**SETTINGS, model=dense, diagnostics=False).metrics
     run = p2pfl.simulate(**SETTINGS, model=dense, metrics={"train_objective": lambda model: 7.0})
