@@ -31,9 +31,10 @@ import errno
 import re
 import sys
 import warnings
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from contextvars import ContextVar
+from types import MappingProxyType
 from typing import Any, Literal, Self, TypeAlias
 
 ConnectionSymptom: TypeAlias = Literal[
@@ -66,10 +67,19 @@ class UsageError(P2pflError):
 
     setting = ""  # the recipe setting that can fix the error, if there is one
     has_device_advice = False  # whether `explain_device_errors` has added its advice to the message
+    remedies: Mapping[str, str] = MappingProxyType({})  # see `resolved_by`
 
     def fixed_by(self, setting: str) -> Self:
         """Record that another value of a recipe setting can fix this error, and return the error."""
         self.setting = setting
+        return self
+
+    def resolved_by(self, remedies: Mapping[str, str]) -> Self:
+        """Record the quoted command-line options for each possible reading of the input, and return the error.
+
+        The keys state the purpose, such as "to convert them". The command line prints a whole command for each.
+        """
+        self.remedies = remedies
         return self
 
 

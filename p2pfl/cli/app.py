@@ -13,9 +13,10 @@ from p2pfl.cli.commands import RootGroup
 from p2pfl.cli.options.join_code import merge_code_arguments
 from p2pfl.cli.options.service import exit_status
 from p2pfl.cli.output.help import CommandApp
+from p2pfl.cli.output.remedies import remedy_commands
 from p2pfl.cli.output.shutdown import graceful_shutdown
 from p2pfl.errors import P2pflError, ProposalWarning, SuspectData, UnusedInput
-from p2pfl.printable import printable_lines
+from p2pfl.printable import printable, printable_lines
 from p2pfl.runtime.opened_files import skip_import_records
 from p2pfl.runtime.thread_limits import default_thread_limit, threads_for_new_libraries
 from p2pfl.specs import plugins
@@ -111,6 +112,8 @@ def main() -> None:
             if debug:
                 raise
             typer.echo(printable_lines(f"p2pfl: {error}"), err=True)
+            for line in remedy_commands(error, sys.argv[1:]):
+                typer.echo(printable(line), err=True)
             sys.exit(exit_status(error))
         except KeyboardInterrupt:
             sys.exit(130)

@@ -3,7 +3,7 @@
 import re
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
-from typing import Any
+from typing import Any, NamedTuple
 
 import msgspec
 import numpy as np
@@ -16,11 +16,17 @@ from p2pfl.data.from_python import is_array_pair, to_data, to_examples
 from p2pfl.data.lazy_examples import LazyExamples
 from p2pfl.data.partition import Indices
 from p2pfl.data.scales import KeptScale
-from p2pfl.data.schema.agreement import classes_option, find_renamed_classes, merge_classes, recode_options
+from p2pfl.data.schema.agreement import (
+    UNKNOWN_VALUE,
+    classes_option,
+    find_renamed_classes,
+    merge_classes,
+    recode_options,
+)
 from p2pfl.data.schema.convert import convert_to_schema
 from p2pfl.data.schema.merge import merge_schemas
 from p2pfl.data.schema.own_schema import build_peer_schema, local_scales, summable_values
-from p2pfl.data.schema.scale_check import ScaleFinding, UnitCheck, check_scales, describe_findings
+from p2pfl.data.schema.scale_check import ScaleFinding, UnitCheck, check_scales, describe_findings, finding_remedies
 from p2pfl.data.schema.schema import decode_agreed_schema, decode_summed_rows, encode_schema
 from p2pfl.data.sources.fields import sample_fields
 from p2pfl.data.sources.loaded_samples import (
@@ -131,13 +137,11 @@ def pool_files(names: Sequence[str], files: Sequence[Data], name: str, rules: Po
     if agreement.refused:
         raise DataError("the clients' data does not match:\n" + "\n".join(agreement.differences))
     schema = decode_agreed_schema(agreement.common)
-    suspicions = _describe_renamed_classes(names, files, rules) if schema.labels and rules.is_strict else []
+    suspicions = [_suspect_classes(names, files, rules)] if schema.labels and rules.is_strict else []
     if isinstance(schema, TablePreprocessing):
         check = UnitCheck(decode_summed_rows(agreement.common), rules.is_strict)
-        suspicions += _describe_units(names, [[*check_scales(data, schema, check)] for data in files], rules)
-    if suspicions:
-        place = [] if rules.are_paths else ["Pass an option for a column to the load_data call of that client."]
-        raise DataError("\n".join(["the clients' data does not seem to match:", *suspicions, *place]))
+        suspicions.append(_suspect_units(names, [[*check_scales(data, schema, check)] for data in files], rules))
+    _refuse_suspicions([each for each in suspicions if each.lines], rules)
     notes = list(agreement.remarks)
     converted = []
     own_notes = {}
@@ -197,25 +201,49 @@ def pool_loaded(clients: Sequence[Client], test: Any, name: str, rules: PoolingR
     return replace(joined, data=replace(data, notes=(*agreed.notes, *data.notes), measured=agreed.measured))
 
 
-def _describe_renamed_classes(names: Sequence[str], files: Sequence[Data], rules: PoolingRules) -> list[str]:
+class _Suspicion(NamedTuple):
+    """A difference between the clients that has two readings. See `UsageError.resolved_by` for `remedies`."""
+
+    lines: Sequence[str]
+    remedies: Mapping[str, str]
+
+
+def _refuse_suspicions(suspicions: Sequence[_Suspicion], rules: PoolingRules) -> None:
+    """Raise `DataError` with all suspicions, if there are any."""
+    if not suspicions:
+        return
+    lines = [line for suspicion in suspicions for line in suspicion.lines]
+    if not rules.are_paths:
+        lines.append("Pass an option for a column to the load_data call of that client.")
+    error = DataError("\n".join(["the clients' data does not seem to match:", *lines]))
+    raise error.resolved_by(suspicions[0].remedies if rules.are_paths else {})
+
+
+def _suspect_classes(names: Sequence[str], files: Sequence[Data], rules: PoolingRules) -> _Suspicion:
     """Return a line for each client that seems to have other names for classes, and one on how to confirm them."""
     listed, *lists = unify_spellings([rules.classes, *(data.labels for data in files)])
     if all(set(labels) <= set(listed) for labels in lists):
-        return []
+        return _Suspicion([], {})
     lines = []
+    recodings = []
     for index, pairs in find_renamed_classes(lists, is_table=files[0].preparation.get("kind") == "table").items():
         fix = f"rename them to {format_names([*pairs.values()])}"
         if target := str(files[index].preparation.get("target", "")):
-            fix = f"add {recode_options(rules.prefix(names[index]) + target, pairs)}"
+            options = recode_options(rules.prefix(names[index]) + target, pairs)
+            fix = f"add {options}"
+            if UNKNOWN_VALUE not in pairs.values():
+                recodings.append(options)
         lines.append(
             f"client {names[index]}: the classes {format_names([*pairs])} may have other names at the other clients. "
             f"If they mean the same, {fix}."
         )
     confirmation = f"If the classes differ, confirm that with {classes_option(lists)}."
-    return [*map(printable, (*lines, confirmation))] if lines else []
+    remedies = {"to rename the classes": " ".join(recodings)} if len(recodings) == len(lines) else {}
+    remedies["to keep the classes"] = classes_option(lists)
+    return _Suspicion([*map(printable, (*lines, confirmation))] if lines else [], remedies)
 
 
-def _describe_units(names: Sequence[str], findings: Sequence[Sequence[ScaleFinding]], rules: PoolingRules) -> list[str]:
+def _suspect_units(names: Sequence[str], findings: Sequence[Sequence[ScaleFinding]], rules: PoolingRules) -> _Suspicion:
     """Return the lines about suspect units. Of the findings on a column, keep those that need the least change."""
     by_column: dict[str, dict[str, ScaleFinding]] = {}
     for client, own in zip(names, findings, strict=True):
@@ -229,7 +257,9 @@ def _describe_units(names: Sequence[str], findings: Sequence[Sequence[ScaleFindi
             clear = {client: each for client, each in clear.items() if each.is_larger != first.is_larger} or clear
         selected += clear.items()
     lines = [f"client {client}: {finding.describe(rules.prefix(client))}" for client, finding in selected]
-    return describe_findings([finding for _, finding in selected], lines)
+    kept = [finding for _, finding in selected]
+    prefixes = [rules.prefix(client) for client, _ in selected]
+    return _Suspicion(describe_findings(kept, lines), finding_remedies(kept, prefixes))
 
 
 def _guess_notes(data: Data) -> Sequence[str]:

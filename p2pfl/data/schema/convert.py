@@ -25,6 +25,7 @@ from p2pfl.data.schema.scale_check import (
     check_scales,
     constant_column_notes,
     describe_findings,
+    finding_remedies,
 )
 from p2pfl.data.schema.schema import (
     AgreedSchema,
@@ -299,7 +300,8 @@ def _check_table_fits(
             "has printed, to convert or confirm the column."
         )
         may_send = bool(findings) and "columns" in data.measured
-        raise SchemaMismatch("\n".join([*lines, *describe_findings(findings)]), refusal if may_send else "")
+        error = SchemaMismatch("\n".join([*lines, *describe_findings(findings)]), refusal if may_send else "")
+        raise error.resolved_by({} if reasons else finding_remedies(findings))
     if not common.width:
         raise DataError(
             "no input column is usable, because every category is too rare to be disclosed to other peers. Declare "

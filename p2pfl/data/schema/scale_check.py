@@ -2,6 +2,7 @@
 
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
+from itertools import repeat
 
 import numpy as np
 
@@ -68,20 +69,31 @@ class ScaleFinding:
             codes, others = (", ".join(names) for names in (self.recoding, self.recoding.values()))
             return (
                 f"column {self.column!r} has the codes {codes}, but the others seem to use {others}. If they mean the "
-                f"same, add {recode_options(prefix + self.column, self.recoding)}."
+                f"same, add {self.conversion_options(prefix)}."
             )
         return (
             f"column {self.column!r} has mean {self.own[0]:.3g} (std {self.own[1]:.3g}), but mean {self.others[0]:.3g} "
             f"(std {self.others[1]:.3g}) in the network. If the units differ, add {self._conversion(prefix)}."
         )
 
-    def _conversion(self, prefix: str) -> str:
-        """Return the option that converts the column. It replaces the current factor."""
+    @property
+    def _usual_factor(self) -> tuple[float, str] | None:
+        return None if self.factor is None else usual_factor(self.column, self.factor)
+
+    def conversion_options(self, prefix: str = "") -> str:
+        """Return the options that convert the column, or "" if the factor is unknown. They replace the current one."""
         name = prefix + self.column
-        if self.factor is not None and (usual := usual_factor(self.column, self.factor)):
-            option = format_options("--factor", {name: f"{usual[0] * self.current_factor:g}"})
+        if self.recoding:
+            return recode_options(name, self.recoding)
+        usual = self._usual_factor
+        return format_options("--factor", {name: f"{usual[0] * self.current_factor:g}"}) if usual else ""
+
+    def _conversion(self, prefix: str) -> str:
+        """Return the advice on how to convert the column's unit."""
+        if usual := self._usual_factor:
+            option = self.conversion_options(prefix)
             return f"{option} ({usual[1]})" if usual[1] else option
-        option = format_options("--factor", {name: "NUMBER"})
+        option = format_options("--factor", {prefix + self.column: "NUMBER"})
         if self.factor is None:
             return f"{option} or convert the column in the file"
         return f"{option} with a number near {self.factor * self.current_factor:.2g}"
@@ -92,13 +104,30 @@ def describe_findings(findings: Sequence[ScaleFinding], lines: Sequence[str] = (
     if not findings:
         return []
     lines = lines or [finding.describe() for finding in findings]
+    confirmation = f"If the values are right as they are, confirm that with {_confirmation_options(findings)}."
+    return [*map(printable, (*lines[:_MAX_DESCRIBED], confirmation))]
+
+
+def finding_remedies(findings: Sequence[ScaleFinding], prefixes: Sequence[str] = ()) -> dict[str, str]:
+    """Return the options that convert all columns, if they are known, and those that confirm all columns.
+
+    Args:
+        prefixes: What precedes the column's name in the conversion of each finding.
+    """
+    if not findings:
+        return {}
+    conversions = [*map(ScaleFinding.conversion_options, findings, prefixes or repeat(""), strict=False)]
+    remedies = {"to convert the values": " ".join(conversions)} if all(conversions) else {}
+    return remedies | {"to keep the values": _confirmation_options(findings)}
+
+
+def _confirmation_options(findings: Sequence[ScaleFinding]) -> str:
     options = []
     for column, factor in {finding.column: finding.current_factor for finding in findings}.items():
         options.append(f"--factor {shell_quote(f'{column}=1')}")
         if factor != 1:  # the last factor of a column applies
             options.append(f"--factor {shell_quote(f'{column}={factor}')}")
-    confirmation = f"If the values are right as they are, confirm that with {' '.join(options)}."
-    return [*map(printable, (*lines[:_MAX_DESCRIBED], confirmation))]
+    return " ".join(options)
 
 
 def check_scales(data: Data, common: TablePreprocessing, check: UnitCheck) -> Iterator[ScaleFinding]:

@@ -11,6 +11,7 @@ from p2pfl.data.tables.declarations.schema_file import TableSchema
 from p2pfl.data.tables.declarations.specification import NumericColumn, TablePreprocessing, try_parse_float
 from p2pfl.data.tables.parsing.notes import OptionHint
 from p2pfl.data.tables.parsing.rows import MAX_COLUMNS_LISTED
+from p2pfl.errors import DataError
 from p2pfl.migrations.table_reading import ReadingVersion
 from p2pfl.printable import format_names, pluralize, shell_join
 from p2pfl.recipe.read_options import read_arguments
@@ -165,7 +166,7 @@ def _describe_kept_codes(codes: CodeCounts) -> str:
     return OptionHint(f"outlying codes are used as numbers: {_list_codes(codes)}. If they mean 'missing', add {flags}.")
 
 
-def describe_unclear_codes(unclear: CodeCounts, corrected: CodeCounts, missing: Missing | None) -> str:
+def unclear_codes_error(file: str, unclear: CodeCounts, corrected: CodeCounts, missing: Missing | None) -> DataError:
     """Return the refusal of codes that may be real values, with all options that each reading needs.
 
     Args:
@@ -174,13 +175,13 @@ def describe_unclear_codes(unclear: CodeCounts, corrected: CodeCounts, missing: 
     """
     kept = [f"{name}={KEEP_CODES}" for name in unclear]
     certain = code_entries({name: corrected.get(name, {}) for name in unclear})  # `kept` would keep these too
-    as_missing = {"missing_code": code_entries(unclear), "missing": missing}
-    as_numbers = {"missing_code": [*kept, *certain], "missing": missing if certain else None}
-    return (
-        f"outlying values may be codes for 'missing': {_list_codes(unclear)}. If they are, add "
-        f"{shell_join(read_arguments(as_missing))}. If they are real values, add "
-        f"{shell_join(read_arguments(as_numbers))}."
-    )
+    as_missing = shell_join(read_arguments({"missing_code": code_entries(unclear), "missing": missing}))
+    number_options = {"missing_code": [*kept, *certain], "missing": missing if certain else None}
+    as_numbers = shell_join(read_arguments(number_options))
+    return DataError(
+        f"{file}: outlying values may be codes for 'missing': {_list_codes(unclear)}. If they are, add {as_missing}. "
+        f"If they are real values, add {as_numbers}."
+    ).resolved_by({"to read them as missing": as_missing, "to keep the values": as_numbers})
 
 
 def code_entries(codes: CodeCounts) -> list[str]:

@@ -31,7 +31,7 @@ from p2pfl.data.tables.interpreting.column_types import (
     is_id_name,
     merge_spellings,
 )
-from p2pfl.data.tables.interpreting.missing_codes import CodeCounts, describe_unclear_codes, empty_missing_codes
+from p2pfl.data.tables.interpreting.missing_codes import CodeCounts, empty_missing_codes, unclear_codes_error
 from p2pfl.data.tables.interpreting.personal import find_group_column, is_person_id
 from p2pfl.data.tables.interpreting.times import date_orders, parse_days
 from p2pfl.data.tables.parsing.cleaning import MAX_CATEGORIES
@@ -159,7 +159,7 @@ class Table:
         """
         if codes := {name: counts for name, counts in self.unclear_codes.items() if name in names}:
             policy = missing if self.schema.missing == "refuse" else None
-            raise DataError(f"{self.file.name}: {describe_unclear_codes(codes, self.missing_codes, policy)}")
+            raise unclear_codes_error(self.file.name, codes, self.missing_codes, policy)
 
 
 def reads_as_table(name: str | Path, options: ReadOptions) -> bool:
