@@ -35,7 +35,7 @@ class DataArguments:
     test: DatasetLike | None
     target: str | None
     task: Task | None
-    missing: Missing
+    missing: Missing | None
     ignore: Sequence[str]
     preparation: Mapping[str, JSON] | Path | str | None
 

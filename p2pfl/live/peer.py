@@ -94,7 +94,7 @@ class Peer:
         *,
         target: str | None = None,
         task: Task | None = None,
-        missing: Missing = "refuse",
+        missing: Missing | None = None,
         ignore: Sequence[str] = (),
         preparation: Mapping[str, JSON] | Path | str | None = None,
         network: str | None = None,

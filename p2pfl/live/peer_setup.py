@@ -207,6 +207,7 @@ def _prepare_model(given: PeerArguments, metrics: tuple[CustomMetric, ...], read
     facts: Callable[[], ModelMetadata] = ModelMetadata
     if isinstance(model, str):
         builder = arguments.named_model_builder(model, train, test, device, seat or given.name, reading)
+        builder.corrects_table = given.data.missing != "refuse"
         builder.metrics = metrics
         builder.validation = training.validation
         builder.mixed_precision = training.mixed_precision

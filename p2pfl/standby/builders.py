@@ -10,6 +10,7 @@ from p2pfl.data.sources.builtin import load_builtin_data
 from p2pfl.learning.training.learner_builder import LearnerBuilder
 from p2pfl.learning.training.torch_learner import TorchLearner
 from p2pfl.printable import format_names, shell_quote
+from p2pfl.recipe.read_options import ReadOptions
 from p2pfl.recipe.recipe import NetworkRecipe
 from p2pfl.specs.matching import respell
 from p2pfl.standby.data_checks import check_sample_count
@@ -24,6 +25,7 @@ class HostedBuilder(LearnerBuilder):
     """A builder for a peer that may write `allowed_bytes` to the disk."""
 
     allowed_bytes: int
+    corrects_table: bool = False  # a sweep on the LAN reads a table as its simulation does
 
     def __call__(self, recipe: NetworkRecipe) -> TorchLearner:
         learner = super().__call__(recipe)
@@ -46,7 +48,7 @@ class BuiltinDataBuilder(HostedBuilder):
     def load(self, recipe: NetworkRecipe) -> Data:
         return replace(super().load(recipe), test=self.read().test)  # also where each writer has its own test samples
 
-    def _load_dataset(self, name: str, encoding: Mapping[str, JSON] | None = None) -> Data:
+    def _load_dataset(self, name: str, options: ReadOptions, encoding: Mapping[str, JSON] | None = None) -> Data:
         return load_builtin_data(name)
 
 

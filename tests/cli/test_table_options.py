@@ -5,9 +5,10 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from p2pfl.cli.options.table_options import infer_table_options, suggest_table_options
+from p2pfl.cli.options.table_options import suggest_table_options
 from p2pfl.data.sources.load import load_data
 from p2pfl.data.tables.interpreting.reading import read_with_schema
+from p2pfl.data.tables.usable_options import infer_table_options
 from p2pfl.errors import DataError
 from p2pfl.printable import shell_join
 from p2pfl.recipe.read_options import read_arguments

@@ -175,15 +175,48 @@ def test_scales_that_are_too_many_to_send_must_be_equal() -> None:
         with_packed_scales(columns[:2], pack_scales([(0.0, 1.0), (0.0, 0.0)], columns[:2]))
 
 
-def train_live(files: dict[str, str], **options_of_c: str) -> None:
-    network = p2pfl.LocalNetwork(rounds=1)
+def train_named(files: dict[str, str], **settings) -> p2pfl.Result:
+    network = p2pfl.LocalNetwork(**TRAINING)
+    for name, file in files.items():
+        network.add(name, "logistic", file, target="ill", **settings)
+    return network.run()["a"]
+
+
+@pytest.mark.slow
+def test_named_model_trains_on_a_table_with_gaps_names_and_dates(tmp_path: Path, caplog) -> None:
+    rows = np.arange(200)
+    extra = {
+        "record": [f"R-{row}x" for row in rows],
+        "seen": pd.Timestamp("2020-01-01") + pd.to_timedelta(rows * 37 % 200, "D"),
+    }
+    untidy = patients(1).assign(**extra)
+    untidy.loc[rows % 10 == 0, "weight"] = np.nan
+    files = write(tmp_path, a=patients(0), b=untidy)
+    result = train_named(files, out=tmp_path / "run")
+    assert p2pfl.load_model(result.file).predict(NEW_ROWS).tolist() == NEW_CLASSES
+    assert "ignored record, seen" in caplog.text
+    with pytest.raises(DataError, match="empty cells"):
+        train_named(files, missing="refuse")
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("column", "cells"), [("ill", [""] * 60), ("weight", ["8o.5"] * 2)])
+def test_named_model_refuses_a_table_with_two_readings(column: str, cells: list[str], tmp_path: Path) -> None:
+    table = patients(1).astype(str)
+    table.loc[: len(cells) - 1, column] = cells
+    with pytest.raises(DataError, match=column):
+        train_named(write(tmp_path, a=patients(0), b=table))
+
+
+def train_live(files: dict[str, str], out: Path, **options_of_c: str) -> None:
+    network = p2pfl.LocalNetwork(rounds=1, out=out)
     for name, file in files.items():
         network.add(name, "logistic", file, target="ill", **(options_of_c if name == "c" else {}))
     network.run()
 
 
-def train_simulated(files: dict[str, str], **options: str) -> None:
-    p2pfl.simulate(model="logistic", clients=files, target="ill", rounds=1, **options)
+def train_simulated(files: dict[str, str], out: Path, **options: str) -> None:
+    p2pfl.simulate(model="logistic", clients=files, target="ill", rounds=1, out=out, **options)
 
 
 @pytest.mark.slow
@@ -200,6 +233,6 @@ def test_suspect_table_trains_after_either_printed_option(train, prefix: str, fa
     files = write(tmp_path, a=patients(0), b=patients(1), c=odd)
     printed = [f'{name}="{value}"' for options in readings for name, value in options.items()]
     with pytest.raises(UsageError, match=naming(*printed)):
-        train(files)
-    for options in readings:
-        train(files, **options)
+        train(files, tmp_path / "run0")
+    for index, options in enumerate(readings):
+        train(files, tmp_path / f"run{index}", **options)  # the refused attempt has left its folder free

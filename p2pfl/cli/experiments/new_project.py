@@ -7,7 +7,6 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from p2pfl.cli.experiments import project_templates
-from p2pfl.cli.options.table_options import infer_table_options
 from p2pfl.errors import UsageError
 from p2pfl.recipe.read_options import read_options
 from p2pfl.recipe.relative_paths import FILE_OPTION, VOCABULARY_OPTION
@@ -90,6 +89,7 @@ def load_user_dataset(data: str, settings: Mapping[str, Setting]) -> UserDataset
     """
     from p2pfl.data.sources.load import check_default_model, image_source, load_data
     from p2pfl.data.tables.interpreting.reading import reads_as_table
+    from p2pfl.data.tables.usable_options import infer_table_options
     from p2pfl.data.text.reading import parse_text_source
 
     options, path = read_options(settings), Path(data).expanduser()

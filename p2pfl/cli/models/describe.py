@@ -11,7 +11,6 @@ from rich.console import Console
 
 from p2pfl.cli.options import common as options
 from p2pfl.cli.options.recipe_flags import Settings, with_settings
-from p2pfl.cli.options.table_options import infer_table_options
 from p2pfl.cli.output import printing
 from p2pfl.cli.output.printing import print_line
 from p2pfl.cli.output.tables import number_column, print_table, text_column
@@ -110,6 +109,7 @@ def _describe(path: Path, reading: ReadOptions) -> _Description:
     from p2pfl.data.sources.load import load_data
     from p2pfl.data.tables.interpreting.reading import read_with_schema
     from p2pfl.data.tables.summary import described_schema, summarize_columns
+    from p2pfl.data.tables.usable_options import infer_table_options
 
     if path.is_dir() or find_libsvm_file(path):
         kind = "a folder" if path.is_dir() else "a LIBSVM file"

@@ -240,6 +240,7 @@ class _PeerStart:
             data=options.data,
             part=part,
             options={**self._reading, "preparation": declared} if declared else self._reading,
+            corrects_table=options.read_settings.get("missing") != "refuse",
             device=self._device,
             mixed_precision=options.mixed_precision or "",
             seat=str(part[0] - 1) if part and part[0] else self._name,

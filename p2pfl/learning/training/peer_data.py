@@ -1,6 +1,7 @@
 """Reads one peer's data, and converts it to the schema that the network has agreed on."""
 
 from collections.abc import Callable, Collection, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from functools import partial
 from pathlib import Path
@@ -38,7 +39,7 @@ from p2pfl.data.sources.builtin import BUNDLED, is_builtin_data
 from p2pfl.data.sources.load import Data, image_source, is_table_source, load_data, part_of
 from p2pfl.data.tables.declarations.specification import TablePreprocessing
 from p2pfl.data.validation import split_train_validation
-from p2pfl.errors import RecipeError
+from p2pfl.errors import DataError, RecipeError
 from p2pfl.learning.models.named import data_profile
 from p2pfl.learning.training.converged import validation_fraction
 from p2pfl.learning.training.earlier_model import EarlierModel
@@ -52,6 +53,7 @@ from p2pfl.protocol.schema_types import LocalSchema
 from p2pfl.recipe.auto import DataProfile, is_auto
 from p2pfl.recipe.read_options import ReadOptions, encoding_version
 from p2pfl.recipe.recipe import NetworkRecipe
+from p2pfl.runtime.input_paths import input_path
 from p2pfl.storage.models.training_records import TrainingRecord
 from p2pfl.types import ENCODING_VERSION
 
@@ -68,6 +70,7 @@ class PeerData:
     own_model: str | None = None  # the model specified by the local user
     validation: float = 0.0  # fraction of the training samples held out for validation
     reports_file_notes: bool = False  # whether `notes` includes those from reading the data
+    corrects_table: bool = True  # false if the user has stated --missing refuse
     loaded: Data | None = field(default=None, init=False)
     local_schema: LocalSchema | None = field(default=None, init=False)  # the schema of the local data
     kept: Mapping[str, KeptScale] = field(default_factory=dict, init=False)  # scales that the network agreed on earlier
@@ -175,13 +178,30 @@ class PeerData:
         if isinstance(self.data, Data):
             return self.data
         if (data := self._full_dataset) is None:
-            data = self._full_dataset = self._load_dataset(self.data, self._encoding)
+            data = self._full_dataset = self._load_usable(self.data)
         return data
 
-    def _load_dataset(self, name: str, encoding: Mapping[str, JSON] | None = None) -> Data:
+    def _load_usable(self, name: str) -> Data:
+        """Load the dataset. If a named model cannot use a table as it is, make the choices that `auto` would make."""
+        options = self.read_options
+        try:
+            return self._load_dataset(name, options, self._encoding)
+        except DataError:
+            is_declared = self._is_private or self._encoding or "preparation" in options
+            is_plain_table = not encoding_version(options) and is_table_source(name, options)
+            if self.corrects_table and is_plain_table and not is_declared:
+                from p2pfl.data.tables.usable_options import ignored_columns_notes, obvious_table_options
+
+                with suppress(DataError):  # the first error is about the options that the user has passed
+                    obvious = obvious_table_options(input_path(name), options)
+                    data = self._load_dataset(name, options | obvious)
+                    return replace(data, notes=(*ignored_columns_notes(obvious, options), *data.notes))
+            raise
+
+    def _load_dataset(self, name: str, options: ReadOptions, encoding: Mapping[str, JSON] | None = None) -> Data:
         return load_data(
             name,
-            **self.read_options,
+            **options,
             encoding=encoding,
             one_class=not self.is_demo_data and is_table_source(name, self.options),
             root=self.root,
@@ -200,7 +220,8 @@ class PeerData:
         shape = common.shape if isinstance(common, TensorSchema) else ()
         if self._has_fixed_shape and shape not in ((), full_dataset.input_shape):
             # Resizing twice would lose detail.
-            full_dataset = self._load_dataset(self.name, {**full_dataset.preparation, **image_preprocessing(shape)})
+            resized = {**full_dataset.preparation, **image_preprocessing(shape)}
+            full_dataset = self._load_dataset(self.name, self.read_options, resized)
         if recipe.alpha and full_dataset.train.rows is not None:  # a label skew needs classes
             from p2pfl.data.tables.encoding.samples import with_task
 

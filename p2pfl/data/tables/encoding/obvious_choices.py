@@ -99,10 +99,15 @@ def with_obvious_choices(table: Table, uses: Mapping[str, TextUse], *, keeps_emp
     used = table.frame[[*table.schema.names("input"), *table.schema.names("target")]].dropna(axis=1, how="all")
     if table.schema.missing != "refuse" or not used.isna().any(axis=None):
         return table
-    if any(table.count_empty(name) > _MAX_EMPTY_TARGETS * len(used) for name in table.schema.names("target")):
-        return table  # an empty target may mean "no"
+    if has_many_empty_targets(table):
+        return table
     rules = table.rules and structs.replace(table.rules, missing="category")
     return replace(table, schema=structs.replace(table.schema, missing="category"), rules=rules)
+
+
+def has_many_empty_targets(table: Table) -> bool:
+    """Return whether so many targets are empty that an empty target may mean "no"."""
+    return any(table.count_empty(name) > _MAX_EMPTY_TARGETS * len(table.frame) for name in table.schema.names("target"))
 
 
 def _is_open(table: Table, column: Column) -> bool:
