@@ -185,9 +185,9 @@ def test_simulate_and_sweep_commands(tmp_path, monkeypatch, capsys):
     ("settings", "end", "kind"),
     [
         ({"rounds": 60, "stop_after": 3, "common_model": True}, "converged", "common"),
-        ({"rounds": 60, "stop_after": 3}, "converged", "own"),
+        ({"rounds": 60, "stop_after": 3, "common_model": False}, "converged", "own"),
         ({"rounds": 3, "tune": 4}, "completed", "fine-tuned"),
-        ({"rounds": 3, "personalize": True}, "completed", "own"),
+        ({"rounds": 3, "personalize": True, "common_model": False}, "completed", "own"),
         ({"rounds": 5, "algorithm": "pairwise"}, "completed", "own"),
         ({"rounds": 500}, "stopped", "own"),
     ],
