@@ -11,6 +11,7 @@ import numpy as np
 from p2pfl.analysis import measures
 from p2pfl.analysis.loading.fallbacks import find_fallbacks
 from p2pfl.analysis.loading.interface import Measured, repetition_of, schedule_of, seeds_of
+from p2pfl.analysis.loading.mixing import has_mixing_matrix
 from p2pfl.analysis.repetitions import aggregate_over_runs, mean_by_seed, observations
 from p2pfl.graphs.prediction import Prediction
 from p2pfl.printable import pluralize
@@ -163,7 +164,7 @@ class RunGroup:
         predictions: dict[Hashable, Prediction] = {}
         for run in self.runs.values():
             schedule = schedule_of(run)
-            if schedule is not None and not find_fallbacks(run):
+            if schedule is not None and not find_fallbacks(run) and has_mixing_matrix(run, schedule):
                 edges = schedule.at(0).edges if schedule.static else None
                 predictions.setdefault((schedule.period, edges), Prediction(schedule))
         return list(predictions.values())

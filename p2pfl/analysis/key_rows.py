@@ -49,13 +49,14 @@ def _cost_of_target(facts: dict[str, Any]) -> _Rows:
     costs = facts["to_target"]
     if costs is None:
         return
+    label = f"target {QUANTITIES[facts['target_metric']].heading}"
     if costs["rounds"] is None:
-        yield "target accuracy", "not reached"
+        yield label, "not reached"
         return
     parts = [f"{costs[name]:.4g} {unit}" for name, unit in _COST_UNITS.items() if costs[name] is not None]
     if costs["bytes"]:
         parts.append(f"{costs['bytes'] / 1e6:.3g} MB per peer")
-    yield "target accuracy", f"reached after {', '.join(parts)}"
+    yield label, f"reached after {', '.join(parts)}"
 
 
 def _convergence(facts: dict[str, Any]) -> _Rows:

@@ -10,10 +10,11 @@ import numpy.typing as npt
 
 from p2pfl.analysis.loading.interface import Measured, is_simulated, members, sample_counts
 from p2pfl.analysis.loading.mixing import averages_exactly
-from p2pfl.analysis.loading.time_axis import axis_columns, finish_times, latest_metrics
+from p2pfl.analysis.loading.time_axis import finish_times, latest_metrics
 from p2pfl.analysis.loading.traffic import bytes_sent, expected_bytes_per_round
+from p2pfl.analysis.targets import Target
 from p2pfl.data.heterogeneity import Heterogeneity, measure_heterogeneity
-from p2pfl.errors import DataError, UsageError
+from p2pfl.errors import DataError
 from p2pfl.recipe.baseline_notes import describe_unequal_costs
 from p2pfl.storage.run_layout import VALIDATION_COLUMNS
 from p2pfl.telemetry.run_folder.folder import RunFolder
@@ -22,6 +23,7 @@ from p2pfl.telemetry.run_folder.quantities import (
     QUANTITIES,
     are_identical,
     objective_key,
+    quantity_of,
     recorded_final_values,
     round_excess_loss,
 )
@@ -37,7 +39,6 @@ ROUNDING = 1e-9  # a consensus distance below this fraction of the largest one c
 _CSV_TOLERANCE = 1e-6  # of an accuracy that was written with six digits
 _NETWORK_COLUMNS = ("mean_model_accuracy", "relative_distance", "suboptimality", "gradient_norm", *OBJECTIVE_COLUMNS)
 REFERENCES = ("alone", "fedavg", "pooled")  # the baselines, typically from worst to best
-COSTS = ("rounds", "steps", "bytes", "wall_s", "simulated_s")  # columns of `curves` that measure cost
 
 
 @dataclass(frozen=True)
@@ -295,43 +296,24 @@ def steady_state_mean(values: "pd.Series[float]", part: float = 0.1) -> float:
 def cost_to_target(curve: "pd.DataFrame", target: float, column: str = "accuracy") -> dict[str, float | None]:
     """Return the rounds, steps, bytes and time needed until a metric first reached a target value.
 
-    The costs are interpolated linearly between the last evaluation below the target and the first one at or above it.
-    If the very first evaluation reaches the target, its costs are returned. The time is that at which the peers' latest
-    models reached the target, whichever rounds they were in.
+    The costs are interpolated between the evaluations before and after that, on a logarithmic scale for a loss or a
+    distance. If the very first evaluation reaches the target, its costs are returned. The time is that at which the
+    peers' latest models reached the target, whichever rounds they were in.
 
     Args:
         curve: The per-round metrics from `curves`.
-        target: The value to reach, as a fraction in (0, 1].
-        column: The metric to compare with the target, such as `mean_model_accuracy`. The default is the mean accuracy
-            over peers.
+        target: The value to reach. An accuracy is a fraction in (0, 1], and a loss has to fall to the value.
+        column: The metric to compare with the target, such as `suboptimality`. The default is the mean accuracy over
+            peers.
 
     Returns:
         A dict with the keys `rounds`, `steps`, `bytes` (mean sent per peer), `wall_s` and `simulated_s`. A value is
         None if the target was never reached or that cost was not measured.
 
     Raises:
-        UsageError: If the target is not in (0, 1].
+        UsageError: If the target is not a possible value of the metric.
     """
-    if not 0 < target <= 1:
-        raise UsageError(
-            f"the target {target:g} is out of range. Use a fraction above 0 and at most 1, such as 0.9 for 90 %."
-        )
-    return {cost: _first_crossing(curve, *axis_columns(curve, cost, column), target) for cost in COSTS}
-
-
-def _first_crossing(curve: "pd.DataFrame", cost: str, metric: str, target: float) -> float | None:
-    measured = curve.dropna(subset=[metric])
-    values = measured[metric].to_numpy()
-    reached = np.flatnonzero(values >= target)
-    if not len(reached):
-        return None
-    after = int(reached[0])
-    before = max(after - 1, 0)
-    rise = values[after] - values[before]
-    fraction = (target - values[before]) / rise if rise > 0 else 1.0
-    low, high = float(measured[cost].iloc[before]), float(measured[cost].iloc[after])
-    crossing = high if fraction == 1 else low + fraction * (high - low)
-    return None if np.isnan(crossing) else float(crossing)
+    return Target(column, quantity_of(column), target).costs(curve)
 
 
 def volume(run: Measured) -> Volume:

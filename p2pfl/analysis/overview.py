@@ -8,6 +8,7 @@ from p2pfl.analysis.formats.numbers import format_quantity
 from p2pfl.analysis.loading.interface import Measured, is_simulated, peers_of, shared_machines_note, topology_label
 from p2pfl.analysis.missing_records import missing_records_to_json
 from p2pfl.analysis.predictions import predict_run
+from p2pfl.analysis.targets import Target
 from p2pfl.printable import format_percent, pluralize
 from p2pfl.telemetry.run_folder.quantities import QUANTITIES
 
@@ -23,7 +24,7 @@ def summarize_run(run: Measured, curve: "pd.DataFrame", target: float | None = N
 
     Args:
         curve: The per-round metrics from `measures.curves`.
-        target: A target accuracy as a fraction. If given, the result includes the costs from `cost_to_target`.
+        target: A target in the run's main score. If given, the result includes the costs from `cost_to_target`.
     """
     final = measures.final_values(run, curve)
     last = {str(name): float(value) for name, value in curve.ffill().iloc[-1].dropna().items()}
@@ -31,6 +32,7 @@ def summarize_run(run: Measured, curve: "pd.DataFrame", target: float | None = N
     traffic = measures.volume(run)
     heterogeneity = measures.label_heterogeneity(run)
     folder = getattr(run, "folder", None)
+    goal = None if target is None else Target.of_run(curve, target)
     return {
         "folder": str(folder) if folder is not None else None,
         "peers": peers_of(run),
@@ -69,7 +71,8 @@ def summarize_run(run: Measured, curve: "pd.DataFrame", target: float | None = N
             "busiest_edge": _busiest_edge(traffic.by_edge),
         },
         "heterogeneity": asdict(heterogeneity) if heterogeneity is not None else None,
-        "to_target": measures.cost_to_target(curve, target) if target is not None else None,
+        "to_target": None if goal is None else goal.costs(curve),
+        "target_metric": None if goal is None else goal.metric,
         "wall_s": final.get("wall_s"),
         "simulated_s": final.get("simulated_s"),
     }

@@ -29,7 +29,8 @@ from p2pfl.analysis.settings.swept_baselines import (
     name_baseline_as_algorithm,
 )
 from p2pfl.analysis.statistics import Paired, RankCorrelation, holm, paired, spearman
-from p2pfl.errors import DataError
+from p2pfl.analysis.targets import Target, has_curve
+from p2pfl.errors import DataError, UsageError
 from p2pfl.printable import format_names, pluralize, printable
 from p2pfl.telemetry.run_folder.quantities import LOCAL_LOSS, Quantity
 from p2pfl.telemetry.run_folder.roster import Roster
@@ -302,8 +303,18 @@ class Study:
 
     @property
     def has_accuracy(self) -> bool:
-        """Whether a run has a final test accuracy, to which a target can refer."""
+        """Whether a run has a final test accuracy."""
         return any(group.ended_with("accuracy") for group in self.groups)
+
+    def target(self, value: float | None) -> Target | None:
+        """Return a value as a target in the ranking metric, or raise `UsageError` if that metric cannot have it."""
+        if value is None:
+            return None
+        if not any(has_curve(curve, self.ranking_metric) for group in self.groups for curve in group.curves.values()):
+            raise UsageError(
+                f"--target needs a curve, but the {self.quantity.name} has only a final value. Choose another --metric."
+            )
+        return Target(self.ranking_metric, self.quantity, value)
 
     @cached_property
     def unranked_reason(self) -> str:

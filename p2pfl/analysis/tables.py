@@ -15,6 +15,7 @@ from p2pfl.analysis.formats.numbers import is_number as is_number
 from p2pfl.analysis.loading.interface import Measured, is_on_lan, is_simulated
 from p2pfl.analysis.settings.display_labels import RELEASED_HEADINGS
 from p2pfl.analysis.statistics import mean_std
+from p2pfl.analysis.targets import Target
 from p2pfl.errors import DataError
 from p2pfl.printable import format_percent, to_percent
 from p2pfl.storage.files import atomic_files
@@ -149,11 +150,12 @@ _CAPTIONS = {  # text that follows the study's title in the caption of each LaTe
 
 def final_metrics(run: Measured, curve: "pd.DataFrame", target: float | None = None) -> dict[str, float]:
     """Return a run's final metrics, keyed like `HEADINGS`, with NaN for values not measured or not reached."""
-    return _table_metrics(run, curve, measures.final_values(run, curve), target)
+    goal = None if target is None else Target.of_run(curve, target)
+    return _table_metrics(run, curve, measures.final_values(run, curve), goal)
 
 
 def _table_metrics(
-    run: Measured, curve: "pd.DataFrame", values: Mapping[str, float], target: float | None
+    run: Measured, curve: "pd.DataFrame", values: Mapping[str, float], target: Target | None
 ) -> dict[str, float]:
     columns = (name for name in HEADINGS if name not in _GROUP_ONLY_COLUMNS)
     metrics = {name: values.get(_QUANTITY_KEYS.get(name, name), math.nan) for name in columns}
@@ -165,8 +167,7 @@ def _table_metrics(
     if traffic.analytic_per_round is not None:
         metrics["analytic_megabytes"] = traffic.analytic_per_round * len(traffic.by_round) / peers / 1e6
     if target is not None:
-        costs = measures.cost_to_target(curve, target) if curve["accuracy"].notna().any() else {}
-        for name, cost in costs.items():
+        for name, cost in target.costs(curve).items():
             column, unit = ("to_megabytes", 1e6) if name == "bytes" else (f"to_{name}", 1)
             metrics[column] = math.nan if cost is None else cost / unit
     return metrics
@@ -181,14 +182,14 @@ def comparison_table(study: "Study", target: float | None = None) -> "pd.DataFra
 
     `failed` counts the runs that ended with an error, which are excluded from all metrics. It is NaN if no run in the
     study failed. Likewise, `missing` counts the planned runs that have neither finished nor failed. `reached` counts
-    the seeds that reached the target accuracy, and the costs to the target are averaged over those seeds.
+    the seeds that reached the target in the ranking metric, and the costs to the target are averaged over those seeds.
 
     If live runs repeat a seed, they are averaged first, and the column `runs` counts them all, as does `reached`.
     If records of live peers are missing, the column `missing_records` names those peers.
     """
     import pandas as pd
 
-    rows = [_comparison_row(study, group, target) for group in study.groups]
+    rows = [_comparison_row(study, group, study.target(target)) for group in study.groups]
     for group in study.empty_groups:
         row: dict[str, Any] = dict.fromkeys(rows[0], math.nan)
         row[study.compared] = group.label
@@ -202,7 +203,7 @@ def comparison_table(study: "Study", target: float | None = None) -> "pd.DataFra
     return table[sorted(table.columns, key=lambda name: name.startswith(_LAST_COLUMNS))]
 
 
-def _comparison_row(study: "Study", group: "RunGroup", target: float | None) -> dict[str, Any]:
+def _comparison_row(study: "Study", group: "RunGroup", target: Target | None) -> dict[str, Any]:
     """Return the row of `comparison_table` for a group that has finished runs. The keys are in column order."""
     run_metrics = _metrics_of_runs(study, group, target)
     row: dict[str, Any] = {study.compared: group.label}
@@ -233,7 +234,7 @@ def _comparison_row(study: "Study", group: "RunGroup", target: float | None) -> 
     return row | study.missing_records_cell(group)
 
 
-def _metrics_of_runs(study: "Study", group: "RunGroup", target: float | None) -> dict[str, list[float]]:
+def _metrics_of_runs(study: "Study", group: "RunGroup", target: Target | None) -> dict[str, list[float]]:
     """Return the final value of each metric for each run of a group, with NaN for a value that a run lacks."""
     by_run = [_table_metrics(run, group.curves[key], group.finals[key], target) for key, run in group.runs.items()]
     by_name = {}
@@ -413,7 +414,7 @@ def caption(
     title: str,
     name: str,
     table: "pd.DataFrame",
-    target: float | None = None,
+    target: Target | None = None,
     best: str = "best",
     pairing: str = "paired by seed",
 ) -> str:
@@ -430,9 +431,9 @@ def caption(
     return f"{title}{text}."
 
 
-def describe_target(target: float) -> str:
+def describe_target(target: Target) -> str:
     """Return sentences, without the final period, that name the target and the seeds that its costs cover."""
-    return f"The target is a mean accuracy of {100 * target:g} %. Costs to target cover only the seeds that reached it"
+    return f"Target: {target.description}. Costs to target cover only the seeds that reached it"
 
 
 def drop_constant_columns(table: "pd.DataFrame", labels: Sequence[str]) -> tuple["pd.DataFrame", str]:

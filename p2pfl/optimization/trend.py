@@ -172,6 +172,15 @@ class Curve:
         return replace(self, rounds=self.rounds[:count], values=self.values[:count]) if count else None
 
 
+@dataclass(frozen=True, eq=False)
+class GapCurve(Curve):
+    """The positive distances from a known optimum. A tolerance is the same fraction of every value, however small."""
+
+    @cached_property
+    def gains(self) -> Floats:
+        return -np.log(self.values) / LOSS_TOLERANCE
+
+
 def _block_means(values: Floats, block: int) -> Floats:
     """Return the mean of every `block` consecutive values."""
     sums = np.cumsum(np.concatenate([[0.0], values - values[-1]]))
@@ -195,12 +204,14 @@ class LearningCurves:
         accuracy: The accuracy on held-out data.
         loss: The loss on held-out data.
         beats_trivial: Whether the model is better than a constant prediction, or None if that is unknown.
+        gap: The excess over a known minimum at full precision, down to what rounding can resolve.
     """
 
     accuracy: Curve | None = None
     loss: Curve | None = None
     training_loss: Curve | None = None
     beats_trivial: bool | None = None
+    gap: GapCurve | None = None
 
     @classmethod
     def from_rounds(cls, scores: Sequence[RoundScores]) -> "LearningCurves":

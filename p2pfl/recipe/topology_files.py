@@ -249,6 +249,11 @@ def _describe_disconnected(topology: Topology) -> str:
     )
 
 
+def load_saved_topology(path: Path, nodes: int) -> Topology:
+    """Load the graph that a run has used, which may be disconnected. Raise `TopologyError` if it is unreadable."""
+    return _read_topology(path, nodes, connected=False)
+
+
 def _read_topology(path: Path, nodes: int | None, connected: bool) -> Topology:
     """Read a topology file in the format of its extension, and name the file in every error.
 

@@ -78,8 +78,8 @@ def diagnose_quadratic(**settings):
         ({"lr": 1e-5}, "not learning", {"lr": 0.1}),
         ({"lr": 1e-9}, "not learning", {"lr": 0.1}),
         ({"lr": 0.08, "lr_schedule": "cosine"}, "still improving", {"rounds": 60}),
-        ({"lr": 0.5, "lr_schedule": "cosine"}, "converged", None),
-        ({"lr": 0.5, "lr_schedule": "steps:every=10"}, "converged", None),
+        ({"lr": 0.5, "lr_schedule": "cosine", "rounds": 60}, "converged", None),
+        ({"lr": 0.5, "lr_schedule": "steps:every=10"}, "still improving", {"rounds": 60}),  # by 0.95² per round
         ({"lr": 0.3, "batch_size": 1}, "converged", {"lr_schedule": "cosine"}),
     ],
 )

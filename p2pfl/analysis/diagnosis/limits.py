@@ -15,10 +15,11 @@ import numpy as np
 from p2pfl.analysis import measures
 from p2pfl.analysis.diagnosis.schedule import read_decay
 from p2pfl.analysis.diagnosis.state import Finding, describe_fluctuation, format_value, is_loop
-from p2pfl.analysis.loading.interface import Measured, is_simulated, peers_of, schedule_of
+from p2pfl.analysis.loading.interface import Measured, is_simulated, members, peers_of, schedule_of
 from p2pfl.errors import UsageError
 from p2pfl.events import Listening, ShareReceived
 from p2pfl.graphs.connectivity import disconnection_warning
+from p2pfl.graphs.topology import Topology
 from p2pfl.optimization.named import make_optimizer, optimizer_default_lr
 from p2pfl.optimization.trend import HORIZON, Curve, LearningCurves
 from p2pfl.printable import format_names
@@ -237,9 +238,23 @@ def _privacy_noise(evidence: _Evidence) -> Iterator[Limit]:
 
 
 def _disconnection(evidence: _Evidence) -> Iterator[Limit]:
-    schedule = schedule_of(evidence.run)
-    if schedule is not None and disconnection_warning(schedule, schedule.period or evidence.run.outcome.rounds):
-        yield from _connect_all(evidence, "The topology is disconnected: some peers never receive the others' models.")
+    if not _is_disconnected(evidence.run):
+        return
+    text = "The topology is disconnected: some peers never receive the others' models."
+    yield from _connect_all(evidence, text)
+    yield Limit("disagreement", text, evidence.expect("With edges between the groups"))
+
+
+def _is_disconnected(run: Measured) -> bool:
+    """Return whether the graphs of a run leave separate groups. If they are unknown, the recorded transfers decide."""
+    if (schedule := schedule_of(run)) is not None:
+        return bool(disconnection_warning(schedule, schedule.period or run.outcome.rounds))
+    recipe = run.recipe
+    if not (is_simulated(run) and recipe.averages_models) or recipe.participation < 1 or recipe.churn:
+        return False
+    nodes = {name: node for node, name in enumerate(members(run))}
+    arcs = {(nodes[sender], nodes[receiver]) for sender, receiver in run.edges[["from", "to"]].to_numpy()}
+    return bool(arcs) and not Topology("transfers", len(nodes), arcs, directed=True).connected
 
 
 def _shortfall(evidence: _Evidence) -> Iterator[Limit]:
@@ -418,8 +433,8 @@ def _too_few_rounds(evidence: _Evidence) -> Iterator[Limit]:
 _RULES = (
     _unstable_steps,
     _shortfall,
-    _tiny_steps,
     _disconnection,
+    _tiny_steps,
     _decayed_steps,
     _disagreement,
     _network_time,
@@ -429,4 +444,4 @@ _RULES = (
     _too_few_rounds,
 )
 # Attackers and privacy noise confound the evidence of the other rules.
-_RULES_IF_DISTURBED = (_shortfall, _tiny_steps, _attackers, _privacy_noise, _disconnection, _network_time)
+_RULES_IF_DISTURBED = (_shortfall, _disconnection, _tiny_steps, _attackers, _privacy_noise, _network_time)

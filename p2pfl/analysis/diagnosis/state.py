@@ -6,6 +6,7 @@ from functools import partial
 from typing import TYPE_CHECKING
 
 import msgspec
+import numpy as np
 
 from p2pfl.analysis.diagnosis.schedule import Decay, has_custom_schedule, read_decay
 from p2pfl.analysis.loading.interface import Measured, is_simulated
@@ -15,6 +16,7 @@ from p2pfl.optimization.trend import (
     MIN_FLAT_POINTS,
     Curve,
     Floats,
+    GapCurve,
     LearningCurves,
     State,
     beats_constant,
@@ -36,6 +38,8 @@ _HELD_BACK_GAIN = 3.0  # in tolerances, which a constant rate must promise for t
 _LOW_REACH = 0.5
 _HALVING_LR_SUM = 0.35  # ln(2) / 2: at curvature 1, such a sum of learning rates halves the excess loss
 _UNDENIABLE_ERRORS = 6.0  # a worsening by this many standard errors counts even against the theory
+_SHRINKING_GAIN = 14.0  # in tolerances of a `GapCurve`, which is a factor of 2
+_ROUNDING_EPSILONS = 10
 _STAGES = {"common": " before the final average", "fine-tuned": " before fine-tuning"}
 _COLUMNS = {"accuracy": "test_accuracy"}  # the names in metrics.csv, where they differ from those in `curves`
 
@@ -101,7 +105,7 @@ def learning_curves(run: Measured, table: "pd.DataFrame") -> LearningCurves:
     optimum = run.summary.get("optimum")
     if optimum is not None:  # a quadratic problem, whose loss is mostly that constant
         excess = finite_curve("excess loss", table["rounds"], (table["test_loss"] - optimum).clip(lower=0))
-        return LearningCurves(loss=excess, beats_trivial=not _is_untrained(run, table))
+        return LearningCurves(loss=excess, beats_trivial=not _is_untrained(run, table), gap=_gap_curve(run, table))
 
     accuracy = curve("test accuracy", "accuracy") or curve("accuracy on own test data", "own_accuracy")
     loss = (
@@ -115,6 +119,30 @@ def learning_curves(run: Measured, table: "pd.DataFrame") -> LearningCurves:
     if objective is not None and len(objective.values) >= MIN_FLAT_POINTS:  # local batches hide the disagreement
         return replace(curves, training_loss=objective)
     return replace(curves, training_loss=curve("training loss", "train_loss"))
+
+
+def _gap_curve(run: Measured, table: "pd.DataFrame") -> GapCurve | None:
+    """Return the excess loss of a quadratic problem, in which all values within the rounding error are equal."""
+    if (
+        "excess_loss" not in table
+        or (gap := finite_curve("excess loss", table["rounds"], table["excess_loss"])) is None
+    ):
+        return None
+    epsilon = _ROUNDING_EPSILONS * np.finfo(run.recipe.dtype).eps
+    floor = epsilon**2 * (abs(run.summary["lowest"]) + gap.values.max())  # of rounded weights near the minimum
+    if len(gap.values) < MIN_FLAT_POINTS or floor <= 0:
+        return None
+    return GapCurve(gap.name, gap.rounds, gap.values.clip(min=floor))
+
+
+def _find_shrinking_gap(gap: GapCurve, rounds: int) -> Finding | None:
+    """Return the finding that a gap, however small it has become, still shrinks by a factor in each round."""
+    start = len(gap.values) - 1 - gap.window
+    if gap.expected_gain >= _SHRINKING_GAIN and gap.values[-1] < gap.values[start:-1].min():
+        factor = (gap.values[-1] / gap.values[start]) ** (1 / (gap.rounds[-1] - gap.rounds[start]))
+        change = f"{describe_change(gap, start).removesuffix('.')}, a factor of {factor:.4g} per round."
+        return Finding("still improving", f"Still improving after {pluralize(rounds, 'round')}. {change}", None, gap)
+    return None
 
 
 def _is_untrained(run: Measured, table: "pd.DataFrame") -> bool:
@@ -187,6 +215,8 @@ def find_run_state(run: Measured, curves: LearningCurves) -> Finding:
         return Finding("converged", text, saved_round)
     if curves.loss is not None and _has_reached_floor(run, curves.loss):
         state, curve = "converged", curves.loss
+    if state == "converged" and curves.gap and (shrinking := _find_shrinking_gap(curves.gap, outcome.rounds)):
+        return shrinking
     finding = _describe_state(run, curves, state, curve)
     if state == "converged" and curve is not None and curve.level > (start := _initial_excess(run)):
         text = f"{finding.text} That is worse than the untrained model, with {format_value(curve, start)}."
@@ -260,7 +290,7 @@ def _describe_state(run: Measured, curves: LearningCurves, state: State, curve: 
     if curve is None:
         return Finding(state, _describe_lack_of_scores(run, curves))
     if state == "converged":
-        round = curve.settled_round
+        round = max(curve.settled_round, curves.gap.settled_round if curves.gap else 0)
         later = f"The {curve.name} hardly changed after that."
         if curve.is_noisy:
             later = f"After that, only noise remains. {describe_fluctuation(curve)}"

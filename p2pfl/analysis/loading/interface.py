@@ -104,7 +104,7 @@ def schedule_of(run: Measured) -> "Schedule | None":
     from p2pfl.graphs import named
     from p2pfl.graphs.schedule import Schedule
     from p2pfl.graphs.weighting import apply_mixing_method
-    from p2pfl.recipe.topology_files import load_topology
+    from p2pfl.recipe.topology_files import load_saved_topology, load_topology
     from p2pfl.specs import parse_name
 
     recipe, peers = run.recipe, peers_of(run)
@@ -124,7 +124,7 @@ def schedule_of(run: Measured) -> "Schedule | None":
             seats = _recorded_seats(run) if depends_on_seats else ()
             return schedule.for_seats(seats) if len(seats) == peers else schedule
         if saved_path.is_file():
-            return Schedule.from_topology(load_topology(saved_path, peers))  # the file includes the `mixing` weights
+            return Schedule.from_topology(load_saved_topology(saved_path, peers))  # it includes the `mixing` weights
         if named.is_buildable(recipe.topology):
             return None  # analyzing a run must not import code named in its files
         return apply_mixing_method(Schedule.from_topology(load_topology(recipe.topology, peers)), recipe.mixing)

@@ -6,8 +6,8 @@ import numpy as np
 
 from p2pfl.analysis.loading.fallbacks import find_fallbacks
 from p2pfl.analysis.loading.interface import Measured, is_simulated, member_lists, members, sample_counts, schedule_of
-from p2pfl.errors import UsageError
-from p2pfl.graphs.mixing import mixing_csr
+from p2pfl.errors import TopologyError, UsageError
+from p2pfl.graphs.mixing import mixing_csr, mixing_values
 from p2pfl.graphs.sample_weighting import fedavg_weights, sample_weights_csr
 from p2pfl.graphs.schedule import Schedule
 from p2pfl.graphs.topology import Topology
@@ -15,6 +15,8 @@ from p2pfl.specs import plugins
 
 if TYPE_CHECKING:
     from p2pfl.averaging.method import Method
+
+_SAMPLED_ROUNDS = 5  # of a topology that is resampled every round
 
 
 def method_of(run: Measured) -> "Method | None":
@@ -34,6 +36,20 @@ def is_plain_averaging(run: Measured) -> bool:
     return method is not None and method.plain and method.algorithm.exchange == "average"
 
 
+def has_mixing_matrix(run: Measured, schedule: Schedule) -> bool:
+    """Return whether the peers applied a topology's own weights. Push-sum does so only if all degrees are equal."""
+    graphs = [schedule.at(round) for round in range(schedule.period or _SAMPLED_ROUNDS)]
+    method = method_of(run)
+    if method is not None and method.algorithm.exchange == "push":
+        return all(graph.regular and graph.link_weights is None for graph in graphs)
+    try:
+        for graph in graphs:
+            mixing_values(graph)
+    except TopologyError:  # the graph suits only push-sum, which custom code may be
+        return False
+    return True
+
+
 def has_constant_members(run: Measured) -> bool:
     """Return whether no live peer joined or left. A simulation keeps its topology while peers are absent."""
     return is_simulated(run) or len({frozenset(names) for names in member_lists(run)}) <= 1
@@ -49,7 +65,7 @@ def mixing_schedule(run: Measured) -> Schedule | None:
     schedule, recipe = schedule_of(run), run.recipe
     if schedule is None or run.summary.get("site_weights", {}).get("rule") == "adaptive":
         return None
-    if find_fallbacks(run):
+    if find_fallbacks(run) or not has_mixing_matrix(run, schedule):
         return None
     if not has_constant_members(run) and len(member_lists(run)[-1]) != schedule.nodes:
         return None

@@ -34,6 +34,7 @@ from p2pfl.analysis.plots.style import (
 from p2pfl.analysis.plots.x_axes import COST_AXES
 from p2pfl.analysis.plots.x_axes import available_costs as available_costs
 from p2pfl.analysis.plots.x_axes import constant_round_costs as constant_round_costs
+from p2pfl.analysis.targets import Target
 from p2pfl.errors import DataError
 from p2pfl.telemetry.run_folder.outcome import SavedModel
 from p2pfl.telemetry.run_folder.quantities import QUANTITIES, quantity_of
@@ -146,11 +147,11 @@ class CurvePanel:
 
 @with_style
 def plot_panels(
-    contents: Sequence[CurvePanel], column: str, per_row: int, target: float | None = None, cost: str = "rounds"
+    contents: Sequence[CurvePanel], column: str, per_row: int, target: Target | None = None, cost: str = "rounds"
 ) -> Figure:
     """Plot a metric against a cost in a grid of panels with common axes and at most `per_row` panels in a row.
 
-    Each panel gets its own legend if the panels' labels differ. A `target` accuracy is drawn as a horizontal line.
+    Each panel gets its own legend if the panels' labels differ. A `target` is drawn as a horizontal line.
     """
     own_legends = len({tuple(content.lines) for content in contents}) > 1
     legend_height = _LEGEND_ROW_INCHES * max(len(content.lines) for content in contents) if own_legends else 0.0
@@ -169,7 +170,8 @@ def plot_panels(
         entries: dict[str, Any] = {name: panel.plot([], [], **look)[0] for name, look in content.lines.items()}
         draw_baselines(panel, content.references)
         if target is not None:
-            panel.axhline(100 * target, color="0.45", linewidth=0.6, zorder=1, label=f"target: {100 * target:g} %")
+            level = target.quantity.scale * target.value
+            panel.axhline(level, color="0.45", linewidth=0.6, zorder=1, label=f"target: {target.label}")
 
         columns = panel.get_gridspec().ncols  # type: ignore[union-attr]  # every panel is in a grid
         room = fig.get_figwidth() / columns - _PANEL_MARGIN_INCHES

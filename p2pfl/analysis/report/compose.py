@@ -50,7 +50,7 @@ GLOSSARY: Mapping[str, str] = {
     "it is the value per round.",
     "MB per peer": "The model data sent by one peer, including framing. The expected total per round is peers × mean "
     "degree × the size of a message.",
-    "to target": "The cost until the mean accuracy first reached the target, interpolated between evaluations. For a "
+    "to target": "The cost until the ranking metric first reached the target, interpolated between evaluations. For a "
     "simulation, wall-clock time is the running time of the simulator.",
     "alone, pooled, FedAvg": "Baselines on the same data: each peer trains alone, one model trains on all data, or "
     "all models are averaged exactly in every round.",
@@ -195,7 +195,7 @@ def of_study(
         notes: The caveats of the tests, from `tables.notes`.
         ranks: The rank correlations, from `tables.agreements_table`.
         blocks: The figures by block, from `figures.plot_study`.
-        target: The target accuracy as a fraction, or None.
+        target: The target in the ranking metric, or None.
         folders: The folders of the runs.
         interactive: The interactive views to embed, from `page.standalone`.
         first: The sections with which the report starts, such as the overview of a sweep.
@@ -241,11 +241,11 @@ def of_study(
 
 
 def _results_section(study: Study, table: "pd.DataFrame", target: float | None) -> ReportSection:
-    """Return the section with the main metrics of all groups, and their costs to reach a target accuracy."""
+    """Return the section with the main metrics of all groups, and their costs to reach a target."""
     lines = []
     column_sets = [tables.main_columns(study)]
-    if target is not None and study.has_accuracy:
-        lines.append(f"{tables.describe_target(target)}.")
+    if goal := study.target(target):
+        lines.append(f"{tables.describe_target(goal)}.")
         column_sets.append(tables.TO_TARGET)
     lines += [*study.describe_absent(), *reference_lines(study), *study_notes(study), shared_machines_note(study.runs)]
     shown = [

@@ -11,7 +11,6 @@ from typing import Any
 import numpy as np
 import pandas as pd
 
-from p2pfl.analysis import measures
 from p2pfl.analysis.formats.latex import to_latex
 from p2pfl.analysis.formats.numbers import format_cell, format_p_value, format_quantity, format_signed
 from p2pfl.analysis.group import GroupKey, RunGroup, describe_sample_sizes
@@ -23,6 +22,7 @@ from p2pfl.analysis.repetitions import REPETITIONS_NOTE, all_have_duration
 from p2pfl.analysis.report.caveats import study_warnings
 from p2pfl.analysis.report.lead import Lead, describe_leads, find_leads
 from p2pfl.analysis.study import Comparison, Study, study
+from p2pfl.analysis.targets import Target, has_curve
 from p2pfl.printable import pluralize, printable
 
 _MAX_COMPACT_WIDTH_MM = 120  # a table for a wider space keeps the document's font size
@@ -64,7 +64,8 @@ class SweepOverview:
 
     Attributes:
         study: The runs, grouped by `study.study`.
-        target: A mean accuracy, as a fraction. The table then shows the rounds needed to reach it.
+        target: A value of the ranking metric, which for an accuracy is a fraction. The table then shows the rounds
+            needed to reach it.
     """
 
     study: Study
@@ -75,10 +76,10 @@ class SweepOverview:
         """The name of the overview's files, without an extension."""
         return "overview-own" if self.study.on_own_data else "overview"
 
-    @property
-    def reachable_target(self) -> float | None:
-        """The target, or None if the runs measured no accuracy."""
-        return self.target if self.study.has_accuracy else None
+    @cached_property
+    def reachable_target(self) -> Target | None:
+        """The target with its metric."""
+        return self.study.target(self.target)
 
     @cached_property
     def leads(self) -> list[Lead]:
@@ -165,9 +166,7 @@ class SweepOverview:
                 row["p, Holm" if self._has_several_seeds else "difference"] = self._format_comparison(group, cell)
             if (target := self.reachable_target) is not None:
                 rounds = format_cell(cell["median_rounds"], math.nan, 1)
-                row[f"median rounds to {100 * target:g} %"] = (
-                    f"{rounds} ({cell['reached']}/{started})" if started else "–"
-                )
+                row[f"median rounds to {target.label}"] = f"{rounds} ({cell['reached']}/{started})" if started else "–"
             rows.append(row)
         return pd.DataFrame(rows)
 
@@ -193,7 +192,7 @@ class SweepOverview:
         notes = [*self._notes_on_means(), *self._notes_on_adaptation(), *self._notes_on_tests()]
         if (target := self.reachable_target) is not None:
             notes.append(
-                f"Rounds to the target accuracy of {100 * target:g} %: median over all {self._unit}s, with ∞ for a "
+                f"Rounds to the target ({target.description}): median over all {self._unit}s, with ∞ for a "
                 f"miss; in parentheses, the {self._unit}s that reached it"
             )
         if self.study.best:
@@ -275,8 +274,7 @@ class SweepOverview:
         panels = [self._curve_panel(within, styles) for within in study.cells]
         per_row = len({within[-1:] for within in study.cells})
         cost, axis = ("simulated_s", "simulated time") if all_have_duration(study.runs) else ("rounds", "rounds")
-        target = self.reachable_target if metric == "accuracy" else None
-        figure = curves.plot_panels(panels, metric, per_row, target, cost)
+        figure = curves.plot_panels(panels, metric, per_row, self.reachable_target, cost)
         return add_note(CaptionedFigure(self.name, self._plot_caption(axis), figure), study.missing_records_note)
 
     def _curve_panel(self, within: tuple[Any, ...], styles: Mapping[str, Mapping[str, Any]]) -> curves.CurvePanel:
@@ -301,7 +299,7 @@ class SweepOverview:
             f"Mean {quantity.name.removeprefix('mean ')} versus {x_axis}, by {self._settings}.",
             f"Lines show the mean over {describe_sample_sizes(self._cells)}.",
         ]
-        if any(group.ended_with(metric) and not _has_curve(group, metric) for group in self._cells):
+        if any(group.ended_with(metric) and not has_curve(group.mean, metric) for group in self._cells):
             sentences.append("A single point is a final value that has no curve.")
         if any(len(group.runs) > 1 for group in self._cells):
             logarithmic = "" if quantity.is_percent else f" s ({curves.ON_LOGARITHMIC_AXES})"
@@ -361,23 +359,20 @@ class SweepOverview:
         """Return the target's columns. Runs that missed it or failed count as infinitely slow in the median."""
         if (target := self.reachable_target) is None:
             return {}
-        rounds = [measures.cost_to_target(curve, target)["rounds"] or math.inf for curve in group.curves.values()]
+        rounds = [target.costs(curve)["rounds"] or math.inf for curve in group.curves.values()]
         rounds_of_all = rounds + [math.inf] * group.failed
         median = float(np.median(rounds_of_all)) if rounds_of_all else math.nan
-        return {"target_accuracy": target, "reached": sum(map(math.isfinite, rounds)), "median_rounds": median}
+        column = f"target_{target.metric}"
+        return {column: target.value, "reached": sum(map(math.isfinite, rounds)), "median_rounds": median}
 
     def _has_unpaired_runs(self, group: RunGroup, row: Mapping[Any, Any]) -> bool:
         """Return whether a group's row of `table` has a test that covers only some of its runs."""
         return not math.isnan(row["holm_p"]) and bool(row["pairs"] < len(group.ended_with(self.study.ranking_metric)))
 
 
-def _has_curve(group: RunGroup, metric: str) -> bool:
-    return metric in group.mean and bool(group.mean[metric].notna().any())
-
-
 def _curve_or_final_value(group: RunGroup, metric: str) -> tuple[pd.DataFrame, pd.DataFrame]:
     """Return the mean and the standard deviation of a metric by round, or only in the last if it has no curve."""
-    if _has_curve(group, metric):
+    if has_curve(group.mean, metric):
         return group.mean, group.std
     values = pd.Series(group.final_observations(metric), dtype=float)
     last = group.mean.iloc[-1:]

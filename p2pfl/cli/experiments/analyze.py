@@ -12,7 +12,6 @@ from p2pfl.cli.experiments.analyze_run import analyze_run
 from p2pfl.cli.options import common as options
 from p2pfl.cli.options import run_folders
 from p2pfl.cli.output import printing
-from p2pfl.errors import UsageError
 from p2pfl.lazy_torch import import_for_command
 from p2pfl.printable import pluralize
 
@@ -39,7 +38,7 @@ def command(
     target: Annotated[
         float | None,
         typer.Option(
-            help="Also show the rounds, traffic and time needed to reach this mean accuracy, such as 0.9 for 90 %.",
+            help="Also show the rounds, traffic and time needed to reach this value of --metric, such as 0.9 for 90 %.",
             show_default=False,
         ),
     ] = None,
@@ -96,10 +95,6 @@ def command(
     ] = "",
 ) -> None:
     """Report whether a run converged, how good its saved model is and what limits it, or compare runs."""
-    if target is not None and not 0 < target <= 1:
-        raise UsageError(
-            f"--target {target:g} is out of range. Use a fraction above 0 and at most 1, such as 0.9 for 90 %."
-        )
     console = printing.console(json)
     with console.status("reading runs …") as status:
         import_for_command("pandas", "p2pfl.analysis.loading.find", "p2pfl.analysis.overview")

@@ -71,6 +71,7 @@ def compare_runs(
     runs = found.runs
     build = partial(build_study, runs, found.failed, best, found=found, metric=metric)
     study = build(color=color or "auto", panel=panel)
+    study.target(output.target)  # refuses an impossible target before anything is printed
     main_overview = SweepOverview(study, output.target)
     own_data_overviews: list[SweepOverview] = []
     if not metric and any(run.summary.get("own_test") for run in runs):
@@ -226,8 +227,8 @@ def print_comparison(console: Console, comparison: ComparisonTables, with_tests:
     for line in (*compose.reference_lines(study), *compose.study_notes(study)):
         console.print(Text(line))
     print_legend(console, results.columns)
-    if comparison.target is not None and study.has_accuracy:
-        heading = f"Cost of first reaching a mean accuracy of {100 * comparison.target:g} %, over the seeds that did"
+    if target := study.target(comparison.target):
+        heading = f"Cost of first reaching the target ({target.description}), over the seeds that did"
         print_frame(
             console,
             heading,

@@ -28,6 +28,7 @@ def analyze_run(output: AnalysisOutput, run: "Run", csv: bool, latex: bool) -> d
 
     has_diverged_at_once = run.outcome.end == "diverged" and not run.outcome.rounds
     curve = None if has_diverged_at_once else measures.curves(run)
+    summary = {} if curve is None else overview.summarize_run(run, curve, output.target)
     diagnosis = diagnose(run, curve)
     print_diagnosis(output.console, diagnosis)
     answer = {"diagnosis": asdict(diagnosis), "outcome": msgspec.to_builtins(run.outcome), "runs": 1}
@@ -35,7 +36,6 @@ def analyze_run(output: AnalysisOutput, run: "Run", csv: bool, latex: bool) -> d
         if output.html is not None:
             tables.write(output.html, of_run_without_rounds(run))
         return {**answer, **output.files(), "figures": []}
-    summary = overview.summarize_run(run, curve, output.target)
     print_run_summary(output.console, run, summary)
     output.draw(lambda: _plot_run(run, curve, summary))
     note = missing_records.describe_missing_records([run])
