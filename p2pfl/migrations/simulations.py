@@ -8,22 +8,24 @@ from p2pfl.errors import UsageError
 if TYPE_CHECKING:
     import torch
 
-_REPLAY_POSITION_LENGTH = 5
+_REPLAY_POSITION_LENGTH = 7
 _ROUNDING_ERROR = 1e-6  # by which the matrix engine's copies of a global model may differ
 
 
 class PacingFeatures(NamedTuple):
-    """The ways of waiting that a simulation's release has. A new run has all of them.
+    """The rules of timing that a simulation's release has. A new run has all of them.
 
     A checkpoint stores them, because resuming replays the run from its start, and must give the same events.
     """
 
     announces_delays: bool = True
     waits_for_progress: bool = True
+    has_ordinary_last_round: bool = True
+    times_real_sizes: bool = True
 
 
 def complete_replay_position(stored: Sequence[float]) -> list[float]:
-    """Return all values of a `ReplayPosition`. A way of waiting that the run's release lacked stays switched off."""
+    """Return all values of a `ReplayPosition`. A rule of timing that the run's release lacked stays switched off."""
     missing = _REPLAY_POSITION_LENGTH - len(stored)
     return [*stored, *[0.0] * missing]
 

@@ -68,6 +68,7 @@ class ProtocolRules:
         is_robust: Whether the recipe expects dishonest peers, and therefore uses a robust aggregation rule.
         warns_about_links: Whether to warn if the topology needs many connections, which cost nothing in a simulation.
         waits_for_all: Whether rounds have no deadline, and no peer takes fewer steps for the others.
+        ends_with_extra_pairs: Whether a peer that averages in pairs repeats that after its last training.
         announces_delays: Whether a waiting peer tells its neighbors. See `migrations.simulations`.
         uses_complete: Returns whether the given members replace the topology of a round by the complete graph.
     """
@@ -100,6 +101,7 @@ class ProtocolRules:
     is_robust: bool = False
     warns_about_links: bool = False
     waits_for_all: bool = False
+    ends_with_extra_pairs: bool = True
     announces_delays: bool = True
     uses_complete: Callable[[Collection[PeerId], int], bool] = lambda members, round: False
     _cached_call: Callable[..., Any] = field(init=False, repr=False, compare=False)

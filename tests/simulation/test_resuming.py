@@ -45,6 +45,7 @@ CASES: dict[str, dict[str, Any]] = {
     "pairwise, slow": {**SLOW, "prox": 0.1},
     "pairwise, churn": {**CHURN, **LOSSY},
     "gossip, delayed": DELAYED,
+    "gossip, shares of varying size": {"compressor": "top-k:fraction=.3", "upload_limit": "0.002", **SLOW},
     "gossip, batched": {**SLOW, **CHURN, "batched": True},
     "gossip, secure aggregation": {"secure": True, "topology": "complete", **DELAYED},
     "gossip, shared layers": {"share": "0*", "compressor": "top-k:fraction=.3", **CHURN, **LOSSY},

@@ -380,7 +380,12 @@ class LearnerSetup:
         prepared = Prepared(
             settings=settings,
             fingerprint=structs.replace(recipe, common_model=False).fingerprint,  # the agreement compares that
-            rules=replace(build_protocol_rules(recipe), totals=learner.layout.digits, hides_size=hides_size),
+            rules=replace(
+                build_protocol_rules(recipe),
+                totals=learner.layout.digits,
+                hides_size=hides_size,
+                ends_with_extra_pairs=self.has_live_defaults,
+            ),
             layout=shared.layout.digest,
             tensors=shared.layout.describe(),
             bytes=shared.layout.framed_bytes,

@@ -1,8 +1,9 @@
 """Defers training and mixing until a round is over, so that the work of all peers runs as one batch.
 
-The timing of simulated events does not depend on any model values. Training and mixing are therefore only queued when a
-peer requests them. The vectors that peers exchange are placeholder rows of matrices, which are filled in later, round
-by round: first all training of a round, then all of its mixing. A row must not be read before it is filled in.
+Apart from `share_sizes`, the timing of simulated events does not depend on any model values. Training and mixing are
+therefore only queued when a peer requests them. The vectors that peers exchange are placeholder rows of matrices, which
+are filled in later, round by round: first all training of a round, then all of its mixing. A row must not be read
+before it is filled in.
 """
 
 import math

@@ -10,8 +10,8 @@ network in two ways:
   a change takes effect two rounds after the latest round that any peer has started. All peers detect a crash together
   after `CRASH_DETECTION_S`, and they learn of departures and joins immediately. A joining peer is granted a round and
   downloads the model for that round from a member. The views and their digests equal those of live peers.
-- Computation is deferred. Event timing does not depend on model values, so training, mixing and evaluation run for all
-  peers together once a round is over (see `deferred`). Only training steps consume virtual time.
+- Computation is deferred. Training, mixing and evaluation run for all peers together once a round is over (see
+  `deferred`), or once the size of a compressed share is needed. Only training steps consume virtual time.
 
 Peers that average in pairs run `protocol.rounds.pairwise.round.PairwiseRounds` and may be any number of rounds apart,
 so their computation is not deferred (see `immediate`).
@@ -128,9 +128,7 @@ class EventEngine:
                     "than in an uninterrupted run"
                 )
         problem = with_round_topologies(with_poisoned_labels(problem))[0]
-        pacing = PacingFeatures()
-        if saved_time is not None:
-            pacing = PacingFeatures(bool(saved_time.announces_delays), bool(saved_time.waits_for_progress))
+        pacing = PacingFeatures() if saved_time is None else saved_time.pacing
         run = _EventRun(problem, recorder, begin if saved_time is None else InitialState(0), self._sink, pacing)
         with _tuned_runtime(run.trainer):
             if saved_time is None:
@@ -242,6 +240,8 @@ class _EventRun:
 
         self._work.is_replaying = True
         reporter.prepare_replay(memory)
+        if self._peers.share_sizes is not None:
+            self._peers.share_sizes.load_state_dict(memory)
         self.start(warn=False)
         clock.run(should_stop_replay)
         if recorder.stopped:
@@ -360,5 +360,7 @@ class _EventRun:
                 f"stopped and resumed, {consequence}."
             )
             return state
+        if self._peers.share_sizes is not None:
+            state |= self._peers.share_sizes.state_dict()
         now = ReplayPosition(self._clock.event_count, self._clock.now, self._recipe.rounds, *self._pacing)
         return {**state, **in_flight, **self._reporter.state_dict(), **now.checkpoint_state()}

@@ -72,6 +72,7 @@ from p2pfl.simulation.event.deferred import DeferredWork
 from p2pfl.simulation.event.immediate import ImmediateWork
 from p2pfl.simulation.event.membership_oracle import MembershipOracle
 from p2pfl.simulation.event.round_rules import make_prepared
+from p2pfl.simulation.event.share_sizes import measure_share_sizes
 from p2pfl.simulation.event.simulated_peer import SimulatedPeer
 from p2pfl.simulation.network.fair_sharing import FairSharing
 from p2pfl.simulation.network.limits import LOWER_BOUND_WARNING
@@ -99,6 +100,7 @@ class SimulatedPeerGroup:
         by_id: The most recent peer instance for each ID.
         return_round: For each peer that departed or joined later, the round in which it is back, or infinity while it
             is absent.
+        share_sizes: The real sizes of compressed shares, or None if transfers are timed by the size in their offer.
         completed_rounds: Number of rounds that all peers have left.
         on_event: Callback that receives events and their virtual times.
         on_mixed: Callback invoked when a peer mixes the shares that it received.
@@ -148,6 +150,7 @@ class SimulatedPeerGroup:
         self._full_steps = [problem.steps(peer) for peer in range(problem.peers)]
         self._prepared = make_prepared(problem, work, self._topology, self._schedule, pacing)
         self._sharing = FairSharing(clock)
+        self.share_sizes = measure_share_sizes(recipe, work, problem.peers) if pacing.times_real_sizes else None
         self._has_warned_about_steps = False
         self._schedules: dict[int, Schedule] = {}  # keyed by number of members
         if recipe.algorithm != "alone":
@@ -477,8 +480,12 @@ class SimulatedPeerGroup:
         if self._prepared.rules.exchange == "push":  # only push-sum senders track requests
             self._clock.call_at(request_time, self._on_requested, owner, ShareRequested(peer.id, offer.token))
         capacities = network_model.limits.capacities(owner.index, peer.index)
+        max_rate = network_model.link_bytes_per_s(owner.index, peer.index)
+        size = offer.bytes
+        if self.share_sizes is not None and (capacities or max_rate < math.inf):
+            size = self.share_sizes.of(offer, owner.index)
         if not capacities or owner.departure_time <= request_time:
-            arrival_time = request_time + latency_s + network_model.transfer_s(owner.index, peer.index, offer.bytes)
+            arrival_time = request_time + latency_s + network_model.transfer_s(owner.index, peer.index, size)
             self._clock.call_at(arrival_time, self._on_fetched, peer, owner, offer, request_time)
             return
 
@@ -489,8 +496,7 @@ class SimulatedPeerGroup:
                 arrival_time = math.nextafter(arrival_time, math.inf)
             self._clock.call_at(arrival_time, self._on_fetched, peer, owner, offer, request_time)
 
-        max_rate = network_model.link_bytes_per_s(owner.index, peer.index)
-        transfer = self._sharing.start_at(request_time, offer.bytes, capacities, on_end, max_rate)
+        transfer = self._sharing.start_at(request_time, size, capacities, on_end, max_rate)
         peer.transfers[offer.token] = owner, transfer
 
     def end_transfers(self, departed: SimulatedPeer) -> None:

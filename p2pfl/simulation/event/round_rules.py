@@ -30,6 +30,7 @@ def make_prepared(
     recipe, layout = problem.recipe, work.shared.layout
     rules = replace(build_protocol_rules(recipe.network), topology=topology, schedule=schedule, min_peers=1)
     rules = replace(rules, warns_about_links=False, announces_delays=pacing.announces_delays)
+    rules = replace(rules, ends_with_extra_pairs=not pacing.has_ordinary_last_round)
     if pacing.waits_for_progress and waits_for_slow_peers(rules, problem.peers):
         rules = replace(rules, waits_for_all=True)
     if not recipe.averages_models:

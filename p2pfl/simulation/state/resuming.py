@@ -16,7 +16,7 @@ import torch
 from msgspec.json import decode, encode
 
 from p2pfl.events import RoundFinished
-from p2pfl.migrations.simulations import complete_replay_position
+from p2pfl.migrations.simulations import PacingFeatures, complete_replay_position
 from p2pfl.simulation.setup.engine_interface import StateTensors
 from p2pfl.simulation.state.learner_state import LEARNER_STATE_PREFIX
 from p2pfl.vectors.layout import Vector
@@ -43,6 +43,13 @@ class ReplayPosition(NamedTuple):
     rounds: float  # the recipe's number of rounds, which affects peer pairing and the final rounds
     announces_delays: float = 1.0  # see `PacingFeatures`
     waits_for_progress: float = 1.0
+    has_ordinary_last_round: float = 1.0
+    times_real_sizes: float = 1.0
+
+    @property
+    def pacing(self) -> PacingFeatures:
+        """The rules of timing with which the run has started."""
+        return PacingFeatures(*(bool(getattr(self, name)) for name in PacingFeatures._fields))
 
     def checkpoint_state(self) -> StateTensors:
         """Return this replay position as named tensors for a checkpoint."""

@@ -21,7 +21,8 @@ reconnecting. If that does not happen in time, the partner keeps its model and r
 the proposer has crashed and nothing is lost. Otherwise the sum of all models shifts by half an exchange.
 
 A freshly trained model is biased toward its peer's data. A peer therefore performs a few more exchanges after its last
-block. It then keeps answering proposals, so that slower peers still find a partner.
+block, except in an experiment, whose last round must be an ordinary one. It then keeps answering proposals, so that
+slower peers still find a partner.
 
 Source: Lian et al., "Asynchronous decentralized parallel stochastic gradient descent", ICML 2018, algorithm 1, with
     blocks of steps instead of single steps.
@@ -146,8 +147,10 @@ class PairwiseRounds:
         return [self._state_event("gathering"), *self.advance(now)]
 
     @property
-    def _is_last_block(self) -> bool:
-        return self.round + 1 == self._context.rules.rounds
+    def _wants_further_exchange(self) -> bool:
+        rules = self._context.rules
+        is_last_block = self.round + 1 == rules.rounds
+        return is_last_block and rules.ends_with_extra_pairs and 0 < len(self._block_partners) < _MAX_FINAL_EXCHANGES
 
     def advance(self, now: float) -> list[Effect]:
         """Advance the state machine: end failed exchanges, answer queued proposals, and propose or average if ready.
@@ -204,7 +207,7 @@ class PairwiseRounds:
             self._set_model(event.vector)
             return [*effects, SaveCheckpoint(self.round, event.vector)]
         self._mixed = event
-        if not self._is_last_block or not self._block_partners or len(self._block_partners) >= _MAX_FINAL_EXCHANGES:
+        if not self._wants_further_exchange:
             return effects + self._finish_block(now)
         self._phase, self._local_model = "averaging", event.vector
         self._partners.shuffle(self.round, len(self._block_partners))
