@@ -35,6 +35,16 @@ def test_transfer_is_timed_by_its_real_size():
 
 
 @pytest.mark.slow
+def test_upload_to_a_server_is_timed_by_its_real_size():
+    timing = {"upload_limit": BYTES_PER_S / 1e6, "server_limit": 1e6, "latency": 0, "step_s": 0}
+    settings = {"data": "digits", "model": "logistic", "peers": 2, "steps": 1, "rounds": 3, "algorithm": "fedavg"}
+    run = p2pfl.simulate(**settings, compressor=largest_values, **timing)
+    download = p2pfl.simulate(**settings, **timing).metrics["bytes_sent"].max() / 2  # traffic counts both directions
+    slowest_uploads = run.metrics.groupby("round")["bytes_sent"].max() - download
+    assert run.summary["simulated_s"] == pytest.approx(slowest_uploads.sum() / BYTES_PER_S, rel=1e-4)
+
+
+@pytest.mark.slow
 def test_last_round_of_pairwise_is_an_ordinary_one():
     run = p2pfl.simulate(data="quadratic:dim=5", peers=8, steps=1, rounds=12, algorithm="pairwise")
     assert run.edges.groupby("round").size().iloc[-1] <= 2 * 8  # each peer starts one exchange of two models

@@ -44,7 +44,7 @@ from p2pfl.vectors.layout import ModelLayout, Vector, module_to_vector
 
 
 def make_round_timer(problem: Problem, network: NetworkModel, layout: ModelLayout) -> RoundTimer:
-    """Return the timer of the recipe's baseline. As between peers, a compressed update is timed at its largest size."""
+    """Return the timer of the recipe's baseline. By default, it times a compressed update at its largest size."""
     shared, compressor = _select_shared(problem, layout)
     model_bytes = shared.layout.framed_bytes
     if not problem.recipe.has_server:
@@ -98,7 +98,6 @@ class ExactAverageRun:
                 return with_no_peers_left(self._final_state(), self._now, recorder.warn)
             is_stopping = self._run_round(timed)
             self._round += 1
-            self._now = timed.end_s
             recorder.keep(self._round, partial(copy_models, self._models), self._state_dict)
             if is_stopping:
                 return self._final_state()
@@ -112,6 +111,8 @@ class ExactAverageRun:
         start_time = time.perf_counter()
         trained, losses = self._train(timed.contributors)
         update_bytes = self._average(timed.contributors, trained)
+        timed = self._with_real_sizes(timed, update_bytes)
+        self._now = timed.end_s
         self._dropped += timed.dropped
         if timed.has_reached_lower_bound:
             self._recorder.warn(LOWER_BOUND_WARNING)
@@ -120,6 +121,13 @@ class ExactAverageRun:
         report = self._measure(timed, losses, self._traffic(timed, update_bytes), is_due)
         self._recorder.report(replace(report, wall_s=time.perf_counter() - start_time))
         return is_stopping and self._round + 1 < recipe.rounds
+
+    def _with_real_sizes(self, timed: TimedRound, update_bytes: PeerCounts) -> TimedRound:
+        """Time a round again with its compressed updates, unless the times have decided its clients or the rounds."""
+        recipe = self._problem.recipe
+        if self._compression is None or recipe.churn or recipe.duration_s or not isinstance(self._timer, ServerTimer):
+            return timed
+        return self._timer.time_round(self._round, self._now, update_bytes) or timed
 
     def _train(self, peers: list[int]) -> tuple[torch.Tensor, PeerFloats]:
         """Return the trained models [len(peers), size], and every peer's training loss or NaN."""

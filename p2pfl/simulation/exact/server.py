@@ -15,7 +15,7 @@ from p2pfl.simulation.exact.links import Links
 from p2pfl.simulation.exact.timing import TimedRound, training_seconds
 from p2pfl.simulation.network.fair_sharing import Transfer
 from p2pfl.simulation.setup.churn import CRASH_DETECTION_S, ChurnEvent, present_at
-from p2pfl.simulation.setup.engine_interface import PeerFloats
+from p2pfl.simulation.setup.engine_interface import PeerCounts, PeerFloats
 from p2pfl.simulation.setup.network_model import NetworkModel
 from p2pfl.simulation.setup.problem import Problem
 from p2pfl.simulation.setup.round_topologies import sample_clients
@@ -28,11 +28,17 @@ class ServerTimer:
         self._problem = problem
         self._network = network
         self._model_bytes = model_bytes
-        self._update_bytes = update_bytes
+        self._max_update_bytes = np.full(problem.peers, update_bytes)
         self._train_s = training_seconds(problem, network)
 
-    def time_round(self, round: int, start_s: float) -> TimedRound | None:
-        """Return the course of a round. If no update arrives, the server samples again, or waits for a join."""
+    def time_round(self, round: int, start_s: float, update_bytes: PeerCounts | None = None) -> TimedRound | None:
+        """Return the course of a round. If no update arrives, the server samples again, or waits for a join.
+
+        Args:
+            update_bytes: The size of each peer's update. The default is the largest possible size.
+        """
+        if update_bytes is None:
+            update_bytes = self._max_update_bytes
         self._network.restart_latencies(round)
         downloads = np.zeros(self._problem.peers, dtype=np.int64)
         dropped = 0
@@ -46,7 +52,7 @@ class ServerTimer:
                 now = later_events[0].time_s
                 continue
             clients = sample_clients(self._problem.recipe, round, present)
-            requests = _Requests(self._network, now, self._model_bytes, self._update_bytes, self._train_s)
+            requests = _Requests(self._network, now, self._model_bytes, update_bytes, self._train_s)
             requests.run(clients, later_events)
             downloads[requests.downloaded] += 1
             dropped += len(clients) - len(requests.delivered)
@@ -68,7 +74,7 @@ class _Requests:
     """
 
     def __init__(
-        self, network: NetworkModel, start_s: float, model_bytes: int, update_bytes: int, train_s: PeerFloats
+        self, network: NetworkModel, start_s: float, model_bytes: int, update_bytes: PeerCounts, train_s: PeerFloats
     ) -> None:
         self._network = network
         self._model_bytes = model_bytes
@@ -103,7 +109,7 @@ class _Requests:
     def _upload(self, client: int) -> None:
         if client in self._transfers:
             on_arrival = partial(self._receive, client)
-            self._transfers[client] = self._send(client, self._server, self._update_bytes, on_arrival)
+            self._transfers[client] = self._send(client, self._server, int(self._update_bytes[client]), on_arrival)
 
     def _receive(self, client: int) -> None:
         if client in self._transfers:
