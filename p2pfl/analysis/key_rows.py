@@ -29,7 +29,6 @@ def select_key_rows(outcome: Outcome, facts: dict[str, Any]) -> list[tuple[str, 
         *_further_scores(outcome),
         *_cost_of_target(facts),
         *_convergence(facts),
-        *_missed_rounds(outcome),
         *_site_weights(facts),
         *_traffic(facts),
         *_heterogeneity(facts),
@@ -82,16 +81,6 @@ def _convergence(facts: dict[str, Any]) -> _Rows:
         yield QUANTITIES["consensus_distance"].heading, text
     if mixes_partly:
         yield "spectral gap", f"{gap:.3g} (1 if one round makes all models agree)"
-
-
-def _missed_rounds(outcome: Outcome) -> _Rows:
-    members = [
-        f"{member.name} in {member.rounds}"
-        for member in outcome.participants
-        if member.rounds is not None and member.rounds < outcome.rounds - 1
-    ]
-    if members:
-        yield "took part", f"{format_names(members, 3)} of the {outcome.rounds} rounds"
 
 
 def _site_weights(facts: dict[str, Any]) -> _Rows:

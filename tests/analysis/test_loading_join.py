@@ -12,6 +12,7 @@ from p2pfl.analysis.loading.find import find_runs
 from p2pfl.analysis.loading.interface import members
 from p2pfl.analysis.measures import curves, final_accuracy, volume
 from p2pfl.analysis.report import figures
+from p2pfl.analysis.report.caveats import find_caveats, study_warnings
 from p2pfl.analysis.study import study
 from p2pfl.errors import DataError
 from p2pfl.events import Listening, Started
@@ -132,3 +133,14 @@ def test_folders_are_joined_by_run_id(tmp_path, ids, run_count):
     alice = write_live_run(tmp_path / "monday", summary={"run_id": "one", "previous_run_id": "zero"})[0]
     bob = write_live_run(tmp_path / "tuesday", summary=ids)[1]
     assert len(find_runs([alice, bob])) == run_count
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("rounds", [(0, 4, 5), (0, 1, 2), (3, 4, 5)], ids=["slept", "left", "joined"])
+def test_comparison_names_a_peer_that_missed_rounds(tmp_path: Path, rounds: tuple[int, ...]) -> None:
+    (whole,) = find_runs(write_live_run(tmp_path / "whole", lr=0.5))
+    (partial,) = find_runs(write_live_run(tmp_path / "partial", present={"carol": rounds}, lr=0.25))
+    assert find_caveats(whole) == []
+    (caveat,) = find_caveats(partial)
+    assert mentions(caveat.sentence, "carol", "3 of the 6 rounds")
+    assert f"{caveat.phrase} (1 run): lr=0.25" in study_warnings(study([whole, partial]))

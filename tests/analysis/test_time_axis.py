@@ -5,6 +5,7 @@ import pandas as pd
 import pytest
 
 from p2pfl.analysis import measures
+from p2pfl.analysis.loading.time_axis import finish_times
 from p2pfl.analysis.plots.curves import plot_curves, plot_peer_accuracy
 from p2pfl.analysis.plots.x_axes import choose_x_axes
 from tests.support.synthetic_runs import stub_run
@@ -71,3 +72,22 @@ def test_averaged_model_is_not_drawn_against_time_if_peers_are_rounds_apart(slow
     curve = measures.curves(run_of({"a": 1.0, "slow": slow_s})).assign(mean_model_accuracy=0.95, accuracy_worst=0.0)
     by_round, by_time = plot_peer_accuracy(curve, ["rounds", "simulated_s"]).axes
     assert len(by_round.lines) - len(by_time.lines) == (not is_drawn)
+
+
+@pytest.mark.parametrize(
+    ("rounds", "expected"),
+    [
+        pytest.param({"a": [(9, 8), (1, 0.1)], "late": [(1, 0.1), (1, 0.1)]}, [9, 10], id="late start"),
+        pytest.param({"a": [(2, 1.9), (1, 0.1)], "slow": [(8, 0.01), (1, 0.1)]}, [2, 3], id="slow first round"),
+        pytest.param({"a": [(1, 0.1), (8, 7)], "next": [(8, 7), (1, 0.1)], "slow": [(8, 0)] * 2}, [1, 9], id="chain"),
+        pytest.param({"a": [(2, 1), (7, 6)], "slow link": [(8, 7), (1, 0.1)]}, [2, 9], id="slow download"),
+    ],
+)
+def test_clock_is_shifted_only_by_a_late_start(rounds, expected):
+    rows = pd.DataFrame(
+        {"peer": peer, "round": round, "wall_time_s": wall_s, "wait_s": wait_s, "simulated_time_s": np.nan}
+        for peer, times in rounds.items()
+        for round, (wall_s, wait_s) in enumerate(times)
+    )
+    peer = "late" if "late" in rounds else "a"
+    assert finish_times(rows)[rows["peer"] == peer].tolist() == pytest.approx(expected, abs=0.02)

@@ -47,7 +47,8 @@ def finish_times(rows: "pd.DataFrame") -> "pd.Series[float]":
     at which the first of the other peers finished the preceding round.
     """
     rows = rows.sort_values("round", kind="stable")
-    times = rows.groupby("peer")["wall_time_s"].cumsum() + _start_delays(rows)
+    times = rows.groupby("peer")["wall_time_s"].cumsum()
+    times += _start_delays(rows, times)
     follows_absence = rows.groupby("peer")["round"].diff().ne(1) & rows["round"].gt(rows["round"].min())
     for round, arrivals in rows[follows_absence & rows["simulated_time_s"].isna()].groupby("round"):
         reached_s = times[rows["round"] == round - 1].min()  # type: ignore[operator]  # a round is an integer
@@ -57,15 +58,23 @@ def finish_times(rows: "pd.DataFrame") -> "pd.Series[float]":
     return times
 
 
-def _start_delays(rows: "pd.DataFrame") -> "pd.Series[float] | float":
+def _start_delays(rows: "pd.DataFrame", elapsed: "pd.Series[float]") -> "pd.Series[float] | float":
     """Return for each row how much later than the earliest founder its peer started its clock.
 
-    A founder that has waited for its neighbors in the first round finished it at about the same time as they did.
+    A late founder makes the others wait in the first round, and its clock then shows less than theirs in every round.
+    A wait that a slow machine's training explains is no sign of a late start.
     """
     if "wait_s" not in rows:
         return 0.0
     first = rows[rows["round"] == rows["round"].min()].groupby("peer")[["wall_time_s", "wait_s"]].max()
-    delays = (first["wall_time_s"].max() - first["wall_time_s"])[first["wait_s"] > 0]
+    first = first[first["wall_time_s"].notna()]
+    unexplained_s = first["wall_time_s"].max() - (first["wall_time_s"] - first["wait_s"].fillna(0)).max()
+    if not unexplained_s > 0:
+        return 0.0
+    is_earliest = rows["peer"] == first["wall_time_s"].idxmax()
+    earliest_clock = elapsed[is_earliest].groupby(rows["round"]).max()
+    leads = (rows["round"].map(earliest_clock) - elapsed).groupby(rows["peer"]).min()
+    delays = leads[first.index[first["wait_s"] > 0]].clip(lower=0, upper=unexplained_s)
     return rows["peer"].map(delays).astype(float).fillna(0)
 
 

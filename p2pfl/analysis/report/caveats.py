@@ -1,14 +1,19 @@
-"""Collects what the analyses of single runs warn about, so that every ranking of those runs can show it."""
+"""Collects what the analysis of a single run warns about, so that every ranking of such runs shows it too.
+
+A warning about a run is either a part of its diagnosis or an entry of `find_caveats`. `run_warnings` covers both.
+"""
 
 from collections.abc import Collection, Sequence
+from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING
 
 import msgspec
 
 from p2pfl.analysis.diagnosis import diagnose
-from p2pfl.analysis.loading.fallbacks import find_fallbacks
-from p2pfl.analysis.loading.interface import Measured
+from p2pfl.analysis.diagnosis.result import describe_early_end
+from p2pfl.analysis.loading.fallbacks import describe_fallbacks, find_fallbacks
+from p2pfl.analysis.loading.interface import Measured, is_simulated
 from p2pfl.analysis.loading.run import load_run
 from p2pfl.errors import P2pflError
 from p2pfl.printable import format_names, pluralize, printable
@@ -25,6 +30,49 @@ _REPORTED_OTHERWISE = ("rounds", "overfitting", "participation")  # limits that 
 _MAX_NAMES = 4
 
 
+@dataclass(frozen=True)
+class Caveat:
+    """A warning about a run that its diagnosis does not contain.
+
+    Attributes:
+        phrase: Its text beside a ranking.
+        sentence: Its text in the analysis of the run alone.
+    """
+
+    phrase: str
+    sentence: str
+
+
+def find_caveats(run: Measured) -> list[Caveat]:
+    """Return what the analysis of a run reports after its diagnosis."""
+    caveats = []
+    if graphs := sorted({graph.partition(":")[0] for graph in find_fallbacks(run).values()}):
+        phrase = f"Topology replaced by {format_names(graphs, conjunction='and')} during the run"
+        caveats.append(Caveat(phrase, describe_fallbacks(run)))
+    if phrase := _describe_absences(run):
+        caveats.append(Caveat(phrase, f"{phrase}."))
+    return caveats
+
+
+def _describe_absences(run: Measured) -> str:
+    """Return a phrase on the live peers that missed more than one round, unless a shortfall names them, or ""."""
+    outcome = run.outcome
+    if is_simulated(run) or not outcome.rounds:
+        return ""
+    rounds = {str(peer): count for peer, count in run.metrics.groupby("peer")["round"].nunique().items()}
+    for member in outcome.participants:
+        if member.shortfall == "absent":
+            rounds.pop(member.name, None)
+        elif member.rounds is not None:
+            rounds[member.name] = member.rounds
+    missed = [(name, count) for name, count in rounds.items() if count < outcome.rounds - 1]
+    if not missed:
+        return ""
+    (name, count), *others = missed
+    clauses = [f"{name} took part in {count}", *(f"{name} in {count}" for name, count in others)]
+    return printable(f"Peer {format_names(clauses, _MAX_NAMES)} of the {outcome.rounds} rounds")
+
+
 def run_warnings(run: Measured, curve: "pd.DataFrame | None" = None) -> list[str]:
     """Return a phrase for each thing that the analysis of this run alone would warn about."""
     diagnosis = diagnose(run, curve)
@@ -36,8 +84,9 @@ def run_warnings(run: Measured, curve: "pd.DataFrame | None" = None) -> list[str
         warnings.append("Too few rounds")
     elif cause is not None and cause not in _REPORTED_OTHERWISE:
         warnings.append(f"Limited by {cause}")
-    if graphs := sorted({graph.partition(":")[0] for graph in find_fallbacks(run).values()}):
-        warnings.append(f"Topology replaced by {format_names(graphs, conjunction='and')} during the run")
+    if describe_early_end(run.outcome, is_running=False):
+        warnings.append(f"Incomplete after {pluralize(run.outcome.rounds, 'round')}")
+    warnings += [caveat.phrase for caveat in find_caveats(run)]
     for member in run.outcome.participants:
         if member.shortfall:
             warnings.append(f"Peer {describe_shortfall(member.name, msgspec.structs.asdict(member))}")

@@ -6,12 +6,12 @@ from typing import TYPE_CHECKING, Any
 from p2pfl.analysis import measures, overview, tables
 from p2pfl.analysis.diagnosis.headline import shareable_lines
 from p2pfl.analysis.group import describe_sample_sizes
-from p2pfl.analysis.loading.fallbacks import describe_fallbacks
 from p2pfl.analysis.loading.interface import is_on_lan, is_simulated, peers_of, shared_machines_note
 from p2pfl.analysis.missing_records import describe_missing_records
 from p2pfl.analysis.plots.style import CaptionedFigure
 from p2pfl.analysis.repetitions import REPETITIONS_NOTE, all_have_duration
 from p2pfl.analysis.report import figures
+from p2pfl.analysis.report.caveats import find_caveats
 from p2pfl.analysis.report.html import InteractiveViews, ReportSection, render_page
 from p2pfl.analysis.settings.display_labels import for_display
 from p2pfl.analysis.study import Study
@@ -95,7 +95,7 @@ def of_run(
     ]
     lead = f"{pluralize(facts['rounds'], 'round')} of {run.recipe.algorithm}, {_describe_task(run)}."
     sections = [part for part in parts if _has_content(part)]
-    answer = [*shareable_lines(run), *filter(None, [describe_fallbacks(run)]), *missing]
+    answer = [*shareable_lines(run), *(caveat.sentence for caveat in find_caveats(run)), *missing]
     return render_page(overview.title(run), lead, sections, _FOOTER, interactive, answer)
 
 

@@ -23,7 +23,7 @@ def analyze_run(output: AnalysisOutput, run: "Run", csv: bool, latex: bool) -> d
     """Print the diagnosis and the main metrics of a run, write its files, and return the JSON output."""
     from p2pfl.analysis import measures, missing_records, overview, tables
     from p2pfl.analysis.diagnosis import diagnose
-    from p2pfl.analysis.loading.fallbacks import describe_fallbacks
+    from p2pfl.analysis.report.caveats import find_caveats
     from p2pfl.analysis.report.compose import GLOSSARY, of_run_without_rounds
 
     has_diverged_at_once = run.outcome.end == "diverged" and not run.outcome.rounds
@@ -47,7 +47,8 @@ def analyze_run(output: AnalysisOutput, run: "Run", csv: bool, latex: bool) -> d
             table[missing_records.CSV_COLUMN] = missing_records.list_missing_records([run])
         output.written.append(tables.write(output.folder / "curves.csv", dataframe_to_csv(table)))
     if latex:
-        caption = " ".join(filter(None, (f"{overview.title(run)}.", describe_fallbacks(run), note)))
+        caveats = [caveat.sentence for caveat in find_caveats(run)]
+        caption = " ".join(filter(None, (f"{overview.title(run)}.", *caveats, note)))
         text = tables.to_latex(for_display(overview.format_summary(summary)), caption, "tab:run")
         output.written.append(tables.write(output.folder / "summary.tex", text))
     return {**answer, **summary, **output.files(), "definitions": dict(GLOSSARY)}
@@ -84,13 +85,13 @@ def print_diagnosis(console: Console, diagnosis: "Diagnosis") -> None:
 def print_run_summary(console: Console, run: "Run", summary: dict[str, Any]) -> None:
     from p2pfl.analysis import overview
     from p2pfl.analysis.key_rows import select_key_rows
-    from p2pfl.analysis.loading.fallbacks import describe_fallbacks
+    from p2pfl.analysis.report.caveats import find_caveats
 
     console.print()
     printing.print_line(console, printable(overview.title(run)), style="bold")
     if rows := select_key_rows(run.outcome, summary):
         printing.print_line(console, format_columns(("", printable(name), printable(text)) for name, text in rows))
-    if fallbacks := describe_fallbacks(run):
-        printing.print_prose(console, fallbacks)
+    for caveat in find_caveats(run):
+        printing.print_prose(console, caveat.sentence)
     if summary["shared_machines"] and (summary["to_target"] or {}).get("wall_s"):
         printing.print_prose(console, summary["shared_machines"])
