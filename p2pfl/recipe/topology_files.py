@@ -160,6 +160,11 @@ def with_peer_count(settings: Mapping[str, Any]) -> dict[str, Any]:
     return dict(settings)
 
 
+def node_names(topology: Topology) -> tuple[str, ...]:
+    """Return the name of each node, or an empty tuple if the nodes are only numbered."""
+    return () if all(label.isdecimal() for label in topology.labels) else topology.labels
+
+
 def list_files() -> tuple[str, ...]:
     """Return the sorted names of the topology files that are bundled with p2pfl."""
     return tuple(_bundled_files())

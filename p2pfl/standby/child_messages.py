@@ -18,6 +18,7 @@ class RunJob(msgspec.Struct, frozen=True, kw_only=True):
         key: The token of the run's own key.
         name: The name of the machine.
         allowed_bytes: The disk space that is left for the run.
+        fingerprint: That of the owner's data in the machine's offer.
     """
 
     request: StartSweepRun
@@ -29,6 +30,7 @@ class RunJob(msgspec.Struct, frozen=True, kw_only=True):
     submitter: str
     interface: str | None
     allowed_bytes: int
+    fingerprint: str
 
     def __repr__(self) -> str:
         return f"RunJob(folder={self.folder!r})"  # omits the key

@@ -7,7 +7,7 @@ from pathlib import Path
 from p2pfl.budget.ledger import Ledger, counted, name_of
 from p2pfl.budget.row_hashes import store_row_hashes
 from p2pfl.budget.shared_budgets import strip_reader_options
-from p2pfl.data.examples import Examples
+from p2pfl.data.examples import Data, Examples
 from p2pfl.data.sources.builtin import load_builtin_data
 from p2pfl.data.tables.parsing.decoding import is_table
 from p2pfl.errors import UsageError
@@ -24,13 +24,22 @@ from p2pfl.types import AUTO
 _ADVICE = "A standby machine returns scores without noise, so use p2pfl serve for this data."
 
 
-def check_own_data(terms: Terms) -> str:
-    """Read the owner's data, and return a line that describes it. Call it inside `refuse_protected_files`.
+def read_own_data(terms: Terms) -> Data:
+    """Return the owner's data in its own encoding, or raise `UsageError` if it cannot be read."""
+    return LearnerBuilder(data=terms.data, options=read_options(terms.read_settings), own_model=AUTO).read()
+
+
+def check_own_data(terms: Terms, data: Data | None = None) -> str:
+    """Check the owner's data, and return a line that describes it. Call it inside `refuse_protected_files`.
+
+    Args:
+        data: The result of `read_own_data`, if it has been read inside the same block.
 
     Raises:
         UsageError: The data cannot be read, is too small, or has a privacy budget or a policy.
     """
-    data = LearnerBuilder(data=terms.data, options=read_options(terms.read_settings), own_model=AUTO).read()
+    if data is None:
+        data = read_own_data(terms)
     _check_unprotected(terms.data, name_of(terms.data), (data.train, data.test))
     check_sample_count(len(data.train))
     unlisted = [label for label in respell(data.labels, terms.classes) if label not in terms.classes]

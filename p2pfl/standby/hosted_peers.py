@@ -140,7 +140,7 @@ class HostedPeers:
     async def _run_peer(self, name: str, seat: int, settings: dict[str, Setting], files: RunFolderSink) -> None:
         job = self._job
         builder = self._builders[seat] = self._create_builder(seat, str(settings.get("model", "")))
-        recorder = PeerRecorder(seat, self._spec.settings)
+        recorder = PeerRecorder(seat, self._spec.settings, job.fingerprint)
 
         def on_event(event: RunEvent) -> None:
             if isinstance(event, Listening):  # the owner's page shows this message
@@ -185,6 +185,8 @@ class HostedPeers:
         if self._failure is None:
             for label, count in ({} if job.terms.has_own_data else builder.label_counts()).items():
                 self._record(LabelEntry(seat=seat, label=label[:128], count=count))
+            for entry in recorder.participation_entries(result):
+                self._record(entry)
             self._record(recorder.result_entry(result))
 
     def _create_builder(self, seat: int, model: str) -> HostedBuilder:

@@ -7,13 +7,17 @@ from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from pathlib import Path
 
+from msgspec.structs import replace
+
 from p2pfl.errors import Denied
 from p2pfl.grid.node.node import GridNode
 from p2pfl.printable import pluralize
 from p2pfl.runtime.malloc_trim import MemoryTrimmer
 from p2pfl.standby.child_messages import RunJob
+from p2pfl.standby.data_watch import DataWatch
 from p2pfl.standby.messages import (
     OWN_DATA,
+    READING_DATA,
     DescribeMachine,
     FetchRecord,
     FindSweepRun,
@@ -37,9 +41,9 @@ _RESERVATION_S = 15.0  # after a run, so that another submitter does not get bet
 
 
 @asynccontextmanager
-async def standby_service(terms: Terms, node: GridNode) -> AsyncIterator[None]:
+async def standby_service(terms: Terms, node: GridNode, data: DataWatch | None = None) -> AsyncIterator[None]:
     """Accept runs on a node while the context is open, and stop the run in progress when it exits."""
-    machine = StandbyMachine(node, terms)
+    machine = StandbyMachine(node, terms, data)
     try:
         yield
     finally:
@@ -49,9 +53,10 @@ async def standby_service(terms: Terms, node: GridNode) -> AsyncIterator[None]:
 class StandbyMachine:
     """The state of a standby machine: its latest run, who has reserved it, and the time that runs have taken."""
 
-    def __init__(self, node: GridNode, terms: Terms) -> None:
+    def __init__(self, node: GridNode, terms: Terms, data: DataWatch | None) -> None:
         self._node = node
         self._terms = terms
+        self._data = data
         self._folder = Path(terms.folder)
         self._run: SupervisedRun | None = None
         self._supervision: asyncio.Task[None] | None = None
@@ -74,6 +79,9 @@ class StandbyMachine:
 
     async def _describe(self, caller: PeerId, request: DescribeMachine) -> Offer:
         offer, _ = await self._make_offer(caller)
+        failed = None if request.repeats is None else self._latest_run(request.repeats)
+        if offer.obstacle is None and failed is not None and failed.still_lacks_space():
+            return replace(offer, obstacle="disk full")
         return offer
 
     async def _make_offer(self, caller: PeerId) -> tuple[Offer, int]:
@@ -84,11 +92,13 @@ class StandbyMachine:
         code = ProjectCode()
         if terms.project is not None:
             code = await asyncio.to_thread(read_project_code, Path(terms.project))
+        fingerprint = "" if self._data is None else await self._data.fingerprint(self._node.identity.secret)
         offer = Offer(
             release=installed_version(),
             max_peers=terms.max_peers,
             data=OWN_DATA if terms.has_own_data else terms.data,
             columns=hash_columns(terms.read_settings),
+            fingerprint=fingerprint,
             code=code,
             obstacle=self._find_obstacle(left_bytes),
             user=self._other_user(caller),
@@ -137,6 +147,8 @@ class StandbyMachine:
             raise Denied("not ready", f"it is in use by {offer.user or 'an earlier run'}")
         if offer.obstacle is not None:
             raise Denied("not ready", describe_failure(Failure(offer.obstacle)))
+        if offer.fingerprint is None:
+            raise Denied("not ready", READING_DATA)
         name = self._node.peer_name(caller)
         try:
             stored = StoredRun.create(self._folder, request, caller, name)
@@ -154,6 +166,7 @@ class StandbyMachine:
             submitter=caller,
             interface=self._node.interface,
             allowed_bytes=left_bytes,
+            fingerprint=offer.fingerprint,
         )
         self._run = SupervisedRun(self._node, job, self._left_s())
         self._reserved_until = float("inf")

@@ -12,9 +12,10 @@ from p2pfl.grid.node.requests import Request
 from p2pfl.limits import MAX_MEMBERS
 from p2pfl.printable import printable
 from p2pfl.protocol.messages.fields import Addresses, Id, Settings, ShortText, Size, Text
-from p2pfl.standby.record import MAX_PART_BYTES, Cause, Failure, SeatIndex
+from p2pfl.standby.record import MAX_PART_BYTES, Cause, Failure, Fingerprint, SeatIndex
 
 OWN_DATA = "own"  # the value of `data` with which each machine trains on the data that its owner has named
+READING_DATA = "it is reading its changed data"  # why an offer has no fingerprint
 MAX_CODE_FILES = 200
 MAX_FUNCTIONS = 1000
 _MAX_SHOWN_CHARS = 200  # of a setting; a topology can list thousands of edges
@@ -43,6 +44,7 @@ class Offer(msgspec.Struct, frozen=True, kw_only=True):
         max_peers: The number of peers that it may host.
         data: "own", the only built-in dataset that is offered, or an empty string for all of them.
         columns: A hash of the options with which the owner's data is read.
+        fingerprint: A keyed hash of the owner's data. It is empty without such data, and None while that is being read.
         code: The code of the owner's project.
         obstacle: Why the machine starts no run at the moment.
         user: The name of another submitter that is using the machine.
@@ -53,6 +55,7 @@ class Offer(msgspec.Struct, frozen=True, kw_only=True):
     max_peers: PeerCount
     data: ShortText = ""
     columns: ShortText = ""
+    fingerprint: Fingerprint | None = ""
     code: ProjectCode
     obstacle: Cause | None = None
     user: ShortText = ""
@@ -105,7 +108,13 @@ class RecordPart(msgspec.Struct, frozen=True):
 
 
 class DescribeMachine(Request[Offer], frozen=True):
-    """Asks a machine for its offer."""
+    """Asks a machine for its offer.
+
+    Attributes:
+        repeats: The attempt that is to be repeated. If it has filled the disk, the disk is full until space is freed.
+    """
+
+    repeats: RunId | None = None
 
     max_response_bytes = 1 << 18
 

@@ -10,6 +10,7 @@ import msgspec
 from msgspec import Meta
 
 from p2pfl.errors import UsageError
+from p2pfl.learning.verdict.record import Outcome as VerdictOutcome
 from p2pfl.limits import MAX_MEMBERS
 from p2pfl.protocol.messages.fields import Count, Seconds, Settings, ShortText, Size
 from p2pfl.telemetry.run_folder.endings import EndReason
@@ -25,6 +26,7 @@ TYPE_NAME = r"^\w{0,64}\Z"
 SeatIndex: TypeAlias = Annotated[int, Meta(ge=0, lt=MAX_MEMBERS)]
 Number: TypeAlias = Annotated[float, Meta(ge=-1e300, le=1e300)]  # a sum of such values stays finite
 Metrics: TypeAlias = Annotated[dict[Annotated[str, Meta(pattern=METRIC_NAME)], Number], Meta(max_length=MAX_METRICS)]
+Fingerprint: TypeAlias = Annotated[str, Meta(pattern=r"^([0-9a-f]{32})?\Z")]
 Cause: TypeAlias = Literal[
     "killed",
     "asleep",
@@ -53,9 +55,10 @@ class _Entry(msgspec.Struct, frozen=True, kw_only=True, tag_field="entry", forbi
 
 
 class StartEntry(_Entry, frozen=True, tag="start"):
-    """A peer has started to train. `choices` are the settings that `auto` has chosen."""
+    """A peer has started to train. `choices` are the settings that `auto` has chosen. See also `Offer`."""
 
     choices: Settings = {}
+    fingerprint: Fingerprint = ""
 
 
 class PhaseEntry(_Entry, frozen=True, tag="phase"):
@@ -114,8 +117,20 @@ class LabelEntry(_Entry, frozen=True, tag="label"):
     count: Count
 
 
+class ParticipationEntry(_Entry, frozen=True, tag="participation"):
+    """How much the peer in seat `other` has taken part, as far as the reporting peer knows. See `Participant`."""
+
+    other: SeatIndex
+    trained_rounds: Size | None
+    steps: Size | None
+    planned_steps: Size | None
+    averages: Size | None
+    expected_averages: Size | None
+    shortfall: Literal["late", "slow", "absent"] | None
+
+
 class ResultEntry(_Entry, frozen=True, tag="result"):
-    """A peer has finished, and has saved a model with these test scores. See `Outcome` and `RunTotals`."""
+    """A peer has finished, and has saved a model with these test scores. See `Outcome`, `Verdict` and `Result`."""
 
     end: Literal["completed", "converged"]
     rounds: Count
@@ -127,9 +142,21 @@ class ResultEntry(_Entry, frozen=True, tag="result"):
     bytes_sent: Size
     bytes_received: Size
     control_bytes_sent: Size
+    share_bytes: Size | None = None
+    metric: ShortText | None = None
+    versus_trivial: VerdictOutcome | None = None
 
 
-Entry: TypeAlias = StartEntry | PhaseEntry | DownloadEntry | RejectionEntry | RoundEntry | LabelEntry | ResultEntry
+Entry: TypeAlias = (
+    StartEntry
+    | PhaseEntry
+    | DownloadEntry
+    | RejectionEntry
+    | RoundEntry
+    | LabelEntry
+    | ParticipationEntry
+    | ResultEntry
+)
 
 
 class Failure(msgspec.Struct, frozen=True, omit_defaults=True, forbid_unknown_fields=True):

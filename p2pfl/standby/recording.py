@@ -16,6 +16,7 @@ from p2pfl.standby.record import (
     DownloadEntry,
     Entry,
     Failure,
+    ParticipationEntry,
     PhaseEntry,
     RejectionEntry,
     ResultEntry,
@@ -39,9 +40,11 @@ class PeerRecorder:
         seats: The seat of each member, once the run has started.
     """
 
-    def __init__(self, seat: int, requested: Mapping[str, Setting]) -> None:
+    def __init__(self, seat: int, requested: Mapping[str, Setting], fingerprint: str) -> None:
         self._seat = seat
         self._requested = requested
+        self._fingerprint = fingerprint
+        self._names: tuple[str, ...] = ()
         self.seats: dict[PeerId, int] = {}
 
     def entry_for(self, event: RunEvent) -> Entry | None:
@@ -49,8 +52,9 @@ class PeerRecorder:
         seat = self._seat
         if isinstance(event, Started):
             self.seats = {peer: index for index, peer in enumerate(event.ids)}
+            self._names = event.members
             choices = {key: value for key, value in event.settings.items() if self._requested.get(key) != value}
-            return StartEntry(seat=seat, time_s=event.time_s, choices=choices)
+            return StartEntry(seat=seat, time_s=event.time_s, choices=choices, fingerprint=self._fingerprint)
         if not self.seats:
             return None
         match event:
@@ -77,6 +81,23 @@ class PeerRecorder:
                 return RoundEntry(seat=seat, **fields)
         return None
 
+    def participation_entries(self, result: "Result") -> list[ParticipationEntry]:
+        """Return what a peer that has finished knows about each member's steps and averages."""
+        return [
+            ParticipationEntry(
+                seat=self._seat,
+                other=self._names.index(member.name),
+                trained_rounds=member.rounds,
+                steps=member.steps,
+                planned_steps=member.planned_steps,
+                averages=member.averages,
+                expected_averages=member.expected_averages,
+                shortfall=member.shortfall,
+            )
+            for member in result.participants
+            if member.name in self._names
+        ]
+
     def result_entry(self, result: "Result") -> ResultEntry:
         """Return the last entry of a peer that has finished."""
         outcome = result.outcome
@@ -93,6 +114,9 @@ class PeerRecorder:
             bytes_sent=result.tally.sent,
             bytes_received=result.tally.received,
             control_bytes_sent=result.tally.control_sent,
+            share_bytes=result.share_bytes,
+            metric=outcome.metric,
+            versus_trivial=None if result.verdict is None else result.verdict.versus_trivial.outcome,
         )
 
 

@@ -20,10 +20,10 @@ def round_entry(entry: Entry, test_samples: int) -> Entry:
     """Return an entry with rounded test scores, and without the values that describe samples chosen by the submitter.
 
     These are the training loss and the distance to the neighbors, which can be those of one batch, and the validation
-    scores, which can be those of one sample.
+    scores, which can be those of one sample. The verdict and its metric follow from exact scores and counts.
     """
     if isinstance(entry, ResultEntry):
-        return replace(entry, scores=_round_scores(entry.scores, test_samples))
+        return replace(entry, scores=_round_scores(entry.scores, test_samples), metric=None, versus_trivial=None)
     if not isinstance(entry, RoundEntry):
         return entry
     scores = _round_scores({"loss": entry.test_loss, "accuracy": entry.test_accuracy}, test_samples)

@@ -1,5 +1,6 @@
 """Stores the requests, records and ends of a standby machine's runs, so that they outlive the waiting process."""
 
+import math
 import os
 import shutil
 import time
@@ -19,7 +20,7 @@ from p2pfl.types import PeerId
 REQUEST_FILE = "request.json"
 RECORD_FILE = "record.jsonl"
 END_FILE = "end.json"
-_MIN_FREE_BYTES = 1 << 20
+MIN_FREE_BYTES = 1 << 20
 
 
 class StoredRequest(msgspec.Struct, frozen=True):
@@ -105,9 +106,14 @@ def folder_bytes(folder: Path) -> int:
     return total
 
 
-def is_disk_full(folder: Path) -> bool:
-    """Return whether the disk of a folder has no room for another run."""
+def free_bytes(folder: Path) -> float:
+    """Return the free space on the disk of a folder, or infinity if it is unknown."""
     try:
-        return shutil.disk_usage(folder).free < _MIN_FREE_BYTES
+        return shutil.disk_usage(folder).free
     except OSError:  # the owner has deleted the folder, which the next run creates again
-        return False
+        return math.inf
+
+
+def is_disk_full(folder: Path) -> bool:
+    """Return whether the disk of a folder has no room for any run."""
+    return free_bytes(folder) < MIN_FREE_BYTES

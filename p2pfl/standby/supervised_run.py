@@ -16,7 +16,7 @@ from p2pfl.standby.child import run_peers
 from p2pfl.standby.child_messages import PULSE_INTERVAL_S, ChildEnded, FromChild, PeerListening, RecordLines, RunJob
 from p2pfl.standby.messages import FindSweepRun
 from p2pfl.standby.record import MAX_RECORD_BYTES, Cause, Failure
-from p2pfl.standby.stored_runs import RunEnd, StoredRun, folder_bytes, is_disk_full
+from p2pfl.standby.stored_runs import MIN_FREE_BYTES, RunEnd, StoredRun, folder_bytes, free_bytes, is_disk_full
 
 _MAX_MESSAGE_BYTES = 1 << 20
 _SLEEP_S = 5.0  # a gap of this length between two checks means that the machine was asleep
@@ -40,6 +40,7 @@ class SupervisedRun:
         self.addresses: tuple[str, ...] = ()
         self.end: RunEnd | None = None
         self.message = ""
+        self._insufficient_bytes = 0.0  # the free space with which the run has failed
         self._node = node
         self._banned_at_start = node.banned
         self._deadline = time.monotonic() + allowed_s
@@ -60,8 +61,14 @@ class SupervisedRun:
             self._decide(Failure("error", error_type="OSError"))
         end = self._decision.result()
         await asyncio.to_thread(self.stored.write_end, end)
+        if end.failure is not None and end.failure.cause == "disk full":
+            self._insufficient_bytes = free_bytes(self.stored.folder.parent) + MIN_FREE_BYTES
         self.end = end
         return end
+
+    def still_lacks_space(self) -> bool:
+        """Return whether the run has filled the disk, and no space has been freed since."""
+        return free_bytes(self.stored.folder.parent) < self._insufficient_bytes
 
     async def _run_child(self) -> None:
         child = start_interpreter(run_peers, environment=_CHILD_ENVIRONMENT)

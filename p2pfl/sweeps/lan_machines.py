@@ -8,10 +8,12 @@ from dataclasses import dataclass
 from p2pfl.errors import Denied, NetworkError
 from p2pfl.grid.node.node import STANDBY_SEAT, GridNode
 from p2pfl.printable import pluralize, printable
+from p2pfl.specs.matching import find_name
 from p2pfl.standby.messages import OWN_DATA, DescribeMachine, Offer, RunSpec
 from p2pfl.standby.record import Failure, describe_failure
 from p2pfl.standby.terms import find_misfit
 from p2pfl.sweeps.lan_settings import CodeFile
+from p2pfl.sweeps.placement import hosted_names
 from p2pfl.types import PeerId
 
 ASK_TIMEOUT_S = 5.0
@@ -29,6 +31,11 @@ class FoundMachine:
     name: str
     offer: Offer | None
     refusal: str = ""
+
+    @property
+    def peer_names(self) -> list[str]:
+        """The names of the peers that the machine can host."""
+        return hosted_names(self.name, 1 if self.offer is None else self.offer.max_peers)
 
     def describe_misfit(self, specs: Iterable[RunSpec], code: Iterable[CodeFile]) -> str:
         """Return why the machine's offer does not cover these runs, as a clause, or an empty string."""
@@ -51,19 +58,37 @@ class FoundMachine:
         return "" if self.offer.obstacle is None else describe_failure(Failure(self.offer.obstacle))
 
 
-async def describe_machine(node: GridNode, machine: PeerId) -> FoundMachine:
-    """Ask a machine for its offer."""
+async def describe_machine(node: GridNode, machine: PeerId, repeats: str | None = None) -> FoundMachine:
+    """Ask a machine for its offer. See `DescribeMachine` for `repeats`."""
     name = printable(node.peer_name(machine))
     try:
-        return FoundMachine(machine, name, await node.ask(machine, DescribeMachine(), timeout_s=ASK_TIMEOUT_S))
+        return FoundMachine(machine, name, await node.ask(machine, DescribeMachine(repeats), timeout_s=ASK_TIMEOUT_S))
     except Denied as refusal:
         return FoundMachine(machine, name, None, printable(refusal.detail or refusal.reason))
     except NetworkError:
         return FoundMachine(machine, name, None, _NO_ANSWER)
 
 
-async def find_machines(node: GridNode, peers: int) -> list[FoundMachine]:
-    """Return the standby machines by name. Search until they can host `peers` peers, or for a limited time.
+async def fetch_fingerprint(node: GridNode, machine: PeerId, max_wait_s: float) -> str:
+    """Return the fingerprint of a machine's own data, or an empty string if the machine does not provide it.
+
+    Args:
+        max_wait_s: How long to wait for a machine that is reading its data.
+    """
+    start_time = time.monotonic()
+    while True:
+        found = await describe_machine(node, machine)
+        if found.offer is not None and found.offer.fingerprint is not None:
+            return found.offer.fingerprint
+        if found.offer is None and found.refusal != _NO_ANSWER:
+            return ""
+        if time.monotonic() > start_time + (_SEARCH_S if found.offer is None else max_wait_s):
+            return ""
+        await asyncio.sleep(_SEARCH_INTERVAL_S)
+
+
+async def find_machines(node: GridNode, peers: int, names: Sequence[str] = ()) -> list[FoundMachine]:
+    """Return the standby machines by name. Search until they can host `peers` peers and `names`, or for a limited time.
 
     A machine that does not answer is asked again, because a request can be lost while the links are still forming.
     """
@@ -80,8 +105,9 @@ async def find_machines(node: GridNode, peers: int) -> list[FoundMachine]:
                 change_time = time.monotonic()
 
         # Stop once there is enough capacity and no further machine has answered for a while.
-        capacity = sum(1 if machine.offer is None else machine.offer.max_peers for machine in answered.values())
-        if capacity >= peers and time.monotonic() > change_time + _SETTLE_S:
+        hosted = [name for machine in answered.values() for name in machine.peer_names]
+        are_enough = len(hosted) >= peers and all(find_name(name, hosted) for name in names)
+        if are_enough and time.monotonic() > change_time + _SETTLE_S:
             break
         await asyncio.sleep(_SEARCH_INTERVAL_S)
     return sorted(found.values(), key=lambda machine: (machine.name, machine.id))

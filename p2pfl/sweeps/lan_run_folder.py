@@ -23,6 +23,7 @@ from p2pfl.standby.record import (
     DownloadEntry,
     Entry,
     LabelEntry,
+    ParticipationEntry,
     PhaseEntry,
     RejectionEntry,
     ResultEntry,
@@ -55,6 +56,7 @@ class LanRunFolder:
 
     Attributes:
         round: The number of rounds that the fastest peer has completed, or None before the run starts.
+        fingerprints: The fingerprint of each peer's own data, by name.
     """
 
     def __init__(self, job: SweepJob, spec: RunSpec, peers: Sequence[PlacedPeer], warn: Callable[[str], None]) -> None:
@@ -72,7 +74,9 @@ class LanRunFolder:
         self._metric_names: set[str] = set()
         self._labels: dict[int, dict[str, int]] = {seat: {} for seat in range(len(peers))}
         self._results: dict[int, ResultEntry] = {}
+        self._participants: dict[int, dict[str, Participant]] = {seat: {} for seat in range(len(peers))}
         self.round: int | None = None
+        self.fingerprints: dict[str, str] = {}
 
     def open(self) -> None:
         """Replace the files of an earlier attempt with empty ones, or raise `OSError`."""
@@ -113,6 +117,8 @@ class LanRunFolder:
         self._started.add(entry.seat)
         self.round = self.round or 0
         peer = self._names[entry.seat]
+        if entry.fingerprint:
+            self.fingerprints[peer] = entry.fingerprint
         started = Started(peer=peer, settings=self._settings, round=0, members=self._names, ids=self._names)
         self._files(replace(started, time_s=entry.time_s))
 
@@ -158,6 +164,8 @@ class LanRunFolder:
                 raise ValueError("the run has too many metrics, or one with the name of a column")
             if entry.seat in self._last_rounds and entry.round <= self._last_rounds[entry.seat].round:
                 raise ValueError("a peer's rounds are not in order")
+        if isinstance(entry, ParticipationEntry) and _lacks_counts(entry):
+            raise ValueError("a shortfall lacks its counts")
         if isinstance(entry, ResultEntry):
             self._check_result(entry)
 
@@ -189,6 +197,10 @@ class LanRunFolder:
                 self.round = max(self.round or 0, entry.round + 1)
             case LabelEntry():
                 self._labels[entry.seat][entry.label] = entry.count
+            case ParticipationEntry():
+                name = self._names[entry.other]
+                counts = (entry.steps, entry.planned_steps, entry.averages, entry.expected_averages)
+                self._participants[entry.seat][name] = Participant(name, entry.trained_rounds, *counts, entry.shortfall)
             case ResultEntry():
                 self._results[entry.seat] = entry
 
@@ -246,9 +258,18 @@ class LanRunFolder:
             "folder": self._job.folder,
             "outcome": msgspec.to_builtins(outcome),
         }
+        self._add_optional_entries(summary, results)
         if self._recipe.tune:
             self._separate_tuned_scores(summary)
         return summary
+
+    def _add_optional_entries(self, summary: LanSummary, results: Sequence[ResultEntry]) -> None:
+        if self.fingerprints:
+            summary["data_fingerprints"] = self.fingerprints
+        if results[0].share_bytes is not None:
+            summary["share_bytes"] = results[0].share_bytes
+        if any(result.versus_trivial for result in results):
+            summary["versus_trivial"] = {self._names[result.seat]: result.versus_trivial for result in results}
 
     def _separate_tuned_scores(self, summary: LanSummary) -> None:
         """Move the final scores to "tuned", so that the main keys have those before fine-tuning, as in a simulation."""
@@ -263,16 +284,28 @@ class LanRunFolder:
         name = self._names[result.seat]
         scores = combine_scores([result.scores])
         accuracies = {name: result.scores["accuracy"]} if "accuracy" in result.scores else {}
+        participants = {name: Participant(name, self._rounds[result.seat], self._steps[result.seat])}
+        participants |= self._participants[result.seat]
         return Outcome(
             result.end,
             rounds=result.rounds,
             planned_rounds=self._recipe.rounds,
-            metric=choose_metric(scores),
+            metric=choose_metric(scores, filter(None, [result.metric])),
             model=SavedModel(result.model_kind, result.model_round, scores, accuracies=accuracies),
-            participants=(Participant(name, self._rounds[result.seat], self._steps[result.seat]),),
+            participants=tuple(participants.values()),
         )
 
 
 def _reported_scores(results: Sequence[ResultEntry], metric: str) -> list[float]:
     """Return a metric's value for each peer that has reported it."""
     return [result.scores[metric] for result in results if metric in result.scores]
+
+
+def _lacks_counts(entry: ParticipationEntry) -> bool:
+    """Return whether an entry states a shortfall without the counts that describe it."""
+    counts = {
+        "late": (entry.averages, entry.expected_averages),
+        "slow": (entry.steps, entry.planned_steps),
+        "absent": (entry.trained_rounds,),
+    }
+    return entry.shortfall is not None and None in counts[entry.shortfall]

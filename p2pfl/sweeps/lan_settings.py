@@ -3,20 +3,22 @@
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from pathlib import Path
+from typing import Any
 
-from p2pfl.errors import UsageError
+from p2pfl.errors import RecipeError, UsageError
 from p2pfl.graphs import named
 from p2pfl.recipe.checks import check_runs_live
-from p2pfl.recipe.from_settings import MAX_SETTING_LENGTH, convert_types
+from p2pfl.recipe.from_settings import MAX_SETTING_LENGTH, build_run_recipe, convert_types
 from p2pfl.recipe.read_options import READ_SETTINGS
 from p2pfl.recipe.recipe import Recipe
 from p2pfl.recipe.settings import SETTINGS, NetworkSettings
+from p2pfl.recipe.topology_files import list_files, load_schedule, node_names
 from p2pfl.recipe.topology_writing import portable_topology
 from p2pfl.recipe.user_code.loading import import_user_function, loaded_user_modules
 from p2pfl.simulation.setup.data_split import is_quadratic
 from p2pfl.simulation.setup.dataset import with_quadratic_options
 from p2pfl.simulation.sweeps.jobs import SweepJob
-from p2pfl.specs import is_file_function_reference, plugins, split_names
+from p2pfl.specs import is_file_function_reference, parse, plugins, split_names
 from p2pfl.standby.messages import OWN_DATA, ProjectCode, RunSpec
 from p2pfl.standby.project_code import read_project_code
 from p2pfl.standby.terms import CODE_SETTINGS, hash_columns, named_function, names_builtin_data, needs_drop_last
@@ -25,6 +27,39 @@ from p2pfl.types import Setting
 
 _LIVE_SETTINGS = {*NetworkSettings.__struct_fields__, "peers", "data", "validation", "metrics", "fair_baselines"}
 _SET_BY_SWEEP = "workers"
+_WAITING_SETTINGS = ("wait_for_all", "patience", "min_deadline_s", "max_wait_s")
+
+
+def wait_by_default(settings: dict[str, Any]) -> dict[str, Any]:
+    """Add `wait_for_all`, so that every peer takes all its steps, unless the settings say how to wait or exclude it."""
+    if not settings.keys().isdisjoint(_WAITING_SETTINGS):
+        return settings
+    waiting = {**settings, "wait_for_all": True}
+    try:
+        build_run_recipe(waiting)
+    except RecipeError:  # such as for an algorithm without common rounds
+        return settings
+    return waiting
+
+
+def find_node_names(job: SweepJob) -> tuple[str, ...]:
+    """Return the name of each node in the user's topology, or an empty tuple if the nodes are only numbered.
+
+    Raises:
+        UsageError: The graphs of a schedule have different names.
+    """
+    recipe = convert_types(job.settings, Recipe)
+    spec = recipe.topology
+    files = parse(spec).options.get("files", "").split("+") if named.is_cycle(spec) else [spec]
+    if set(files) <= set(list_files()):  # the names in a bundled file are only examples
+        return ()
+    if named.is_buildable(spec) and not named.is_custom(spec) and "files=" not in spec:
+        return ()
+    schedule = load_schedule(spec, recipe.peers if named.is_custom(spec) else None, recipe.seed_for("topology"))
+    names = {node_names(schedule.at(round)) for round in range(schedule.period or 1)}
+    if len(names) > 1:
+        raise UsageError(f"the graphs of topology {spec} name different machines. Use the same names in all of them.")
+    return names.pop() if schedule.nodes == recipe.peers else ()  # the run reports a wrong number of nodes
 
 
 def build_run_spec(job: SweepJob) -> RunSpec:

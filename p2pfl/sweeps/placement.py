@@ -1,13 +1,14 @@
 """Assigns the seats of a live sweep to machines, and stores that assignment in the sweep's folder."""
 
 from collections import Counter
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from pathlib import Path
 
 import msgspec
 
 from p2pfl.errors import UsageError
-from p2pfl.specs.matching import unused_name
+from p2pfl.printable import format_names
+from p2pfl.specs.matching import find_name, unused_name
 from p2pfl.standby.child_messages import name_hosted_peer
 from p2pfl.storage.files import atomic_files
 from p2pfl.storage.run_layout import SWEEP_PLACEMENT_FILE, SWEEP_PLAN_FILE, SWEEP_RESULTS_FILE
@@ -23,19 +24,45 @@ class PlacedPeer(msgspec.Struct, frozen=True):
 
 
 class Placement(msgspec.Struct, frozen=True):
-    """The content of placement.json. A run with N peers uses the first N seats, and seat i has part i + 1.
+    """The content of placement.json. Seat i of a run has part i + 1 of the data.
 
     Attributes:
         has_own_data: Whether the machines train on their own data unless the sweep names a dataset.
+        has_current_defaults: See `migrations.sweeps.earlier_placement`.
     """
 
     seats: tuple[PlacedPeer, ...] = ()
     has_own_data: bool = False
+    has_current_defaults: bool = False
 
-    def machines(self, peers: int) -> dict[PeerId, tuple[int, ...]]:
-        """Return the seats of each machine in a run with this many peers. The machine with seat 0 comes first."""
+    @property
+    def names(self) -> list[str]:
+        """The names of the peers, by seat."""
+        return [peer.name for peer in self.seats]
+
+    def find_missing(self, names: Iterable[str]) -> list[str]:
+        """Return those of the names that no peer has."""
+        return [name for name in names if find_name(name, self.names) is None]
+
+    def for_run(self, peers: int, names: Sequence[str] = ()) -> "Placement":
+        """Return the seats of a run: those of the named peers in that order, or without names the first `peers`.
+
+        Raises:
+            UsageError: Two names mean the same peer.
+        """
+        seats = self.seats[:peers]
+        if names:
+            by_name = dict(zip(self.names, self.seats, strict=True))
+            seats = tuple(by_name[find_name(name, by_name) or name] for name in names)
+        if len(set(seats)) < len(seats):
+            raise UsageError(f"two of the nodes {format_names(names)} name the same machine. Use one spelling.")
+        return msgspec.structs.replace(self, seats=seats)
+
+    @property
+    def machines(self) -> dict[PeerId, tuple[int, ...]]:
+        """The seats of each machine. The machine with seat 0 comes first."""
         seats: dict[PeerId, tuple[int, ...]] = {}
-        for seat, peer in enumerate(self.seats[:peers]):
+        for seat, peer in enumerate(self.seats):
             seats[peer.machine_id] = (*seats.get(peer.machine_id, ()), seat)
         return seats
 
@@ -61,6 +88,26 @@ def extend_placement(
     return msgspec.structs.replace(placement, seats=tuple(seats))
 
 
+def place_by_name(
+    placement: Placement, wanted: Iterable[str], names: Mapping[PeerId, str], capacities: Mapping[PeerId, int]
+) -> Placement:
+    """Add a seat for each wanted peer that exactly one machine can host, such as `lab` or `lab.2`."""
+    hosted = {machine: hosted_names(names[machine], most) for machine, most in capacities.items()}
+    for name in wanted:
+        hosts = [machine for machine, peers in hosted.items() if find_name(name, peers)]
+        exact_hosts = [machine for machine in hosts if name in hosted[machine]]
+        if placement.find_missing([name]) and len(exact_hosts or hosts) == 1:
+            (machine,) = exact_hosts or hosts
+            count = 1 + hosted[machine].index(find_name(name, hosted[machine]) or name)
+            placement = extend_placement(placement, len(placement.seats) + count, names, {machine: count})
+    return placement
+
+
+def hosted_names(machine: str, peers: int) -> list[str]:
+    """Return the names of the peers that a machine can host."""
+    return [name_hosted_peer(machine, index) for index in range(peers)]
+
+
 def _unique_machine_name(seats: Sequence[PlacedPeer], machine: PeerId, name: str) -> str:
     known = {peer.machine_id: peer.machine for peer in seats}
     if machine in known:
@@ -78,7 +125,7 @@ def read_placement(folder: Path) -> Placement:
     if not path.exists():
         if (folder / SWEEP_PLAN_FILE).exists() or (folder / SWEEP_RESULTS_FILE).exists():
             raise UsageError(f"{folder} contains a simulated sweep. Choose another output folder for the live runs.")
-        return Placement()
+        return Placement(has_current_defaults=True)
     try:
         return msgspec.json.decode(path.read_bytes(), type=Placement)
     except (OSError, msgspec.DecodeError) as error:

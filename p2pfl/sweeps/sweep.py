@@ -40,7 +40,7 @@ from p2pfl.specs.arguments import COLLECTION, COUNT, FUNCTION, INTEGER, PATH, ST
 from p2pfl.storage.files.permissions import make_run_folder
 from p2pfl.storage.run_layout import SWEEP_PLAN_FILE
 from p2pfl.storage.run_lock import lock_run_folder, wait_until_unlocked
-from p2pfl.sweeps.placement import check_is_not_live
+from p2pfl.sweeps.placement import check_is_not_live, read_placement
 from p2pfl.telemetry.trackers.resolve import resolve_tracker
 from p2pfl.telemetry.trackers.tracker import Tracker
 from p2pfl.types import Setting
@@ -183,7 +183,10 @@ def sweep(
     overrides = settings if isinstance(track, str) else settings | {"track": track}
 
     def build_plans(**more: Setting) -> list[Plan]:
-        built = [build_plan(base, overrides | more, each, references, folder) for each in grids]
+        by_name = on == "lan" and read_placement(folder).has_current_defaults
+        built = [
+            build_plan(base, overrides | more, each, references, folder, is_placed_by_name=by_name) for each in grids
+        ]
         return list(map(with_earlier_defaults, built)) if has_earlier_defaults(folder) else built
 
     with lock_run_folder(folder if count == 1 else folder / f".shard-{index}-of-{count}"), ExitStack() as resources:
@@ -197,7 +200,7 @@ def sweep(
             lan = LanSweep(folder, network, address, say or logging.getLogger("p2pfl").warning)
             resources.callback(lan.close)
             plans = lan.prepare(plans, partial(build_plans, data=OWN_DATA))
-            runner = _Runner(lan.run, _STOPPING_LAN_MESSAGE)
+            runner = _Runner(partial(lan.run, note), _STOPPING_LAN_MESSAGE)
         else:
             check_is_not_live(folder)
             if not (folder / SWEEP_PLAN_FILE).exists():
@@ -205,6 +208,8 @@ def sweep(
                     plan.check_default_model()
             runner = _Runner(partial(_simulate, on, folder, workers, address, say, note), _STOPPING_MESSAGE)
         table, jobs = _prepare(plans, folder, slice(index - 1, None, count), note)
+        if on == "lan":
+            lan.set_aside_outdated_runs(jobs, note)
         jobs = [msgspec.structs.replace(job, track=track) if isinstance(track, str) else job for job in jobs]
         typed = {name for plan in plans for name in (*plan.sweep.base, *plan.axes)}
         unused = UnusedSweepSettings(table.jobs, typed, say)

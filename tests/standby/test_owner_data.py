@@ -1,5 +1,7 @@
 """Tests the guards around the data and the disk of a standby machine's owner."""
 
+import asyncio
+
 import numpy as np
 import pandas as pd
 import pytest
@@ -13,12 +15,15 @@ from p2pfl.page.runs.folder_feed import load_snapshot
 from p2pfl.recipe.recipe import NetworkRecipe
 from p2pfl.standby.builders import OwnDataBuilder
 from p2pfl.standby.data_checks import check_builtin_data, check_own_data, refuse_protected_files
+from p2pfl.standby.data_digest import observe_own_data
+from p2pfl.standby.data_watch import DataState, DataWatch, stamp_paths
 from p2pfl.standby.record import ResultEntry
 from p2pfl.standby.rounded_scores import round_entry
 from p2pfl.standby.stored_runs import folder_bytes
 from p2pfl.standby.terms import Terms
 from p2pfl.storage.keys.identities import load_or_create_identity
 from tests.support.commands import run_command
+from tests.support.messages import mentions
 from tests.support.standby import NETWORK
 
 _READ = "table = pd.read_csv({file!r})\n"
@@ -90,6 +95,8 @@ def test_submitter_receives_only_rounded_test_scores_and_the_owner_sees_the_sett
     assert "healthy" not in received
     assert "a.csv" not in received
     assert "drop_last = true" in received
+    assert "versus_trivial" not in received
+    assert observe_own_data(_terms(lab.folder / "a.csv", target="y"))[1].digest not in received
 
     [folder] = lab.runs_of("a")
     exact = pd.read_csv(folder / "metrics.csv")
@@ -104,6 +111,79 @@ def test_submitter_receives_only_rounded_test_scores_and_the_owner_sees_the_sett
     log = next(entry.columns for entry in open_release_log().entries if entry.what == "scores")
     for text in (terminal, log, str(load_snapshot(folder))):
         assert [key for key, value in settings.items() if f"{key} {value}" not in text] == [], text[:1000]
+
+
+@pytest.mark.slow
+def test_only_runs_of_changed_data_are_repeated(lab):
+    _add_owner(lab, "a")
+    file = lab.folder / "a.csv"
+    correct = file.read_text()
+    table = pd.read_csv(file)
+    table.assign(y=np.random.default_rng(0).permutation(table["y"])).to_csv(file, index=False)
+    settings = {"peers": 1, "data": None, "steps": 20, "lr": 1.0}
+    [scrambled] = lab.sweep(**settings)["accuracy_mean"]
+    file.write_text(correct)
+    [corrected] = lab.sweep(**settings)["accuracy_mean"]
+    assert scrambled < 0.7 < 0.85 < corrected
+    assert any(mentions(line, "data of a", "1 earlier run") for line in lab.lines)
+    file.write_text(correct.replace("\n", "\r\n"))
+    assert lab.sweep(**settings)["accuracy_mean"].tolist() == [corrected]
+    assert pd.read_csv(lab.folder / "live/results.csv")["accuracy_mean"].tolist() == [corrected]
+    assert len(lab.runs_of("a")) == 2
+
+
+@pytest.mark.exhaustive
+def test_results_never_mix_the_data_from_before_and_after_a_change(lab):
+    def change_once(step):
+        if step.done == 1:
+            _write_table(lab.folder / "a.csv", seed=7)
+
+    _add_owner(lab, "a")
+    assert lab.sweep({"seed": [0, 1]}, peers=1, data=None, progress=change_once)["seed"].tolist() == [1]
+    assert lab.sweep({"seed": [0, 1]}, peers=1, data=None)["seed"].tolist() == [0, 1]
+    assert len(lab.runs_of("a")) == 3
+
+
+@pytest.mark.exhaustive
+def test_collected_run_of_earlier_data_is_repeated(lab):
+    _add_owner(lab, "a")
+    [folder] = lab.sweep(peers=1, data=None)["folder"]
+    (lab.folder / folder / "summary.json").unlink()
+    (lab.folder / folder / "attempt.txt").write_text(lab.runs_of("a")[0].name[-26:])
+    _write_table(lab.folder / "a.csv", seed=7)
+    assert lab.sweep(peers=1, data=None)["error"].isna().all()
+    assert len(lab.runs_of("a")) == 2
+
+
+def test_fingerprint_depends_on_the_secret_and_follows_the_file(tmp_path):
+    file = tmp_path / "folder" / "rows"
+    file.parent.mkdir()
+
+    def read():
+        if not file.read_text():
+            raise UsageError("the file is empty")
+        return DataState(file.read_text().strip(), stamp_paths([str(file.parent)]))
+
+    def fingerprint(text, secret=b"key"):
+        file.write_text(text)
+        return asyncio.run(watch.fingerprint(secret))
+
+    file.write_text("1")
+    watch = DataWatch(read(), read)
+    first = fingerprint("1")
+    assert len({first, fingerprint("1", b"other key"), fingerprint("22")}) == 3
+    assert (fingerprint(""), fingerprint("1  ")) == ("", first)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("when", ["on_call", "on_import"])
+def test_files_of_a_data_function_are_watched(tmp_path, when):
+    table, code = _write_table(tmp_path / "rows.csv"), tmp_path / "data.py"
+    code.write_text(_SCALING_CODE.format(**{"on_call": "", "on_import": "", when: _READ.format(file=str(table))}))
+    _, state = observe_own_data(_terms(f"{code}:load"))
+    assert state.digest
+    assert state.stamps.keys() >= {str(table), str(code)}
+    assert stamp_paths(state.stamps) == state.stamps
 
 
 @pytest.mark.parametrize(

@@ -14,6 +14,8 @@ from p2pfl.grid.node.node import STANDBY_SEAT, GridNode
 from p2pfl.grid.node.session import Session
 from p2pfl.live.access.discovery import no_discovery
 from p2pfl.runtime.processes import ChildProcess
+from p2pfl.standby.data_digest import observe_own_data
+from p2pfl.standby.data_watch import DataWatch
 from p2pfl.standby.machine import standby_service
 from p2pfl.standby.messages import RunSpec
 from p2pfl.standby.terms import Terms
@@ -61,7 +63,7 @@ class StandbyLab(ExitStack):
         """Start a machine with these terms, or with another service in place of the real one."""
         sinks = (self.owner_events.append,)
         node = _loopback_node(name, observer=True, seat=STANDBY_SEAT, peers=self.addresses, sinks=sinks)
-        service = service or partial(standby_service, self.terms(name, **terms))
+        service = service or _real_service(self.terms(name, **terms))
         self.machines[name] = self.enter_context(Session(node, [service]))
         return node
 
@@ -91,6 +93,13 @@ class StandbyLab(ExitStack):
             process.start()
         self.children.append(ChildProcess(process, parent_end))
         return self.children[-1]
+
+
+def _real_service(terms: Terms):
+    def read():
+        return observe_own_data(terms)[1]
+
+    return partial(standby_service, terms, data=DataWatch(read(), read) if terms.has_own_data else None)
 
 
 def _run(function, pipe: Connection, environment) -> None:

@@ -11,12 +11,20 @@ import numpy as np
 import pytest
 
 import p2pfl
+from p2pfl.analysis.diagnosis.state import verdict_outcomes
+from p2pfl.analysis.loading.find import find_runs
+from p2pfl.analysis.report.caveats import run_warnings
+from p2pfl.analysis.study import study
 from p2pfl.budget.log import open_release_log
 from p2pfl.errors import Denied, NetworkError, UsageError
 from p2pfl.grid.node.node import GridNode, default_scientist_name
 from p2pfl.standby.machine import StandbyMachine
 from p2pfl.standby.messages import DescribeMachine, FetchRecord, Offer, ProjectCode, RecordPart, StartSweepRun
+from p2pfl.standby.supervised_run import SupervisedRun
+from p2pfl.sweeps.lan_machines import find_machines
+from p2pfl.sweeps.lan_settings import wait_by_default
 from p2pfl.telemetry.version import installed_version
+from tests.support.messages import mentions, naming
 from tests.support.standby import SMALL
 
 SCORES = ["accuracy_mean", "accuracy_worst", "loss_mean", "rounds", "steps"]
@@ -34,6 +42,19 @@ class Net(nn.Linear):
 def net():
     return Net(64, 10)
 """
+_SLOW_MODEL = """\
+import time
+from pathlib import Path
+from torch import nn
+
+class Net(nn.Linear):
+    def forward(self, x):
+        time.sleep(float(Path(__file__).with_name("seconds").read_text()) if self.training else 0)
+        return super().forward(x.flatten(1))
+
+def net():
+    return Net(64, 10)
+"""
 
 
 def _assert_equals_simulation(lab, live, grid=None, **settings):
@@ -41,6 +62,14 @@ def _assert_equals_simulation(lab, live, grid=None, **settings):
     assert live["error"].isna().all(), live["error"].tolist()
     np.testing.assert_allclose(live[SCORES].astype(float), simulated[SCORES].astype(float), rtol=1e-4)
     return simulated
+
+
+def _assert_has_findings_of_machines(lab, run):
+    [whole] = find_runs([folder.parent for name in lab.machines for folder in (lab.folder / name).rglob("metrics.csv")])
+    assert set(run.outcome.participants) == set(whole.outcome.participants)
+    assert sorted(verdict_outcomes(run, "versus_trivial")) == sorted(verdict_outcomes(whole, "versus_trivial"))
+    assert sorted(run_warnings(run)) == sorted(run_warnings(whole))
+    return whole
 
 
 def _project(folder):
@@ -53,9 +82,12 @@ def test_live_run_returns_the_curves_of_its_simulation(lab):
     lab.add("a", max_peers=2)
     lab.add("b")
     settings = {"peers": 3, "alpha": 0.3, "topology": nx.path_graph(3), "seed": 1}
-    live = lab.sweep(**settings)
-    simulated = _assert_equals_simulation(lab, live, **settings)
+    live = lab.sweep(wait_for_all=None, **settings)
+    simulated = _assert_equals_simulation(lab, live, wait_for_all=False, **settings)
     run, truth = (p2pfl.load_run(frame["folder"][0]) for frame in (live, simulated))
+    assert run.recipe.wait_for_all
+    assert "wait_for_all" not in study([run, truth]).labels
+    _assert_has_findings_of_machines(lab, run)
     assert run.summary["machines"] == {"a": "a", "b": "b", "a.2": "a"}
     curves = run.metrics.pivot(index="round", columns="peer", values="test_accuracy")[["a", "b", "a.2"]]
     np.testing.assert_allclose(curves, truth.metrics.pivot(index="round", columns="peer", values="test_accuracy"))
@@ -73,6 +105,90 @@ def test_live_run_returns_the_curves_of_its_simulation(lab):
         lab.sweep(out="simulated", **settings)
     with pytest.raises(UsageError, match="LAN"):
         p2pfl.sweep(out=lab.folder / "live", **SMALL)
+
+
+@pytest.mark.parametrize(
+    ("settings", "waits"),
+    [({}, True), ({"wait_for_all": False}, False), ({"patience": 2.0}, None), ({"algorithm": "pairwise"}, None)],
+)
+def test_runs_wait_for_all_unless_their_settings_exclude_it(settings, waits):
+    assert wait_by_default(settings).get("wait_for_all") is waits
+
+
+@pytest.mark.slow
+def test_names_in_a_graph_choose_the_machines(lab, monkeypatch):
+    for name in ("athens", "berlin", "madrid", "rome"):
+        lab.add(name)
+    hub = nx.Graph([("madrid", "berlin"), ("madrid", "rome")])
+    live = lab.sweep(topology=hub, alpha=0.3)
+    edges = p2pfl.load_run(live["folder"][0]).edges
+    assert set(edges["from"] + ">" + edges["to"]) == {"madrid>berlin", "berlin>madrid", "madrid>rome", "rome>madrid"}
+    assert lab.runs_of("athens") == []
+    _assert_equals_simulation(lab, live, topology=hub, alpha=0.3)
+    monkeypatch.setattr("p2pfl.sweeps.on_lan.find_machines", lambda node, *_: find_machines(node, 4))  # ends sooner
+    with pytest.raises(UsageError, match=naming("oslo", "athens")):
+        lab.sweep(topology=nx.Graph([("madrid", "oslo")]))
+
+
+@pytest.mark.exhaustive
+def test_earlier_sweep_keeps_its_defaults_and_repeats_only_a_run_on_the_wrong_machines(lab, tmp_path, monkeypatch):
+    for name in "abc":
+        lab.add(name)
+    (tmp_path / "named.csv").write_text("b,c\n")
+    (tmp_path / "labeled.csv").write_text("x,y\n")
+    grid = {"topology": ["complete", str(tmp_path / "labeled.csv"), str(tmp_path / "named.csv")]}
+    with monkeypatch.context() as earlier:
+        earlier.setattr("p2pfl.sweeps.on_lan.find_node_names", lambda job: ())
+        earlier.setattr("p2pfl.sweeps.on_lan.wait_by_default", dict)
+        lab.sweep(grid, peers=2, wait_for_all=None)
+    file = tmp_path / "live/placement.json"
+    file.write_text(json.dumps({"seats": json.loads(file.read_text())["seats"]}))
+    runs = map(p2pfl.load_run, lab.sweep(grid, peers=2, wait_for_all=None)["folder"])
+    assert [run.summary["members"] for run in runs] == [["a", "b"], ["a", "b"], ["b", "c"]]
+    assert [len(lab.runs_of(name)) for name in "abc"] == [3, 4, 1]
+    assert len(list((tmp_path / "live").glob("*-outdated-1/summary.json"))) == 1
+
+
+@pytest.mark.exhaustive
+def test_slow_machine_is_reported_as_in_the_folders_of_the_machines(lab, tmp_path):
+    for name, seconds in {"laptop": 0, "a": 0.01, "b": 0.01, "c": 0.3}.items():
+        (tmp_path / f"{name}-code").mkdir()
+        (tmp_path / f"{name}-code/mine.py").write_text(_SLOW_MODEL)
+        (tmp_path / f"{name}-code/seconds").write_text(str(seconds))
+        if seconds:
+            lab.add(name, project=str(tmp_path / f"{name}-code"))
+    model = f"{tmp_path}/laptop-code/mine.py:net"
+    [folder] = lab.sweep(peers=3, model=model, rounds=12, steps=10, wait_for_all=False)["folder"]
+    run = p2pfl.load_run(folder)
+    whole = _assert_has_findings_of_machines(lab, run)
+    limit = p2pfl.diagnose(run).limit
+    assert (limit.cause, limit.evidence[:2]) == ("participation", "c ")
+    times, true_times = (p2pfl.analysis.curves(each)["wall_s"] for each in (run, whole))
+    np.testing.assert_allclose(times, true_times, rtol=1e-4)
+    assert times.max() < 1.05 * run.summary["wall_s"]
+
+
+@pytest.mark.slow
+def test_run_that_has_filled_a_disk_waits_until_space_is_freed(lab, monkeypatch):
+    disk = {"free": 3e6}
+    run_child = SupervisedRun._run_child
+
+    async def fail_unless_freed(run):
+        if disk["free"] > 3e6:
+            await run_child(run)
+        else:
+            run.stop("disk full")
+
+    def free_space(line):
+        lab.lines.append(line)
+        if mentions(line, "waiting for a", "disk is full"):
+            disk["free"] = 1e9
+
+    monkeypatch.setattr(SupervisedRun, "_run_child", fail_unless_freed)
+    monkeypatch.setattr("p2pfl.standby.supervised_run.free_bytes", lambda folder: disk["free"])
+    lab.add("a")
+    assert lab.sweep(peers=1, say=free_space)["error"].isna().all(), lab.lines
+    assert len(lab.runs_of("a")) == 2
 
 
 @pytest.mark.sampled(1)

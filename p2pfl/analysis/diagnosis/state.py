@@ -177,6 +177,8 @@ def _stage_suffix(outcome: Outcome, column: str, curve: Curve) -> str:
 
 def verdict_outcomes(run: Measured, comparison: str) -> list[str | None]:
     """Return each live peer's outcome of `versus_alone` or `versus_trivial`, with None if it has none."""
+    if comparison in run.summary:  # a run on the LAN
+        return list(run.summary[comparison].values())
     verdicts = [part.summary.get("verdict") or {} for part in getattr(run, "parts", (run,))]
     outcomes = [(verdict.get(comparison) or {}).get("outcome") for verdict in verdicts]
     if comparison == "versus_alone":

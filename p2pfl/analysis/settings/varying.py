@@ -75,6 +75,7 @@ def label_settings(
     if any(map(is_on_lan, runs)) and any(map(is_simulated, runs)):
         for run, entry in zip(runs, settings, strict=True):
             entry[MODE] = "lan" if is_on_lan(run) or "peer" in run.summary else "simulation"
+        _ignore_unused_waiting(runs, settings)
     _ignore_algorithm_topologies(others)
     _ignore_unused_fairness(runs, settings)
     label_inputs(runs, seeds, settings)
@@ -179,6 +180,15 @@ def _ignore_unused_fairness(runs: Sequence[Measured], settings: Sequence[dict[st
         (value,) = values
         for run_settings in settings:
             run_settings["fair_baselines"] = value
+
+
+def _ignore_unused_waiting(runs: Sequence[Measured], settings: Sequence[dict[str, Any]]) -> None:
+    """Let simulations without delays, whose peers always wait, count as `wait_for_all` beside such runs on the LAN."""
+    if not any(is_on_lan(run) and run.recipe.wait_for_all for run in runs):
+        return
+    for run, run_settings in zip(runs, settings, strict=True):
+        if run.summary.get("engine") in ("matrix", "ray"):
+            run_settings["wait_for_all"] = True
 
 
 def _ignore_algorithm_topologies(settings: Sequence[dict[str, Any]]) -> None:

@@ -15,7 +15,7 @@ from p2pfl.cli.options.suggested_commands import passed_arguments
 from p2pfl.cli.output import printing
 from p2pfl.cli.output.node_events import EventPrinter
 from p2pfl.cli.output.shutdown import on_shutdown_signal
-from p2pfl.cli.peer.standby_check import check_terms
+from p2pfl.cli.peer.standby_check import CheckedTerms, check_terms, watch_own_data
 from p2pfl.cli.peer.start_options import STANDBY_OPTIONS, StartOptions
 from p2pfl.command_lines import command_line
 from p2pfl.errors import UsageError
@@ -83,16 +83,16 @@ def stand_by(options: StartOptions) -> None:
             peers=peers,
             sinks=(partial(_print_event, printer),),
         )
-        asyncio.run(_serve(node, terms, lambda: printer.print_message(_describe_terms(terms, ring.name, folder))))
+        asyncio.run(_serve(node, checked, lambda: printer.print_message(_describe_terms(terms, ring.name, folder))))
     printer.print_message("no longer standing by")
     if is_service():
         raise typer.Exit(EXIT_TERMINATED)
 
 
-async def _serve(node: GridNode, terms: Terms, on_ready: Callable[[], None]) -> None:
+async def _serve(node: GridNode, checked: CheckedTerms, on_ready: Callable[[], None]) -> None:
     stopped = asyncio.Event()
     with on_shutdown_signal(stopped.set):
-        await serve(node, [partial(standby_service, terms)], stopped, on_ready)
+        await serve(node, [partial(standby_service, checked.terms, data=watch_own_data(checked))], stopped, on_ready)
 
 
 def _typed_terms(options: StartOptions, network: str, folder: Path) -> Terms:

@@ -20,7 +20,7 @@ from p2pfl.recipe.from_settings import build_run_recipe, convert_types
 from p2pfl.recipe.recipe import EXACT_BASELINES, Recipe, with_default_lr
 from p2pfl.recipe.size_limits import MAX_RUNS, check_grid_size
 from p2pfl.recipe.toml import Sweep, normalize_axis, read_sweep, states_seed, without_default_seed
-from p2pfl.recipe.topology_files import as_topology, with_peer_count
+from p2pfl.recipe.topology_files import as_topology, node_names, with_peer_count
 from p2pfl.recipe.topology_writing import portable_topology, save_topology
 from p2pfl.recipe.user_code.fresh_state import rewind, watch
 from p2pfl.recipe.user_code.loading import PLUGIN_SETTINGS, register_custom_functions, unload_modified_files
@@ -59,12 +59,14 @@ class Plan:
         fixed: The objects that all runs have in common, by argument name.
         axes: The values of everything that varies, by their labels. The label of a setting's value is the value.
         has_current_defaults: See `migrations.sweeps.earlier_defaults`.
+        add_defaults: Adds to a run's settings the defaults that depend on where it runs.
     """
 
     sweep: Sweep
     fixed: Mapping[str, Any]
     axes: Mapping[str, Mapping[Any, Any]]
     has_current_defaults: bool = True
+    add_defaults: Callable[[dict[str, Any]], dict[str, Any]] = dict
 
     def check_default_model(self) -> None:
         """Raise `DataError` if the default model would be huge for one of the datasets."""
@@ -87,6 +89,7 @@ class Plan:
             if ignores_topology:  # the topologies are meant for the other algorithms
                 settings.pop("topology", None)
                 names.pop("topology", None)
+            settings = self.add_defaults(settings)
             try:
                 recipe, references = build_run_recipe(settings), self.sweep.references
             except RecipeError:
@@ -141,8 +144,13 @@ def build_plan(
     grid: Mapping[str, Any],
     references: Sequence[str] | None,
     out: Path,
+    *,
+    is_placed_by_name: bool = False,
 ) -> Plan:
     """Check the arguments of `sweep`, and save their graphs in `out`.
+
+    Args:
+        is_placed_by_name: Whether the names of a graph's nodes choose the machines of a sweep on the LAN.
 
     Raises:
         RecipeError, UsageError: A setting is unknown or has an invalid value, or the folder is not writable.
@@ -161,7 +169,7 @@ def build_plan(
     common, grid = _normalize_data_arguments(overrides, grid)
     everything = {**start.base, **start.grid, **common, **grid}
     has_names = "clients" in everything or "column" in str(everything.get("split"))
-    save = partial(_save_topology, out=out, has_names=has_names)
+    save = partial(_save_topology, out=out, has_names=has_names, is_placed_by_name=is_placed_by_name)
 
     fixed = {key: value for key, value in common.items() if is_object(key, value)}
     settings = {key: value for key, value in common.items() if key not in fixed}
@@ -291,7 +299,7 @@ def _object_label(key: str, value: object) -> str:
     return readable_name(value) if digest.startswith(UNKNOWN) else f"{readable_name(value)} {short_digest(digest)}"
 
 
-def _save_topology(topology: Any, out: Path, has_names: bool) -> Any:
+def _save_topology(topology: Any, out: Path, has_names: bool, is_placed_by_name: bool) -> Any:
     """Save a graph as a file in the sweep's folder, and return the setting that refers to it.
 
     Args:
@@ -302,10 +310,18 @@ def _save_topology(topology: Any, out: Path, has_names: bool) -> Any:
     topology = as_topology(topology)
     if isinstance(topology, Schedule) and topology.static:
         topology = topology.at(0)
+    if isinstance(topology, Schedule) and is_placed_by_name and node_names(topology.at(0)):
+        raise UsageError(
+            f"the names in the schedule {topology.name!r} cannot choose machines. Save its graphs, and pass "
+            "cycle:files=A+B, or number the nodes."
+        )
     if not isinstance(topology, Topology):
         return portable_topology(topology) if isinstance(topology, Schedule) else topology
+    names = topology.labels if has_names else ()
+    if is_placed_by_name:
+        names = node_names(topology)
     try:
-        return str(save_topology(out / TOPOLOGIES_DIR, topology, topology.labels if has_names else ()))
+        return str(save_topology(out / TOPOLOGIES_DIR, topology, names))
     except OSError as error:
         raise UsageError(
             f"cannot write to the folder {out}: {error.strerror}. Choose another output folder."
