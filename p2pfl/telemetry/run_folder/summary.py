@@ -106,7 +106,6 @@ class LanSummary(RunSummary):
     loss: MeanAndWorst | None
     metrics: Mapping[str, float]
     control_bytes_sent: int
-    share_bytes: NotRequired[int]
     data_fingerprints: NotRequired[Mapping[str, str]]  # keyed hashes of the machines' own data, by peer
     versus_trivial: NotRequired[Mapping[str, str | None]]  # the outcome of each peer's verdict on built-in data
     tuned: NotRequired[MeanAndWorst | None]  # result after each peer has fine-tuned its model
