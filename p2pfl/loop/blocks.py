@@ -1,4 +1,4 @@
-"""Remembers the blocks of `p2pfl.gossip` that this process has completed, so that the next one starts a new run."""
+"""Keeps a block of `p2pfl.gossip` out of the runs of earlier blocks, and of other experiments."""
 
 import hashlib
 import multiprocessing
@@ -11,7 +11,7 @@ from contextlib import contextmanager
 from pathlib import Path
 
 from p2pfl.errors import UsageError
-from p2pfl.protocol.loop_roster import LoopNotice
+from p2pfl.protocol.messages.starting import Experiment
 from p2pfl.storage.files.home import home
 
 _completed_runs: defaultdict[tuple[Path, str, str, str], list[str]] = defaultdict(list)
@@ -23,11 +23,14 @@ def completed_runs(network: str, run_name: str, peer_name: str) -> list[str]:
     return _completed_runs[home(), network, run_name, peer_name]
 
 
-def describe_block(number: int, *, allows_complete: bool) -> LoopNotice:
-    """Return the first notice of a block that follows `number` others."""
+def describe_experiment(optimizer: object | None) -> Experiment:
+    """Return what tells this script apart from others in a network."""
     script = Path(sys.argv[0]).name if sys.argv else ""
-    digest = hashlib.blake2b(os.fsencode(script), digest_size=4).hexdigest()
-    return LoopNotice(digest, number, may_prepare=True, allows_complete=allows_complete)
+    return Experiment(_digest(script), "" if optimizer is None else _digest(type(optimizer).__name__))
+
+
+def _digest(name: str) -> str:
+    return hashlib.blake2b(os.fsencode(name), digest_size=4).hexdigest()
 
 
 def check_not_worker() -> None:

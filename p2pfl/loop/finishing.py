@@ -50,7 +50,7 @@ def share_remaining_training(
 def _needed_part(learner: LoopLearner, deadline: float) -> float:
     """Wait until it is known which part of the current round the others train, if that would undo this loop's work."""
     roster = learner.roster
-    roster.publish(is_distinct=roster.own.is_distinct or learner.drift.is_distinct)
+    roster.publish(is_distinct=roster.own.is_distinct or learner.drift.is_distinct, is_opposed=learner.drift.is_opposed)
     roster.wake_peer()
     while roster.own.is_distinct and _may_continue(learner, deadline):
         part = roster.trained_by_others(learner.round)

@@ -10,6 +10,7 @@ from p2pfl.errors import ModelError
 from p2pfl.protocol.mean_request import MeanPlace, MeanRequest
 from p2pfl.protocol.messages import MAX_ROUND
 from p2pfl.protocol.messages.fields import Count, ShortText
+from p2pfl.protocol.messages.starting import Experiment
 from p2pfl.vectors.layout import Vector
 
 MAX_COUNTED_CLASSES = 2000
@@ -46,17 +47,19 @@ class LoopNotice(msgspec.Struct, frozen=True, omit_defaults=True):
     """What one loop publishes about itself. Positions count the run's rounds, and a part of a round as a fraction.
 
     Attributes:
-        script: A digest of the script's file name.
+        experiment: What keeps the loop apart from other experiments, or None if its run has a name.
         block: The number of blocks that the loop's process has completed before this one.
         run: The ID that the run had when the loop entered it.
         trained: The position up to which the loop has trained. It is published only once any loop has finished.
         planned: The position at which the loop would end without pacing, or 0 if it is unknown.
         is_finished: Whether the loop takes no more steps.
         is_distinct: Whether the finished loop has found that the others' training would undo its own.
+        is_opposed: Whether it has also found that the others' data cannot make up for its own.
         shared: The number of the run's rounds up to the last one to which the finished loop has contributed.
         diverged_round: The latest round whose average lacks the loop's training because it has diverged, or 0.
         first_round: The index of the round in which the loop has entered the run.
         may_prepare: Whether the loop may still publish `epoch`.
+        has_loader: Whether the script had a `DataLoader` at its first step, which it could have prepared.
         epoch: The loop's epoch, or None if it does not adapt to the other loops' epochs.
         rate: The learning rate that the loop's script has set, as a fraction of its peak.
         rate_round: The position at which the loop had that rate, or 0 if it has published none.
@@ -71,17 +74,19 @@ class LoopNotice(msgspec.Struct, frozen=True, omit_defaults=True):
         pass_steps: The steps in one pass over the data of a trainer that has agreed on no epoch, or 0.
     """
 
-    script: ShortText = ""
+    experiment: Experiment | None = None
     block: Count = 0
     run: ShortText = ""
     trained: Rounds = 0.0
     planned: Rounds = 0.0
     is_finished: bool = False
     is_distinct: bool = False
+    is_opposed: bool = False
     shared: Count = 0
     diverged_round: Count = 0
     first_round: Count = 0
     may_prepare: bool = False
+    has_loader: bool = False
     epoch: EpochNotice | None = None
     rate: Annotated[float, msgspec.Meta(ge=0, le=1)] = 1.0
     rate_round: Count = 0
@@ -131,6 +136,7 @@ class LoopRoster:
         others: The notices of the current round's other present members, by seat.
         compared_meaning: The latest `meaning` that has been compared with those of the other loops.
         refusal: The error for a loop whose `meaning` differs from another loop's.
+        lost_site: Why this loop's further training would undo that of a finished site, or an empty string.
         has_all_notices: Whether `others` has a notice of each of those members.
         is_complete: Whether the latest round has averaged with all members.
         has_switched: Whether the current round has the complete topology instead of the recipe's.
@@ -156,6 +162,7 @@ class LoopRoster:
     others: tuple[LoopNotice, ...] = ()
     compared_meaning: dict[str, str] = field(default_factory=dict)
     refusal: ModelError | None = None
+    lost_site: str = ""
     has_all_notices: bool = False
     is_complete: bool = True
     has_switched: bool = False

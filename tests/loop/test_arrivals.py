@@ -1,5 +1,6 @@
 """Tests whose weights start a loop's run, and that no other experiment joins it unnoticed."""
 
+import sys
 import threading
 
 import pytest
@@ -8,7 +9,9 @@ from torch import nn
 
 import p2pfl
 from p2pfl.errors import NetworkError
-from tests.support.loops import TIMEOUT_S, Loops, Site, results, start, train_together
+from p2pfl.protocol.membership.run_separation import belong_together
+from p2pfl.protocol.messages.starting import Experiment, RunStanding
+from tests.support.loops import TIMEOUT_S, Loops, Site, have_same_weights, results, start, train_together
 from tests.support.messages import line_mentions
 
 pytestmark = pytest.mark.exhaustive
@@ -48,6 +51,69 @@ def test_both_sides_of_a_late_join_are_warned_unless_the_run_has_a_name(run_name
     results(start(loops.train, Site(2), 4, after_step=lambda *_: has_joined.set()), *futures)
     for number in range(3):
         assert bool(line_mentions(caplog.text, f"p2pfl site-{number}:", "run_name")) == (not run_name)
+
+
+@pytest.mark.fast
+@pytest.mark.parametrize(
+    ("script", "optimizer", "may_start", "may_join"),
+    [
+        ("digits", "SGD", True, True),
+        ("digits", "", True, True),
+        ("digits", "Adam", True, False),
+        ("survey", "SGD", True, False),
+        ("survey", "Adam", False, False),
+    ],
+)
+def test_unnamed_loops_are_told_apart_by_script_and_optimizer(script, optimizer, may_start, may_join):
+    waiting = RunStanding("waiting", experiments=(Experiment(script, optimizer),))
+    digits = Experiment("digits", "SGD")
+    assert belong_together(waiting, RunStanding("waiting", experiments=(digits,))) == may_start
+    assert belong_together(waiting, RunStanding("training", "id", recipe="r", experiments=(digits,))) == may_join
+
+
+def start_script(monkeypatch, script, loops, site, may_end, **options):
+    """Start a loop under a script's name. Return its future, and the event that says that it trains."""
+    monkeypatch.setattr(sys, "argv", [script])
+    peer = p2pfl.gossip(site.model, site.optimizer, every=1, **loops.options(site.name, **options))
+    is_training = threading.Event()
+
+    def train():
+        with peer:
+            is_training.set()
+            while not may_end.wait(0.02):
+                site.step()
+        return peer.result.common_model["contributors"]
+
+    return start(train), is_training
+
+
+def test_later_script_trains_in_a_run_of_its_own_but_a_member_script_joins(monkeypatch):
+    loops, may_end = Loops(), threading.Event()
+    sites = [Site(number) for number in range(5)]
+    futures = []
+    for scripts in (["a.py", "b.py"], ["survey.py", "survey.py"], ["b.py"]):
+        waiting = sites[len(futures) :]
+        started = [start_script(monkeypatch, name, loops, waiting.pop(0), may_end) for name in scripts]
+        assert all(is_training.wait(TIMEOUT_S) for _, is_training in started)
+        futures += [future for future, _ in started]
+    may_end.set()
+    contributors = results(*futures)
+    assert set(contributors[2]) <= {"site-2", "site-3"}
+    assert have_same_weights([sites[0], sites[1], sites[4]])
+    assert have_same_weights(sites[2:4])
+    assert not have_same_weights(sites)
+
+
+def test_loop_that_finds_only_another_experiment_names_the_remedy(monkeypatch):
+    loops, may_end = Loops(), threading.Event()
+    sites = [Site(number) for number in range(3)]
+    sites[1].optimizer = torch.optim.Adam(sites[1].model.parameters())
+    first, _ = start_script(monkeypatch, "digits.py", loops, sites[0], may_end)
+    other, _ = start_script(monkeypatch, "survey.py", loops, sites[1], may_end, wait_s=4)
+    with pytest.raises(NetworkError, match=r"another script or optimizer.*run_name"):
+        results(other)
+    may_end.set()
+    results(first, start_script(monkeypatch, "digits.py", loops, sites[2], may_end)[0])
 
 
 def test_next_block_does_not_join_the_run_of_the_previous_one():

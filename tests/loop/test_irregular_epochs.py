@@ -5,9 +5,10 @@ from itertools import count, islice, pairwise
 import pytest
 import torch
 
-from tests.support.loops import results
-from tests.support.messages import line_mentions
-from tests.support.target_sites import assert_balanced, distinct_sites, run_sites
+from p2pfl.errors import UsageError
+from tests.support.loops import TIMEOUT_S, have_same_weights, results
+from tests.support.messages import line_mentions, mentions
+from tests.support.target_sites import TargetSite, assert_balanced, distinct_sites, run_sites
 
 pytestmark = pytest.mark.system
 LENGTH = 13
@@ -164,8 +165,6 @@ def train_until(limit, accumulation=1, leaves_epochs=False):
     [
         pytest.param(train_until(lambda old, _: 6 * old), (20, 7, 11), (42, 66), id="break"),
         rare(train_until(lambda old, _: 6 * old, leaves_epochs=True), (20, 7, 11), (42, 66), id="return"),
-        rare(train_until(lambda old, _: 6 * -(-old // 2), 2), (40, 7, 11), (24, 36), id="accumulation"),
-        rare(train_until(lambda old, _: 6 * old), (30, 5, 10), (31, 61), id="limit at the end of an epoch"),
     ],
 )
 def test_step_limit_from_the_old_length_is_named_at_every_site(script, sizes, steps, caplog):
@@ -175,6 +174,43 @@ def test_step_limit_from_the_old_length_is_named_at_every_site(script, sizes, st
         words = ("this site", f"{steps[number - 1]} steps", f"{sizes[number]} batches", str(sizes[0]), "len(loader)")
         assert line_mentions(caplog.text, f"p2pfl site-{number}", *words)
     assert "number of epochs" not in caplog.text
+
+
+def train_unprepared(site, peer, loader):
+    for _ in range(6):
+        step_each_batch(site, loader)
+
+
+@pytest.mark.parametrize(
+    ("script", "sizes", "words"),
+    [
+        pytest.param(train_unprepared, (20, 2), ["prepare(loader)"], id="no prepare"),
+        pytest.param(train_until(lambda old, _: 6 * old), (20, 3), ["18 steps", "len(loader)"], id="old limit"),
+        rare(train_until(lambda old, _: 6 * -(-old // 2), 2), (40, 7), ["24 steps"], id="accumulation"),
+        rare(train_until(lambda old, _: 6 * old), (30, 5), ["31 steps"], id="limit at the end of an epoch"),
+    ],
+)
+def test_site_that_would_erase_a_shorter_one_stops_early_and_keeps_its_weights(
+    script, sizes, words, tmp_path, monkeypatch
+):
+    monkeypatch.chdir(tmp_path)
+    sites = [TargetSite(0, torch.tensor([1.0, 0.2])), TargetSite(1, torch.tensor([-1.0, 0.2]))]
+    _, (large, small) = run_sites(script, sizes, sites)
+    error = large.exception(TIMEOUT_S)
+    results(small)
+    [file] = tmp_path.glob("*.pt")
+    assert isinstance(error, UsageError)
+    assert mentions(str(error), "site-1", file.name, *words)
+    assert torch.equal(torch.load(file)["weight"][0], sites[0].weights)
+
+
+@pytest.mark.exhaustive
+@pytest.mark.parametrize("script", [train_unprepared, train_until(lambda old, _: 6 * old)])
+def test_early_end_on_similar_data_stops_no_site(script):
+    sites = [TargetSite(number, torch.ones(2)) for number in range(2)]
+    results(*run_sites(script, (20, 3), sites)[1])
+    assert have_same_weights(sites)
+    assert sites[0].weights.tolist() == pytest.approx([1, 1], abs=1e-3)
 
 
 @pytest.mark.parametrize(

@@ -18,11 +18,11 @@ _MAX_NAMES = 12
 class Arrivals:
     """The messages about the members of a run. Equal run names are the users' statement that loops belong together."""
 
-    def __init__(self, components: PeerComponents, roster: LoopRoster, *, has_run_name: bool) -> None:
+    def __init__(self, components: PeerComponents, roster: LoopRoster) -> None:
         self._table = components.table
         self._me = components.table.me.peer
         self._roster = roster
-        self._has_run_name = has_run_name
+        self._has_run_name = roster.own.experiment is None
         self._first_rounds: dict[PeerId, int] = {}
         self._reported: set[tuple[PeerId, str]] = set()
         self._has_surplus = False  # whether the run has started with more members than it needs
@@ -92,6 +92,6 @@ class Arrivals:
             return f"its script is in block {other.block + 1} of p2pfl.gossip, and this one in block {own.block + 1}"
         if other.run and own.run and other.run != own.run:
             return "it has started in a separate run"
-        if self._has_surplus and other.script != own.script:
-            return "its script has another name, and the run has more members than min_peers"
+        if self._has_surplus and other.experiment != own.experiment:
+            return "it has another script or optimizer, and the run has more members than min_peers"
         return ""

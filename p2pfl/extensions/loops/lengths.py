@@ -9,6 +9,7 @@ from p2pfl.protocol.loop_roster import LoopNotice
 from p2pfl.types import PeerId
 
 _SIMILAR_RATIO = 4 / 3  # up to this ratio of lengths, a finished loop stays in all averages
+_LOST_RATIO = 3  # from this ratio on, little remains of a finished loop's own classes
 _DECAYED_RATE = 0.5
 _MAX_NAMES = 12
 _PREPARE_ADVICE = "To give all loops one length, add `loader = peer.prepare(loader)` inside the block at every site."
@@ -45,13 +46,7 @@ class LengthMonitor:
         return [message]
 
     def _describe_old_limit(self, name: str, notice: LoopNotice) -> Warned:
-        assert notice.epoch is not None
-        text = (
-            f"{name} has stopped in mid-epoch after {notice.step_limit} steps, so the common model may be poor on its "
-            f"data. That limit fits its {notice.epoch.batches} batches, but a prepared epoch has "
-            f"{notice.epoch.length}. {_NEW_LENGTH_ADVICE}"
-        )
-        return Warned(peer=self._me, text=text)
+        return Warned(peer=self._me, text=_explain_old_limit(name, notice))
 
     def _describe_unprepared(self, notices: Mapping[str, LoopNotice]) -> Warned | None:
         is_prepared = any(notice.epoch and not notice.epoch.is_trainer for notice in notices.values())
@@ -85,6 +80,31 @@ class LengthMonitor:
         if all(notice.is_finished and not notice.is_distinct for notice in short.values()):
             return Told(peer=self._me, text=f"{finding}. {advice}")
         return Warned(peer=self._me, text=f"{finding}, so the common model may be poor on that data. {advice}")
+
+
+def find_lost_site(notices: Mapping[str, LoopNotice], own: LoopNotice) -> str:
+    """Return the error for a loop that would erase a site whose script has ended early by a slip, or ""."""
+    for name, notice in sorted(notices.items()):
+        if not notice.is_opposed or notice.first_round:
+            continue
+        if notice.epoch is None:
+            if notice.has_loader and _known_length(own) > _LOST_RATIO * notice.trained + 1:
+                return (
+                    f"the loop of {name} has ended in round {ceil(notice.trained)}, and its data is unlike this "
+                    f"site's, so further training erases it from the model. {_PREPARE_ADVICE}"
+                )
+        elif notice.epoch.length > _LOST_RATIO * notice.epoch.batches and _has_old_limit(notice, own.trained):
+            return _explain_old_limit(name, notice)
+    return ""
+
+
+def _explain_old_limit(name: str, notice: LoopNotice) -> str:
+    assert notice.epoch is not None
+    return (
+        f"{name} has stopped in mid-epoch after {notice.step_limit} steps, so the common model may be poor on its "
+        f"data. That limit fits its {notice.epoch.batches} batches, but a prepared epoch has "
+        f"{notice.epoch.length}. {_NEW_LENGTH_ADVICE}"
+    )
 
 
 def _known_length(notice: LoopNotice) -> float:

@@ -32,7 +32,7 @@ class LiveLoops(LiveExtension):
 
             roster.wake_peer = partial(self._wake, asyncio.get_running_loop())
             core.attach(partial(MeaningExchange, roster))  # first, so that this notice precedes the epoch's
-            self._protocol = core.attach(partial(LoopExchange, roster, has_run_name=bool(self.run.config.run_name)))
+            self._protocol = core.attach(partial(LoopExchange, roster))
             core.attach(partial(MeanExchange, roster, self._release_mean))
 
     def _release_mean(self, description: str, summed: int) -> None:

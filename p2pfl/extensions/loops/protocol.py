@@ -9,7 +9,7 @@ from msgspec.structs import replace
 
 from p2pfl.events import Warned
 from p2pfl.extensions.loops.arrivals import Arrivals
-from p2pfl.extensions.loops.lengths import LengthMonitor
+from p2pfl.extensions.loops.lengths import LengthMonitor, find_lost_site
 from p2pfl.extensions.loops.weights import describe_weights, warn_of_equal_weights
 from p2pfl.printable import format_names
 from p2pfl.protocol.extension.hooks import ProtocolExtension
@@ -30,11 +30,11 @@ _MAX_NAMES = 12
 class LoopExchange(ProtocolExtension):
     """The protocol part of a user's loop."""
 
-    def __init__(self, roster: LoopRoster, components: PeerComponents, *, has_run_name: bool) -> None:
+    def __init__(self, roster: LoopRoster, components: PeerComponents) -> None:
         self._roster = roster
         self._components = components
         self._me = components.table.me.peer
-        self._arrivals = Arrivals(components, roster, has_run_name=has_run_name)
+        self._arrivals = Arrivals(components, roster)
         self._lengths = LengthMonitor(self._me)
         self._context: RoundContext | None = None
         self._run = ""
@@ -47,7 +47,7 @@ class LoopExchange(ProtocolExtension):
         self._has_warned_of_weights = False
         components.notices.subscribe(LOOP_TOPIC, self._on_notice)
         components.table.observers.append(self._on_member_changed)
-        components.separation.avoid_runs(roster.completed_runs)
+        components.separation.avoid_runs(roster.completed_runs, roster.own.experiment)
 
     def on_model_built(self, prepared: Prepared) -> Prepared:
         prepared = replace_fields(prepared, rules=replace_fields(prepared.rules, uses_complete=self._uses_complete))
@@ -111,7 +111,10 @@ class LoopExchange(ProtocolExtension):
             self.waiting_reason = ""
         if has_news and self._context is not None:
             self._effects += map(Emit, self._arrivals.describe_changes(own, self._current_notices()))
-            self._effects += map(Emit, self._lengths.describe(self._notices_by_name(), own))
+            notices = self._notices_by_name()
+            self._effects += map(Emit, self._lengths.describe(notices, own))
+            if not self._roster.is_robust:
+                self._roster.lost_site = find_lost_site(notices, own)
         if has_news and not components.table.is_large:  # a finished loop waits for a notice in every round
             self._effects += components.gossip.flush()
         effects = effects + self._effects

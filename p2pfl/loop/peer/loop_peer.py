@@ -10,6 +10,7 @@ from typing import Any, Self, SupportsFloat, cast
 
 from torch import nn
 from torch.optim import Optimizer
+from torch.utils.data import DataLoader
 
 from p2pfl.budget.ledger import name_of
 from p2pfl.data.sources.frames import frame_as_file
@@ -18,12 +19,13 @@ from p2pfl.events import Sink
 from p2pfl.limits import OPTIONAL_QUORUM_WAIT_S
 from p2pfl.live.peer import Peer
 from p2pfl.live.result import Result
-from p2pfl.loop.blocks import check_not_worker, completed_runs, describe_block, exclusive_block
+from p2pfl.loop.blocks import check_not_worker, completed_runs, describe_experiment, exclusive_block
 from p2pfl.loop.epochs.guards import is_private
 from p2pfl.loop.epochs.late_steps import LateSteps
 from p2pfl.loop.epochs.preparation import EpochPreparation
 from p2pfl.loop.epochs.rounds import LoopActions
 from p2pfl.loop.final_scores import held_out_names, with_logged_values
+from p2pfl.loop.instances import has_variable_of
 from p2pfl.loop.learner import LoopLearner
 from p2pfl.loop.logged_values import LoggedValues
 from p2pfl.loop.optimizers import hooks
@@ -156,7 +158,7 @@ class LoopPeer:
         self._roster = self._learner.roster
         self._roster.shares_init = bool(options.get("share_init"))
         self._roster.chosen_weighting = weighting
-        self._has_chosen_topology = "topology" in options
+        self._roster.publish(may_prepare=True, allows_complete="topology" not in options)
         self.pace = Pace(every, self._roster)
         sinks: tuple[Sink, ...] = (self._output, *options.pop("sinks", ()))
         options = {"quorum_wait": OPTIONAL_QUORUM_WAIT_S, "common_model": True, **options}
@@ -171,6 +173,9 @@ class LoopPeer:
         self._late_steps = LateSteps(self._learner, self.pace)
         self._saved_files = SavedFiles(self._model, self._epochs.averaged_epoch)
         self._run_name = options.get("run_name", "")
+        if not self._run_name:
+            innermost = None if optimizer is None else self.optimizers.known[-1]
+            self._roster.publish(experiment=describe_experiment(innermost))
         self._completed_runs = completed_runs(self._peer.network, self._run_name, name)
         self._has_started = False
         self._final_values: LoggedValues | None = None  # those logged after the block
@@ -197,7 +202,7 @@ class LoopPeer:
         """Join a run, and wait for its weights."""
         self._has_started = True
         self._unused.detach()
-        self._roster.own = describe_block(len(self._completed_runs), allows_complete=not self._has_chosen_topology)
+        self._roster.publish(block=len(self._completed_runs))
         self._roster.completed_runs = tuple(filter(None, self._completed_runs))
         self._roster.meaning = describe_model(self._model) | self._roster.meaning
         with self._leaving_on_error():
@@ -367,6 +372,8 @@ class LoopPeer:
             self.average()
 
     def _after_step(self, steps: int) -> None:
+        if steps and not self.pace.steps and self._roster.own.may_prepare:
+            self._roster.publish(has_loader=has_variable_of(DataLoader))
         self.pace.steps += steps
         due: float = self.pace.due
         if (rounds := self._epochs.rounds) is not None:

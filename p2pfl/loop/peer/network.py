@@ -5,13 +5,16 @@ import atexit
 import threading
 import time
 from collections.abc import Callable
+from contextlib import suppress
 from dataclasses import dataclass, replace
 from math import inf
 from pathlib import Path
+from tempfile import NamedTemporaryFile
 
+import torch
 from torch import nn
 
-from p2pfl.errors import NetworkError
+from p2pfl.errors import NetworkError, UsageError
 from p2pfl.live.peer import Peer
 from p2pfl.live.result import Result, mark_stopped
 from p2pfl.loop.final_scores import held_out_names, with_logged_values
@@ -128,6 +131,16 @@ class NetworkMember(LoopMember):
                 self.result = None
                 self._error = NetworkError("the other peers have ended the run")
             self._output.warn(f"the loop continues alone, and will not end with the common model: {self._cause}")
+        elif self.roster.lost_site and (path := self._save_weights()):
+            raise UsageError(f"{self.roster.lost_site} This site's `state_dict` so far is saved in {path}.")
+
+    def _save_weights(self) -> str:
+        """Return the path of a new file with the model's weights, or an empty string if none can be written."""
+        with suppress(OSError, RuntimeError):  # PyTorch reports a full disk as the latter
+            with NamedTemporaryFile(prefix="stopped-", suffix=".pt", dir=self._setup.out or ".", delete=False) as file:
+                torch.save(self._setup.model.state_dict(), file)
+            return file.name
+        return ""
 
     def _end_round(self, steps: int, gain: float) -> None:
         round = self._learner.round

@@ -12,7 +12,7 @@ from dataclasses import dataclass
 import msgspec
 
 from p2pfl.protocol.messages import Extension, Hello, MemberRecord, RunStanding
-from p2pfl.protocol.messages.starting import MAX_LISTED_RUNS
+from p2pfl.protocol.messages.starting import MAX_EXPERIMENTS, MAX_LISTED_RUNS, Experiment
 from p2pfl.protocol.participant import Close, Effect, LinkId, Send
 from p2pfl.protocol.recipe_agreement import find_conflict
 from p2pfl.types import PeerId
@@ -23,7 +23,7 @@ TRAINING_PHASES = ("training", "alone")
 
 def belong_together(first: RunStanding, second: RunStanding) -> bool:
     """Return whether two peers may be members of one run. The order of the arguments does not matter."""
-    if first.id in second.avoided or second.id in first.avoided:
+    if first.id in second.avoided or second.id in first.avoided or are_other_experiments(first, second):
         return False
     if first.phase == "serving":
         return _may_continue(first, second)
@@ -38,6 +38,18 @@ def belong_together(first: RunStanding, second: RunStanding) -> bool:
     if second.recipe:
         return _may_join(first, second)
     return _may_start_together(first, second)
+
+
+def are_other_experiments(first: RunStanding, second: RunStanding) -> bool:
+    """Return whether two loops without a run name seem to train different things.
+
+    Sites that start together may differ in their script or in their optimizer. A later one must equal a member in both.
+    """
+    is_one_run = bool(first.id) and first.id == second.id
+    if is_one_run or not (first.experiments and second.experiments):
+        return False
+    tolerated = 0 if first.recipe or second.recipe else 1
+    return all(one.count_differences(other) > tolerated for one in first.experiments for other in second.experiments)
 
 
 def _may_continue(serving: RunStanding, other: RunStanding) -> bool:
@@ -128,18 +140,30 @@ class RunSeparation:
         self.refuses: Callable[[Hello], bool] = lambda hello: False
         self._has_changes = False
         self._avoided: tuple[str, ...] = ()
+        self._experiments: tuple[Experiment, ...] = ()
 
-    def avoid_runs(self, runs: tuple[str, ...]) -> None:
-        """Keep this peer out of some runs, even while their members train."""
+    def avoid_runs(self, runs: tuple[str, ...], experiment: Experiment | None) -> None:
+        """Keep this peer out of some runs, and of those of other experiments, even while their members train."""
         self._avoided = runs[-MAX_LISTED_RUNS:]
+        self._experiments = () if experiment is None else (experiment,)
         if self.own is not None:
             self.publish(self.own)
 
     def publish(self, standing: RunStanding) -> None:
-        standing = msgspec.structs.replace(standing, avoided=self._avoided)
+        if standing.recipe and self._experiments:
+            self._add_experiments_of_members()
+        standing = msgspec.structs.replace(standing, avoided=self._avoided, experiments=self._experiments)
         if standing != self.own:
             self.own = standing
             self._has_changes = True
+
+    def _add_experiments_of_members(self) -> None:
+        """Remember the experiments of the linked peers, so that each of them can restart."""
+        experiments = list(self._experiments)
+        for contact in self.contacts.values():
+            if not contact.is_bridge:
+                experiments += contact.standing.experiments
+        self._experiments = tuple(dict.fromkeys(experiments))[:MAX_EXPERIMENTS]
 
     def add(self, link: LinkId, sent: Hello, hello: Hello) -> RunContact | None:
         """Register a valid hello, and return the contact, or None if one of the peers states no standing."""

@@ -23,6 +23,7 @@ from p2pfl.protocol.messages.fields import (
 from p2pfl.protocol.messages.membership import MemberRecord, MemberRecords
 
 MAX_LISTED_RUNS = 32
+MAX_EXPERIMENTS = 64
 RunIds: TypeAlias = Annotated[tuple[ShortText, ...], Meta(max_length=MAX_LISTED_RUNS)]
 RunPhase: TypeAlias = Literal[
     "waiting", "resuming", "serving", "training", "alone", "stalled", "ending", "ended", "unknown"
@@ -91,6 +92,24 @@ class RunDescriptor(msgspec.Struct, frozen=True):
     predecessor: ShortText = ""
 
 
+class Experiment(msgspec.Struct, frozen=True, array_like=True):
+    """What tells the loops without a run name apart.
+
+    Attributes:
+        script: A digest of the script's file name.
+        optimizer: A digest of the optimizer's type, or empty if the loop has passed no optimizer.
+    """
+
+    script: ShortText
+    optimizer: ShortText = ""
+
+    def count_differences(self, other: "Experiment") -> int:
+        differences = int(self.script != other.script)
+        if self.optimizer and other.optimizer and self.optimizer != other.optimizer:
+            differences += 1
+        return differences
+
+
 class RunStanding(msgspec.Struct, frozen=True, omit_defaults=True):
     """A peer's statement of which run it belongs to, and of how that run is doing. See `run_separation`.
 
@@ -110,6 +129,7 @@ class RunStanding(msgspec.Struct, frozen=True, omit_defaults=True):
         invited: The first characters of the IDs of those that may join a resuming or stalled run without a checkpoint.
         invites_all: Whether any peer may do so.
         avoided: The IDs of the runs in which the sender's script has already completed a loop.
+        experiments: That of a sender that is a loop without a run name. In a run, also those of all other members.
     """
 
     phase: RunPhase
@@ -124,6 +144,7 @@ class RunStanding(msgspec.Struct, frozen=True, omit_defaults=True):
     invited: Annotated[str, Meta(max_length=ID_PREFIX_CHARS * MAX_MEMBERS)] = ""
     invites_all: bool = False
     avoided: RunIds = ()
+    experiments: Annotated[tuple[Experiment, ...], Meta(max_length=MAX_EXPERIMENTS)] = ()
 
 
 class Hello(msgspec.Struct, frozen=True, tag=1):

@@ -2,7 +2,12 @@
 
 from p2pfl.events import Told, Warned
 from p2pfl.printable import format_names, printable, without_period
-from p2pfl.protocol.membership.run_separation import TRAINING_PHASES, RunContact, settings_conflict
+from p2pfl.protocol.membership.run_separation import (
+    TRAINING_PHASES,
+    RunContact,
+    are_other_experiments,
+    settings_conflict,
+)
 from p2pfl.protocol.messages import MembershipUpdate, RunStanding
 from p2pfl.protocol.participant import Effect, Emit, LinkId
 from p2pfl.protocol.peer.components import PeerComponents
@@ -47,7 +52,7 @@ class OtherRuns:
         """Return whether a larger run was started with the same settings, but cannot merge with this peer's."""
         is_in_run = bool(own.recipe)
         differs_only_in_model_or_data = own.settings == other.settings and own.recipe != other.recipe
-        if not (is_in_run and differs_only_in_model_or_data):
+        if not (is_in_run and differs_only_in_model_or_data) or are_other_experiments(own, other):
             return False
         if other.phase != "training" or own.phase in ("ending", "ended"):
             return False
@@ -107,6 +112,11 @@ def _describe_separation(own: RunStanding, contact: RunContact) -> str:
         return f"{name} is still in the run of this script's previous block"
     if own.id in other.avoided:
         return f"{name} has gone on to the next block of its script"
+    if are_other_experiments(own, other):
+        return (
+            f"{name} runs another script or optimizer, so it does not train with this peer. If both belong to one "
+            "experiment, pass the same run_name at every site."
+        )
     if differences := _differing_settings(own, other):
         return (
             f"{name} has other settings ({differences}), so it does not train with this peer. To change that, start "
@@ -131,7 +141,7 @@ def _can_never_merge(own: RunStanding, other: RunStanding) -> bool:
 
 def _differing_settings(own: RunStanding, other: RunStanding) -> str:
     """Return the names of the settings in which two unfinished runs differ."""
-    if own.id in other.ended or other.id in own.ended:
+    if own.id in other.ended or other.id in own.ended or are_other_experiments(own, other):
         return ""
     are_both_in_runs = bool(own.recipe and other.recipe)
     if are_both_in_runs:
