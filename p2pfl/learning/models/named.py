@@ -3,6 +3,7 @@
 import difflib
 import inspect
 import math
+import re
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import nullcontext
 from functools import partial
@@ -36,6 +37,10 @@ _DEFAULT_TEXT_MODEL = "gru"
 _TEXT_MODELS = ("gru", "transformer", "bag-of-words")
 _IMAGE_MODELS = ("cnn", "resnet20")
 _DEFAULT_MODELS = ("mlp", "scattering")  # default models of a recipe, without and with differential privacy
+_PRETRAINED_TEXT = re.compile(
+    r"bert|gpt|minilm|mpnet|llama|mistral|qwen|gemma|smollm|electra|xlnet|sentence-transformers/|\b(m?t5|e5|bge|bart)\b",
+    re.IGNORECASE,
+)
 
 
 @PYTHON.entry_point
@@ -161,6 +166,7 @@ def adapt_model_spec(data: Data, spec: str) -> str:
     """
     if is_function_reference(spec) and spec.partition(":")[0] not in _BUILDERS:
         return spec
+    _refuse_pretrained_text_model(spec)
     name, _, options = spec.partition(":")
     if isinstance(data.train, LazyExamples) and not data.train.is_standard:
         raise ModelError(
@@ -190,6 +196,16 @@ def adapt_model_spec(data: Data, spec: str) -> str:
     return f"{name}:{options}" if options else name
 
 
+def _refuse_pretrained_text_model(spec: str) -> None:
+    name = spec.partition(":")[0]
+    if _PRETRAINED_TEXT.search(name):
+        raise ModelError(
+            f"{name} is a pretrained text model, which p2pfl cannot load by name. Fine-tune it in a script with "
+            'p2pfl.huggingface.GossipCallback, as on the manual page "Use Lightning or a Hugging Face Trainer" '
+            f"(docs/guides/trainers.md). The built-in text models are {', '.join(_TEXT_MODELS)}."
+        )
+
+
 def _with_table_options(name: str, options: str, data: Data) -> str:
     """Return a model's name with the options that follow from the encoding of a table."""
     table = decode_table_preprocessing(data.preparation)
@@ -212,6 +228,7 @@ def _with_table_options(name: str, options: str, data: Data) -> str:
 
 
 def _build_builtin(spec: str, shape: tuple[int, ...], outputs: int, downloads: bool) -> nn.Module:
+    _refuse_pretrained_text_model(spec)
     try:
         parsed = parse(spec)
     except UsageError as error:
