@@ -35,6 +35,7 @@ from p2pfl.vectors.wire import round_to_dtypes
 
 _POLL_S = 0.5  # for stop requests, and for Ctrl-C on Windows
 _OVERLAP_PULL = 0.25  # with overlap, an update takes effect a round late, so a full one would oscillate
+_RECOVERED_CHANGE = 0.6  # of the weights' norm in one round, which healthy training hardly exceeds
 
 
 class LoopLearner:
@@ -69,6 +70,7 @@ class LoopLearner:
         self._gain = 1.0  # the factor for the change of the parameters in this round
         self._missing_part = 0.0  # the fraction of this round's steps that `_anchor` replaces
         self._is_round_trained = False
+        self._is_excluded = False  # from a round in which the model has diverged until it recovers
         self._evaluation = Evaluation()
         self._resumed_at = 0.0
         self.logged = LoggedValues()
@@ -120,7 +122,7 @@ class LoopLearner:
 
     def lend_parameters(self) -> BorrowedVector | None:
         """Return the trained weights without copying them, or None if they must be read with `parameters`."""
-        if self._corrects_update or self.recipe.overlap:
+        if self._corrects_update or self.recipe.overlap or self._is_excluded:
             return None
         trained = self._ask_loop(self.weights.lend)
         if trained is not None:
@@ -138,6 +140,11 @@ class LoopLearner:
         start = self._loaded
         assert start is not None  # the round has started
         size = parameter_count(self.weights.layout)
+        if self._is_excluded and self._has_recovered(start[:size], trained[:size]):
+            self._is_excluded = False
+        if self._is_excluded:
+            trained.copy_(start)
+            self.roster.publish(diverged_round=self.round + 1)
         if self._gain != 1:
             trained[:size].lerp_(start[:size], 1 - self._gain)
         if self._anchor is not None:
@@ -150,6 +157,16 @@ class LoopLearner:
         if self.recipe.overlap:  # which overwrites `trained`. A more distant anchor makes up for the weaker pull.
             self._anchor = trained.clone()
             self._anchor[:size].lerp_(start[:size], 1 - 1 / _OVERLAP_PULL)
+
+    def forget_steps(self) -> None:
+        """Discard the following updates too, because a nearly diverged model would pass the neighbors' check."""
+        self._is_excluded = True
+
+    def _has_recovered(self, start: Vector, trained: Vector) -> bool:
+        if all(other.diverged_round >= self.round for other in self.roster.others):  # no site would move the model
+            return True
+        is_full_round = not self.roster.own.is_finished
+        return is_full_round and bool(0 < trained.dist(start) <= _RECOVERED_CHANGE * start.norm())
 
     def load(self, vector: Vector) -> None:
         self._loaded = vector

@@ -67,6 +67,30 @@ def test_diverged_site_is_no_contributor(tensor, options):
         assert result.common_model["missing"] == ["site-1"]
 
 
+@pytest.mark.parametrize("recovers", [False, True])
+@pytest.mark.parametrize("options", [{}, {"size": SLICED}, {"overlap": True}], ids=str)
+def test_excluded_site_stays_excluded_until_it_has_recovered(recovers, options, caplog):
+    size = options.get("size", SMALL)
+    loops = Loops(min_peers=3, overlap=options.get("overlap"))
+
+    def train(number):
+        model = make_model(size)
+        with p2pfl.gossip(model, **loops.options(f"site-{number}")) as peer:
+            for round in range(6):
+                if number < 2 or (recovers and round >= 3):
+                    model.weight.data += 0.01
+                else:
+                    model.weight.data *= 100 if round == 0 else -2.5  # only the first is too large for the neighbors
+                peer.average()
+        return model.weight.data, peer.result.common_model["missing"]
+
+    for weights, missing in results(*(start(train, number) for number in range(3))):
+        assert 1.02 < weights.min() <= weights.max() < 1.06
+        assert missing == ([] if recovers else ["site-2"])
+    last_line = [line for line in caplog.messages if line.startswith("p2pfl site-0")][-1]
+    assert mentions(last_line, "lack the data of site-2") != recovers
+
+
 # Five rounds lead from 1 to 6, minus the part of the second round that is lost.
 ALL_LOST = 6 - 1
 ONE_LOST = 6 - 1 / 4

@@ -145,7 +145,9 @@ class LoopExchange(ProtocolExtension):
         return describe_weights(self._notices_by_name(), missing)
 
     def _own_notice(self) -> LoopNotice:
-        diverged_round = 0 if self._context is None else self._context.history.diverged_round
+        diverged_round = max(
+            self._roster.own.diverged_round, self._context.history.diverged_round if self._context else 0
+        )
         own = replace(self._roster.own, run=self._run, diverged_round=diverged_round)
         is_awaited = own.is_finished or any(notice.is_finished for notice in self._notices.values())
         return own if is_awaited else replace(own, trained=0.0)
