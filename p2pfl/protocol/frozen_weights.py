@@ -1,19 +1,36 @@
 """Decides whether frozen (non-trainable) parameters are included in the models that peers exchange.
 
 Frozen parameters are omitted if all members train the same parameters. Their digest is then compared once, and a peer
-with different values receives the network's values with its first model. They are included if a member trains different
-parameters, or may unfreeze them later.
+with different values receives the tensors that differ with its first model. They are included if a member trains
+different parameters, or may unfreeze them later.
 
 Quantized weights and the buffers of frozen layers are never sent, so a peer with other values cannot take part.
 """
 
-from collections.abc import Iterable
-from dataclasses import dataclass
+import builtins
+from collections.abc import Iterable, Mapping
+from dataclasses import dataclass, field
 
 from p2pfl.printable import printable
 from p2pfl.protocol.messages import ModelReady, RunDescriptor
+from p2pfl.protocol.messages.rounds import TENSOR_HASH_BYTES
+from p2pfl.vectors.layout import ModelLayout
 
 QUANTIZED = "quantized"  # replaces the names in `FrozenWeights.buffers`, because they depend on the quantization method
+
+
+@dataclass(frozen=True)
+class TensorHashes:
+    """The hashes of a model's large frozen tensors, by name.
+
+    Attributes:
+        digest: That of all frozen values when they were hashed. A run may replace them later.
+        complete: The layout with all frozen parameters.
+    """
+
+    digest: str
+    complete: ModelLayout
+    hashes: Mapping[str, bytes]
 
 
 @dataclass(frozen=True)
@@ -26,6 +43,26 @@ class FrozenWeights:
     digest: str = ""  # digest of the frozen values; empty if they are sent with every model
     buffers: str = ""  # digest of the buffers of frozen layers, as "names:values"
     revision: str = ""  # the hub's `repository@commit` from which the weights were loaded, if it is known
+    tensors: TensorHashes | None = field(default=None, compare=False)
+
+    @property
+    def _hashes(self) -> Mapping[str, builtins.bytes]:
+        return self.tensors.hashes if self.tensors and self.tensors.digest == self.digest else {}
+
+    def encode_hashes(self) -> builtins.bytes:
+        """Return the hashes for a `SnapshotRequest`."""
+        return b"".join(self._hashes.values())
+
+    def find_equal(self, encoded: builtins.bytes) -> frozenset[str]:
+        """Return the names of the frozen tensors that a peer with the given hashes need not receive."""
+        known = {encoded[start : start + TENSOR_HASH_BYTES] for start in range(0, len(encoded), TENSOR_HASH_BYTES)}
+        return frozenset(name for name, value in self._hashes.items() if value in known)
+
+    def bytes_without(self, omitted: frozenset[str]) -> int:
+        """Return the serialized size of the model without a result of `find_equal`."""
+        if self.tensors is None or not omitted:
+            return self.bytes
+        return self.tensors.complete.select(self.tensors.complete.dtypes.keys() - omitted).framed_bytes
 
     def must_be_sent(self, ready_messages: Iterable[ModelReady]) -> bool:
         """Return whether frozen parameters must be sent with every model in a run with the given peers.

@@ -122,6 +122,7 @@ class Serve:
     include_frozen: bool = False  # whether to add the frozen parameters, which the vector omits
     is_serialized: bool = False  # whether `vector` holds the bytes to send, which have passed the release gate
     slice: SliceHeader | None = None  # the slice of a model that `vector` holds, if any
+    omitted: frozenset[str] = frozenset()  # the frozen parameters that are not added, because the receiver has them
 
 
 @dataclass(frozen=True)

@@ -107,6 +107,8 @@ def test_default_model_for_text_data_is_gru(notes):
     [
         ("notes", "cnn", ("cnn", "notes", "text", "gru")),
         ("heart", "gru", ("gru", "text model", "heart")),
+        ("notes", "distilbert-base-uncased", ("distilbert-base-uncased", "GossipCallback", "Trainer")),
+        ("heart", "sentence-transformers/all-MiniLM-L6-v2", ("GossipCallback", "Trainer")),
     ],
 )
 def test_model_for_wrong_data_type_is_rejected(notes, data, model, facts):

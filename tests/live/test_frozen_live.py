@@ -100,6 +100,24 @@ def test_differing_frozen_parameters_are_replaced_with_warning() -> None:
     assert [text for text in warnings if "frozen parameters" in text] == [FROZEN_MISMATCH_WARNING]
 
 
+@pytest.mark.slow
+@pytest.mark.sampled(1)
+@pytest.mark.parametrize("dtype", [torch.float32, torch.float64])
+def test_only_the_frozen_tensors_that_differ_are_sent(dtype: torch.dtype) -> None:
+    def build(seed: int) -> nn.Sequential:
+        torch.manual_seed(0)
+        base = nn.Sequential(nn.Linear(SIZES[0], 400), nn.Linear(400, 400))
+        torch.manual_seed(seed)
+        frozen = nn.Sequential(base, nn.Linear(400, 4)).requires_grad_(False)
+        return nn.Sequential(frozen, nn.Linear(4, SIZES[-1])).to(dtype)
+
+    modules = [build(1), build(2)]
+    result = train_peers(modules)["b"]
+    for model in modules:
+        torch.testing.assert_close(model[0].state_dict(), build(1)[0].state_dict(), rtol=0, atol=0)
+    assert 400 * 4 < result.tally.bytes_received / dtype.itemsize < 400 * 40
+
+
 @pytest.mark.exhaustive
 def test_newcomer_receives_frozen_parameters_once() -> None:
     network, sizes = LocalNetwork(rounds=0, min_peers=2, batch_size=8), []

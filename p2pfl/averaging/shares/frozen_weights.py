@@ -1,11 +1,11 @@
 """Merges the tensors that peers exchange with the model's frozen parameters, and splits them again.
 
 Frozen parameters are never part of a model share. They are sent once, with the first model, and only to a joining peer
-whose frozen parameters differ from the network's.
+whose values of them differ from the network's.
 """
 
 import hashlib
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 
 import torch
 from torch import nn
@@ -14,39 +14,42 @@ from p2pfl.vectors.layout import ModelLayout, Vector, submodule
 from p2pfl.vectors.wrappers import saved_tensors
 
 
-def complete_layout(shared: ModelLayout, model_layout: ModelLayout) -> ModelLayout:
+def complete_layout(shared: ModelLayout, model_layout: ModelLayout, omitted: Collection[str] = ()) -> ModelLayout:
     """Return the layout that contains both the shared tensors and the frozen parameters, in model order.
 
     Args:
         shared: Layout of the tensors that peers exchange.
         model_layout: Layout of this peer's model (see `ModelLayout.frozen`).
+        omitted: Frozen parameters to leave out.
     """
     if model_layout.whole is None:
         return shared
-    names = {name for name, _ in shared.tensors} | model_layout.frozen.keys()
+    names = {name for name, _ in shared.tensors} | (model_layout.frozen.keys() - omitted)
     return model_layout.whole.select(names)
 
 
-def complete_tensors(shared: ModelLayout, model_layout: ModelLayout, vector: Vector) -> list[torch.Tensor]:
+def complete_tensors(
+    shared: ModelLayout, model_layout: ModelLayout, vector: Vector, omitted: Collection[str] = ()
+) -> list[torch.Tensor]:
     """Return the shared tensors and the frozen parameters in model order, without copying contiguous CPU tensors.
 
     Args:
         shared: Layout of the tensors that peers exchange.
         model_layout: Layout of this peer's model.
         vector: Flat vector of the shared tensors.
+        omitted: Frozen parameters to leave out.
     """
     tensors_by_name = {**model_layout.frozen, **shared.views(vector)}
-    dtypes = complete_layout(shared, model_layout).dtypes
+    dtypes = complete_layout(shared, model_layout, omitted).dtypes
     return [tensors_by_name[name].to("cpu", getattr(torch, dtype)).contiguous() for name, dtype in dtypes.items()]
 
 
 def split_off_frozen(
-    shared: ModelLayout, model_layout: ModelLayout, complete: Vector
+    shared: ModelLayout, model_layout: ModelLayout, views: Mapping[str, torch.Tensor]
 ) -> tuple[Vector, dict[str, torch.Tensor]]:
-    """Split a complete model vector into a new vector of the shared tensors and the frozen parameters."""
-    views = complete_layout(shared, model_layout).views(complete)
+    """Split a model into a new vector of the shared tensors and the frozen parameters, which default to the own."""
     vector = torch.cat([views[name].reshape(-1) for name, _ in shared.tensors])
-    return vector, {name: views[name].to(tensor.dtype) for name, tensor in model_layout.frozen.items()}
+    return vector, {name: views.get(name, tensor).to(tensor.dtype) for name, tensor in model_layout.frozen.items()}
 
 
 def complete_vector(model_layout: ModelLayout, vector: torch.Tensor) -> torch.Tensor:

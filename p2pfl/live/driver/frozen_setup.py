@@ -1,11 +1,15 @@
 """Leaves a learner's frozen weights out of the shared model, and describes them to the protocol."""
 
+import hashlib
 from dataclasses import replace
+
+import torch
 
 from p2pfl.averaging.shares.frozen_weights import (
     complete_layout,
     frozen_buffers,
     frozen_buffers_digest,
+    frozen_parameters_digest,
 )
 from p2pfl.averaging.shares.shared_tensors import select_shared_tensors
 from p2pfl.learning.learner import (
@@ -14,9 +18,12 @@ from p2pfl.learning.learner import (
 )
 from p2pfl.learning.models.pretrained import hub_revision
 from p2pfl.learning.training.torch_learner import TorchLearner
-from p2pfl.protocol.frozen_weights import QUANTIZED, FrozenWeights
+from p2pfl.protocol.frozen_weights import QUANTIZED, FrozenWeights, TensorHashes
+from p2pfl.protocol.messages.rounds import MAX_HASHED_TENSORS, TENSOR_HASH_BYTES
 from p2pfl.recipe.recipe import NetworkRecipe
 from p2pfl.vectors.layout import ModelLayout
+
+_MIN_HASHED_VALUES = 1024  # the values of a small tensor could be guessed from its hash, and cost little to send
 
 
 def exclude_frozen(learner: Learner, recipe: NetworkRecipe, include_frozen: bool, is_builtin: bool) -> FrozenWeights:
@@ -45,6 +52,24 @@ def exclude_frozen(learner: Learner, recipe: NetworkRecipe, include_frozen: bool
     return FrozenWeights(
         full_layout.digest if may_change else trained_layout.digest, full_layout.digest, full_layout.framed_bytes
     )
+
+
+def with_frozen_hashes(frozen: FrozenWeights, learner: Learner, shared_layout: ModelLayout) -> FrozenWeights:
+    """Add the digest of the frozen parameters, and the hash of each large one."""
+    tensors = learner.layout.frozen
+    if not tensors:
+        return replace(frozen, digest="")
+    large = [name for name, tensor in tensors.items() if tensor.numel() >= _MIN_HASHED_VALUES]
+    hashes = {name: _hash_tensor(name, tensors[name]) for name in large[:MAX_HASHED_TENSORS]}
+    digest = frozen_parameters_digest(tensors)
+    complete = complete_layout(shared_layout, learner.layout)
+    return replace(frozen, digest=digest, tensors=TensorHashes(digest, complete, hashes))
+
+
+def _hash_tensor(name: str, tensor: torch.Tensor) -> bytes:
+    digest = hashlib.sha256(f"{name} {tensor.dtype}\n".encode())
+    digest.update(tensor.cpu().contiguous().reshape(-1).view(torch.uint8).numpy().data)
+    return digest.digest()[:TENSOR_HASH_BYTES]
 
 
 def with_frozen_buffers(frozen: FrozenWeights, learner: Learner, shared_layout: ModelLayout) -> FrozenWeights:

@@ -15,7 +15,6 @@ from torch import nn
 
 from p2pfl.averaging.peer_averaging import PeerAverager
 from p2pfl.averaging.shares.frozen_weights import (
-    frozen_parameters_digest,
     without_frozen,
 )
 from p2pfl.data.examples import Data, Examples
@@ -47,7 +46,7 @@ from p2pfl.learning.training.peer_data import PeerData
 from p2pfl.learning.training.peer_metrics import attach_metrics
 from p2pfl.learning.training.torch_learner import TorchLearner
 from p2pfl.live.driver.defaults import add_peer_defaults, can_measure_loss, profile_of_rows, relies_on_loss
-from p2pfl.live.driver.frozen_setup import exclude_frozen, with_frozen_buffers
+from p2pfl.live.driver.frozen_setup import exclude_frozen, with_frozen_buffers, with_frozen_hashes
 from p2pfl.live.driver.learner_checks import (
     check_noise,
     check_public_encoding,
@@ -374,7 +373,7 @@ class LearnerSetup:
         averaging.store_private_tensors(vector)
         shared = averaging.shared  # other peers see only the shared layers, and the rest may differ
         if not include_frozen:  # the frozen weights now come from the checkpoint, if there is one
-            frozen = replace(frozen, digest=frozen_parameters_digest(learner.layout.frozen))
+            frozen = with_frozen_hashes(frozen, learner, shared.layout)
         frozen = with_frozen_buffers(frozen, learner, shared.layout)
 
         prepared = Prepared(

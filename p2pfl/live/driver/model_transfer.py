@@ -21,7 +21,7 @@ from p2pfl.averaging.shares.frozen_weights import (
     replace_frozen,
     split_off_frozen,
 )
-from p2pfl.errors import FetchError, ProtocolError
+from p2pfl.errors import FetchError, ModelError, ProtocolError
 from p2pfl.events import Refusal, RunEvent, ShareSent, Warned
 from p2pfl.live.driver.control_links import TrafficCounters
 from p2pfl.live.driver.slice_buffers import SliceBuffers
@@ -35,6 +35,7 @@ from p2pfl.protocol.messages import ModelOffer, SliceHeader
 from p2pfl.protocol.participant import Event, Fetch, Fetched, FetchFailed, Serve, ShareRequested, SnapshotSent
 from p2pfl.storage.models.tensor_files import tensor_bytes
 from p2pfl.types import PeerId
+from p2pfl.vectors.framing import header_bytes, read_header
 from p2pfl.vectors.layout import ModelLayout, Vector
 from p2pfl.vectors.wire import decode_into, decode_vector, encode_vector
 
@@ -168,8 +169,8 @@ class ModelTransfer:
         if not served.include_frozen:
             return wire_body(shared, vector)
         return body_from_blocks(
-            memoryview(complete_layout(shared, local_layout).header),
-            *map(tensor_bytes, complete_tensors(shared, local_layout, vector)),
+            memoryview(complete_layout(shared, local_layout, served.omitted).header),
+            *map(tensor_bytes, complete_tensors(shared, local_layout, vector, served.omitted)),
         )
 
     def _masked_body(self, token: str, peer: PeerId, vector: Vector, masking: MaskingParams) -> Body:
@@ -311,20 +312,21 @@ class ModelTransfer:
         self._handle(Fetched(effect.peer, offer, vector, finite, norm))
 
     async def _fetch_with_frozen(self, effect: Fetch, averaging: PeerAverager) -> None:
-        """Download a model together with its frozen parameters, which replace those of the local module."""
+        """Download a model together with the frozen parameters that differ, which replace those of the local module."""
         offer = effect.offer
         shared = averaging.shared.layout
         local_layout = averaging.layout
-        layout = complete_layout(shared, local_layout)
         try:
-            buffer = np.empty(layout.framed_bytes, dtype=np.uint8)
+            buffer = np.empty(offer.bytes, dtype=np.uint8)  # at most the size of the whole model
             await self._downloader.fetch(effect.peer, effect.addresses, offer.token, buffer.data)
 
             def read() -> tuple[Vector, tuple[bool, float]]:
-                if bytes(buffer[: len(layout.header)]) != layout.header:
+                layout = complete_layout(shared, local_layout, local_layout.frozen.keys() - _tensor_names(buffer.data))
+                if bytes(buffer[: len(layout.header)]) != layout.header or len(buffer) != layout.framed_bytes:
                     raise FetchError("malformed header", "the header does not match the local model's layout")
                 self._verify_hash(offer, [buffer.data])
-                vector, frozen = split_off_frozen(shared, local_layout, decode_vector(layout, buffer.data))
+                views = layout.views(decode_vector(layout, buffer.data))
+                vector, frozen = split_off_frozen(shared, local_layout, views)
                 if frozen_parameters_digest(frozen) != effect.frozen:
                     raise FetchError(
                         "wrong payload", "the model's frozen parameters differ from those that the network uses"
@@ -336,7 +338,7 @@ class ModelTransfer:
         except FetchError as error:
             self._handle(FetchFailed(effect.peer, offer, error.reason))
             return
-        self._traffic.received += layout.framed_bytes
+        self._traffic.received += offer.bytes
         self._handle(Fetched(effect.peer, offer, averaging.merge_with_private(vector), finite, norm))
 
     async def _fetch_encoded(self, effect: Fetch, averaging: PeerAverager) -> None:
@@ -372,6 +374,15 @@ class ModelTransfer:
     def ordered_addresses(self, peer: PeerId, announced: tuple[str, ...]) -> list[str]:
         """Return the addresses of a peer in the order in which to try them. See `BodyFetcher`."""
         return self._downloader.ordered_addresses(peer, announced)
+
+
+def _tensor_names(framed: memoryview) -> set[str]:
+    """Return the names in the safetensors header of a download."""
+    try:
+        size = header_bytes(bytes(framed[:8]), len(framed))
+        return set(read_header(bytes(framed[8:size]), len(framed) - size).spans)
+    except ModelError as error:
+        raise FetchError("malformed header", str(error)) from error
 
 
 def _round_from_token(token: str) -> int:

@@ -8,6 +8,8 @@ from msgspec import Meta
 from p2pfl.limits import MAX_MEMBERS
 from p2pfl.protocol.messages.fields import BytesByPeer, Ciphertext, Count, Digest, Seconds, ShortText, Signature, Size
 
+TENSOR_HASH_BYTES = 8
+MAX_HASHED_TENSORS = 4096
 EQUAL_WEIGHT = 1  # as a loop's weight in `ModelOffer.examples`, it makes all members of the average count alike
 
 
@@ -139,10 +141,12 @@ class SnapshotRequest(msgspec.Struct, frozen=True, tag=10):
         round: The round that the sender was granted as its first round.
         frozen: Digest of the sender's frozen parameters. If it differs from the network's digest, the snapshot also
             contains the frozen parameters.
+        tensor_hashes: The concatenated hashes of the sender's large frozen tensors. The snapshot omits equal ones.
     """
 
     round: Count
     frozen: ShortText = ""
+    tensor_hashes: Annotated[bytes, Meta(max_length=TENSOR_HASH_BYTES * MAX_HASHED_TENSORS)] = b""
 
 
 class UnmaskRequest(msgspec.Struct, frozen=True, tag=18):

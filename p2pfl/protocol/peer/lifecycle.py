@@ -291,7 +291,7 @@ class Lifecycle(RunPosition):
     def handle_snapshot_request(self, peer: PeerId, request: SnapshotRequest) -> list[Effect]:
         """Pass a request for a model snapshot to the rounds, or buffer it until this peer enters the run."""
         if self.rounds is not None:
-            return self.rounds.on_snapshot_request(peer, request.round, request.frozen)
+            return self.rounds.on_snapshot_request(peer, request.round, request.frozen, request.tensor_hashes)
         self._early_requests[peer] = request
         return []
 

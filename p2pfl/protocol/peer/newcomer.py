@@ -6,6 +6,7 @@ from statistics import median_low
 
 from p2pfl.events import Warned
 from p2pfl.printable import pluralize
+from p2pfl.protocol.frozen_weights import NO_FROZEN_WEIGHTS
 from p2pfl.protocol.membership.dissemination import Disseminator
 from p2pfl.protocol.membership.handshake import PeerMessenger
 from p2pfl.protocol.membership.table import MemberTable
@@ -119,8 +120,11 @@ class RunJoiner:
             # Otherwise, the member whose address all newcomers were given would upload all their models.
             self._has_waited_for_links, self.retry_at = True, now + FAST_RETRY_S
             return []
-        frozen = "" if prepared is None else prepared.frozen.digest
-        request_effects = self._send_request(SnapshotRequest(first_round, frozen), candidates, now, retry_s)
+        frozen = NO_FROZEN_WEIGHTS if prepared is None else prepared.frozen
+        hashes = frozen.encode_hashes() if running is not None and frozen.digest != running.frozen else b""
+        request_effects = self._send_request(
+            SnapshotRequest(first_round, frozen.digest, hashes), candidates, now, retry_s
+        )
         return [*self._warn_if_waiting(first_round, now), *request_effects]
 
     def _send_request(

@@ -189,19 +189,26 @@ class ServedShares:
         return offers
 
     def serve_snapshot(
-        self, round: int, token: str, vector: Vector, complete: bool = False, recipient: PeerId = ""
+        self,
+        round: int,
+        token: str,
+        vector: Vector,
+        complete: bool = False,
+        recipient: PeerId = "",
+        omitted: frozenset[str] = frozenset(),
     ) -> list[Effect]:
         """Make a round's initial model available to joining peers, unless it is already being served.
 
         Args:
             complete: Whether to include the frozen parameters. See `Serve`.
             recipient: The peer that needs the snapshot until it has received it or has started the round.
+            omitted: See `Serve`.
         """
         self._snapshot_recipients.setdefault(token, set()).add(recipient)
         if token in self._snapshots:
             return []
         self._snapshots[token] = round
-        return [Serve(token, vector, include_frozen=complete)]
+        return [Serve(token, vector, include_frozen=complete, omitted=omitted)]
 
     def release_snapshots(self, before: int) -> list[Drop]:
         """Release the model snapshots of all rounds before the round `before`."""

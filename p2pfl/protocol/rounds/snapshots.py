@@ -28,23 +28,24 @@ class SnapshotProvider:
         self.model: Vector | None = None  # latest model that others may see; with masking, never one peer's model
         self.model_round: int | None = None  # the round that it is from, if that is known
         self.requests: dict[PeerId, int] = {}  # earliest round that each joining peer accepts
-        self._peers_needing_frozen: set[PeerId] = set()  # peers whose frozen parameters differ from the local ones
+        self._peers_needing_frozen: dict[PeerId, frozenset[str]] = {}  # with the frozen tensors that each already has
         self._pending_offers: dict[tuple[str, PeerId], ModelOffer] = {}  # offers awaiting their hash, by token and peer
 
-    def add_request(self, peer: PeerId, round: int, frozen_digest: str) -> None:
+    def add_request(self, peer: PeerId, round: int, frozen_digest: str, tensor_hashes: bytes = b"") -> None:
         """Record a joining peer's request for a model snapshot.
 
         Args:
             peer: The joining peer.
             round: The earliest round whose model the peer accepts.
             frozen_digest: The digest of the joining peer's frozen parameters.
+            tensor_hashes: See `SnapshotRequest`.
         """
         self.requests[peer] = round
         digest = self._context.prepared.frozen.digest
         if digest and frozen_digest != digest:
-            self._peers_needing_frozen.add(peer)
+            self._peers_needing_frozen[peer] = self._context.prepared.frozen.find_equal(tensor_hashes)
         else:
-            self._peers_needing_frozen.discard(peer)
+            self._peers_needing_frozen.pop(peer, None)
 
     def start_round(self, round: int) -> list[Effect]:
         """Release old model snapshots at the start of a round, and offer the current model to waiting peers."""
@@ -65,12 +66,13 @@ class SnapshotProvider:
             del self.requests[peer]
             if not self._context.withholds(peer):
                 complete = peer in self._peers_needing_frozen
-                token = f"{'complete' if complete else 'snapshot'}-{round}.{self._context.instance}"
-                offer = snapshot_offer(self._context.prepared, round, token, complete=complete)
+                omitted = self._peers_needing_frozen.get(peer, frozenset())
+                token = f"{_snapshot_kind(complete, omitted)}-{round}.{self._context.instance}"
+                offer = snapshot_offer(self._context.prepared, round, token, complete=complete, omitted=omitted)
                 if self.model_round is not None:
                     offer = replace(offer, steps=max(0, round - self.model_round))
                 self._pending_offers[offer.token, peer] = offer
-                served = self._served.serve_snapshot(round, offer.token, self.model, complete, peer)
+                served = self._served.serve_snapshot(round, offer.token, self.model, complete, peer, omitted)
                 effects += [*served, AllowSnapshot(offer.token, peer, round)]
         return effects
 
@@ -87,22 +89,32 @@ class SnapshotProvider:
     def forget(self, peer: PeerId) -> None:
         """Discard the snapshot request of a disconnected peer, which repeats the request when it reconnects."""
         self.requests.pop(peer, None)
-        self._peers_needing_frozen.discard(peer)
+        self._peers_needing_frozen.pop(peer, None)
         for key in [key for key in self._pending_offers if key[1] == peer]:
             del self._pending_offers[key]
 
 
-def snapshot_offer(prepared: Prepared, round: int, token: str, *, complete: bool) -> ModelOffer:
+def _snapshot_kind(complete: bool, omitted: frozenset[str]) -> str:
+    """Return the start of a token, which differs between snapshots with different tensors."""
+    if omitted:
+        return "part" + hashlib.sha256(repr(sorted(omitted)).encode()).hexdigest()[:12]
+    return "complete" if complete else "snapshot"
+
+
+def snapshot_offer(
+    prepared: Prepared, round: int, token: str, *, complete: bool, omitted: frozenset[str] = frozenset()
+) -> ModelOffer:
     """Return the offer for a model snapshot, without its hash.
 
     Args:
         complete: Whether to include all parameters, instead of only those that peers share in every round.
+        omitted: The frozen tensors that a complete snapshot leaves out, because its receiver has them.
     """
     return ModelOffer(
         kind="snapshot",
         round=round,
         token=token,
-        bytes=prepared.frozen.bytes if complete else prepared.bytes,
+        bytes=prepared.frozen.bytes_without(omitted) if complete else prepared.bytes,
         layout=prepared.frozen.complete if complete else prepared.layout,
         recipe=prepared.fingerprint,
     )

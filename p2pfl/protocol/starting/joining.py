@@ -34,13 +34,14 @@ def is_snapshot_recent(snapshot: ModelOffer, first_round: int | None) -> bool:
 def is_snapshot_compatible(snapshot: ModelOffer, prepared: Prepared, running: RunDescriptor) -> bool:
     """Return whether an offered snapshot matches the layout, recipe and size of the model that this peer built.
 
-    If this peer's frozen parameters differ from those of the run, the snapshot must include them.
+    If this peer's frozen parameters differ from those of the run, the snapshot must include the tensors that differ.
     """
     frozen = prepared.frozen
-    layout, bytes = prepared.layout, prepared.bytes
+    if snapshot.recipe != run_recipe_id(running):
+        return False
     if frozen.digest != running.frozen:
-        layout, bytes = frozen.complete, frozen.bytes
-    return (snapshot.layout, snapshot.recipe, snapshot.bytes) == (layout, run_recipe_id(running), bytes)
+        return snapshot.layout == frozen.complete and prepared.bytes <= snapshot.bytes <= frozen.bytes
+    return (snapshot.layout, snapshot.bytes) == (prepared.layout, prepared.bytes)
 
 
 def assign_first_round(newcomer: MemberRecord, earliest_round: int, rounds: int) -> int | None:

@@ -342,9 +342,11 @@ class PairwiseRounds:
         """Resend the outcome of the last proposed exchange to a peer that has reconnected."""
         return self._exchanges.on_reconnected(peer)
 
-    def on_snapshot_request(self, peer: PeerId, round: int, frozen_digest: str = "") -> list[Effect]:
+    def on_snapshot_request(
+        self, peer: PeerId, round: int, frozen_digest: str = "", hashes: bytes = b""
+    ) -> list[Effect]:
         """Handle a joining peer's request for the current model, regardless of the round that this peer is in."""
-        self._snapshots.add_request(peer, round, frozen_digest)
+        self._snapshots.add_request(peer, round, frozen_digest, hashes)
         return self._snapshots.serve_requests(max(round, self.round)) if self._phase else []
 
     def linger_s(self) -> float:

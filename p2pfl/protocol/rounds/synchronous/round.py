@@ -417,14 +417,16 @@ class SynchronousRound:
         """Choose the model that joining peers receive from now on. See `start_round` for the argument."""
         self._snapshots.model, self._snapshots.model_round = self.model, self._context.history.round
 
-    def on_snapshot_request(self, peer: PeerId, round: int, frozen_digest: str = "") -> list[Effect]:
+    def on_snapshot_request(
+        self, peer: PeerId, round: int, frozen_digest: str = "", hashes: bytes = b""
+    ) -> list[Effect]:
         """Handle a joining peer's request for the model from the start of `round` or of a later round.
 
         A run that computes totals never sends a snapshot, because a peer without a sum still holds its private values.
         """
         if self._context.rules.totals:
             return []
-        self._snapshots.add_request(peer, round, frozen_digest)
+        self._snapshots.add_request(peer, round, frozen_digest, hashes)
         return self._snapshots.serve_requests(self.round) if self._current is not None or self.finished else []
 
     def on_admitted(self, event: SnapshotAllowed) -> list[Effect]:

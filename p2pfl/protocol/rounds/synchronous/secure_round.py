@@ -165,12 +165,16 @@ class SecureRound(SynchronousRound):
             self._snapshots.model = self.model if self.average is None else self.average
             self._snapshots.model_round = self._context.history.round
 
-    def on_snapshot_request(self, peer: PeerId, round: int, frozen_digest: str = "") -> list[Effect]:
+    def on_snapshot_request(
+        self, peer: PeerId, round: int, frozen_digest: str = "", hashes: bytes = b""
+    ) -> list[Effect]:
         """Send a model only to a new member, and only if this peer is the member designated to send it.
 
         Otherwise members could use each other's models to decompose the sums.
         """
-        return super().on_snapshot_request(peer, round, frozen_digest) if self._is_snapshot_sender(peer, round) else []
+        if not self._is_snapshot_sender(peer, round):
+            return []
+        return super().on_snapshot_request(peer, round, frozen_digest, hashes)
 
     def _is_snapshot_sender(self, newcomer: PeerId, round: int) -> bool:
         """Return whether the requesting peer is new and this peer is the member designated to send it a model."""
