@@ -238,7 +238,7 @@ class RoundState:
 
         In a weighted average, the weight of missing shares goes to the local model.
         """
-        if not self.is_average:
+        if not self.is_average or self.sums_by_seat:  # a recomputed local weight would differ in its last bit
             return dict(self.neighbors.weights)
         missing = [self.view.positions[peer] for peer in self.sources if peer not in self.received]
         return reassign_missing_weights(self.neighbors.weights, self.neighbors.node, missing)
