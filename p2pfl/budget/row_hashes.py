@@ -278,10 +278,10 @@ def _hash_samples(examples: "Sequence[Examples]", hashes: CellHasher) -> HashedR
     import torch
 
     exact = _array_sketch(examples, hashes)
-    if exact is None or examples[0].inputs.dtype == torch.uint8:
+    if exact is None or examples[0].first_input.dtype == torch.uint8:
         return None if exact is None else HashedRows(exact)
-    parts = [part.inputs.reshape(len(part), -1)[:, : 8 * MAX_COLUMNS] for part in examples if len(part)]
-    inputs = torch.cat(parts).numpy()
+    chunks = (chunk for part in examples if len(part) for chunk in part.input_chunks())
+    inputs = torch.cat([chunk.flatten(1)[:, : 8 * MAX_COLUMNS].clone() for chunk in chunks]).numpy()
     chosen = sample_row_indices(len(inputs), inputs.shape[1], _seed_from_sketch(exact))
     return HashedRows(exact, sample=hash_row_sample(pd.DataFrame(inputs[chosen], index=chosen), len(inputs), hashes))
 
@@ -295,11 +295,11 @@ def _iter_array_hashes(examples: "Examples", hashes: CellHasher) -> Iterator[dic
     import torch
 
     inputs, targets = hashes.column_id("inputs"), hashes.column_id("targets")
-    step = max(1, _CHUNK_CELLS // max(1, examples.inputs[:1].numel()))
+    step = max(1, _CHUNK_CELLS // max(1, examples.first_input.numel()))
     for start in range(0, len(examples), step):
         x, y = examples.batch(torch.arange(start, min(start + step, len(examples))))
         table = {inputs: hashes.hash_bytes(inputs, _iter_row_bytes(x))}
-        if examples.inputs.dtype != torch.uint8:
+        if examples.first_input.dtype != torch.uint8:
             table[targets] = hashes.hash_bytes(targets, _iter_row_bytes(y))
         yield table
 

@@ -16,7 +16,6 @@ from p2pfl.data.sample_counts import sample_counts_html
 from p2pfl.data.source_rows import SourceRows
 from p2pfl.errors import DataError
 from p2pfl.printable import pluralize
-from p2pfl.seeds import derive_seed
 from p2pfl.specs import strip_function_directory
 from p2pfl.storage.models.model_files import ModelMetadata
 from p2pfl.types import JSON as JSON
@@ -127,10 +126,23 @@ class Examples(Dataset[tuple[torch.Tensor, torch.Tensor]]):
         """The number of classes, computed as the highest class index plus one, or 0 for regression targets."""
         return 0 if self.targets.is_floating_point() or not len(self) else 1 + int(self.targets.max())
 
+    @property
+    def first_input(self) -> torch.Tensor:
+        """The stored input [1, …] of the first sample, which shows the shape and the dtype of all."""
+        return self.inputs[:1]
+
+    def select_inputs(self, indices: torch.Tensor) -> torch.Tensor:
+        """Return a copy of the stored inputs at the given indices."""
+        return self.inputs.index_select(0, indices)  # copies whole rows, and is several times faster than indexing
+
+    def input_chunks(self) -> Iterator[torch.Tensor]:
+        """Yield the stored inputs of all samples in order, a few megabytes at a time."""
+        rows = max(1, _CHUNK_BYTES // max(1, self.first_input.nbytes))
+        return map(self.select_inputs, torch.split(torch.arange(len(self)), rows))
+
     def batch(self, indices: torch.Tensor) -> tuple[torch.Tensor, torch.Tensor]:
         """Return copies of the inputs (float32, [k, …]) and the targets at the given indices."""
-        rows = self.inputs.index_select(0, indices)  # copies whole rows, and is several times faster than indexing
-        return scale_pixels(rows), self.targets[indices]
+        return scale_pixels(self.select_inputs(indices)), self.targets[indices]
 
     def tensors(self) -> tuple[Any, Any]:
         """Return the inputs and the targets of all samples, as they are stored."""
@@ -189,7 +201,7 @@ class Examples(Dataset[tuple[torch.Tensor, torch.Tensor]]):
         self, order: torch.Tensor, batch_size: int, generator: torch.Generator | None = None
     ) -> Iterator[Batch]:
         """Yield the samples at the indices `order` in batches. `generator` seeds any worker processes."""
-        batches_per_copy = max(1, _GATHERED_BYTES // (batch_size * max(1, self.inputs[:1].nbytes)))
+        batches_per_copy = max(1, _GATHERED_BYTES // (batch_size * max(1, self.first_input.nbytes)))
         for indices in torch.split(order, batches_per_copy * batch_size):
             inputs, targets = (torch.split(values, batch_size) for values in self.batch(indices))
             yield from map(Batch, inputs, targets, map(len, targets), strict=False)
@@ -197,12 +209,10 @@ class Examples(Dataset[tuple[torch.Tensor, torch.Tensor]]):
     def fingerprint(self) -> str:
         """Return a platform-independent hash (32 hex digits) of the shapes, dtypes and values of the samples."""
         digest = hashlib.blake2b(digest_size=16)
-        for tensor in (self.inputs, self.targets):
-            digest.update(f"{tensor.dtype}{list(tensor.shape)};".encode())
-            row_bytes = max(1, tensor[:1].numel() * tensor.element_size())
-            rows = max(1, _CHUNK_BYTES // row_bytes)
-            for start in range(0, len(tensor), rows):
-                values = tensor[start : start + rows].contiguous().numpy()
+        for first, chunks in ((self.first_input, self.input_chunks()), (self.targets[:1], [self.targets])):
+            digest.update(f"{first.dtype}{[len(self), *first.shape[1:]]};".encode())
+            for chunk in chunks:
+                values = chunk.contiguous().numpy()
                 little_endian = values.astype(values.dtype.newbyteorder("<"), copy=False)
                 digest.update(little_endian.reshape(-1).view(np.uint8).data)
         return digest.hexdigest()
@@ -329,15 +339,6 @@ def scale_pixels(values: torch.Tensor) -> torch.Tensor:
     # CUDA would multiply by the reciprocal of a number, which gives other bits than the CPU's division.
     divisor = 255 if values.is_cpu else torch.full((), 255.0, dtype=torch.float32, device=values.device)
     return values.to(torch.float32).div_(divisor)
-
-
-def fixed_fifth(n: int) -> tuple[npt.NDArray[np.int64], npt.NDArray[np.int64]]:
-    """Return shuffled training and test indices for a deterministic 80/20 split of `n` samples.
-
-    Use this function only for datasets whose contents never change.
-    """
-    order = np.random.default_rng(derive_seed(0, "test part")).permutation(n)
-    return order[: n - n // 5], order[n - n // 5 :]
 
 
 def hold_back(

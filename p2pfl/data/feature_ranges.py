@@ -8,11 +8,11 @@ from dataclasses import replace
 
 from torch.nn import functional
 
-from p2pfl.data.examples import JSON, Data
-from p2pfl.errors import DataError
-from p2pfl.recipe.size_limits import require_memory
+from p2pfl.data.examples import JSON, Data, Examples
+from p2pfl.data.sparse_examples import SparseExamples, require_dense_memory
 
 FIRST_INDEX = "first_index"  # key in `Data.preparation`: the index that the first input has in a LIBSVM file
+_MAX_BATCH_SAMPLES = 1024  # that an evaluation makes dense at once
 
 
 def feature_indices(preparation: Mapping[str, JSON], input_shape: Sequence[int]) -> range:
@@ -48,11 +48,10 @@ def with_features(data: Data, indices: range) -> tuple[Data, tuple[str, ...]]:
     own = feature_indices(data.preparation, data.input_shape)
     if not (own and indices) or own == indices:
         return data, ()
-    require_dense_memory(data.name, len(data.train) + len(data.test), indices)
+    is_sparse = isinstance(data.train, SparseExamples)
+    require_input_memory(data.name, len(data.train) + len(data.test), indices, is_sparse)
     padding = (own.start - indices.start, indices.stop - own.stop)  # a negative value removes features
-    train, test = (
-        part.with_tensors(functional.pad(part.inputs, padding), part.targets) for part in (data.train, data.test)
-    )
+    train, test = (_pad(part, padding) for part in (data.train, data.test))
     preparation: dict[str, JSON] = {**data.preparation, "shape": [len(indices)], FIRST_INDEX: indices.start}
     converted = replace(data, train=train, test=test, input_shape=(len(indices),), preparation=preparation)
     note = (
@@ -62,14 +61,15 @@ def with_features(data: Data, indices: range) -> tuple[Data, tuple[str, ...]]:
     return converted, (note,) if min(padding) < 0 else ()
 
 
-def require_dense_memory(name: str, samples: int, indices: range) -> None:
-    """Raise `DataError` if the samples of a file do not fit in memory together with their zeros."""
-    require_memory(
-        f"{name}, with {samples:,} samples of {len(indices):,} features,",
-        4 * samples * len(indices),
-        "p2pfl also stores the zeros, so use fewer samples or features.",
-        DataError,
-    )
+def _pad(examples: Examples, padding: tuple[int, int]) -> Examples:
+    if isinstance(examples, SparseExamples):
+        return examples.padded(*padding)
+    return examples.with_tensors(functional.pad(examples.inputs, padding), examples.targets)
+
+
+def require_input_memory(name: str, samples: int, indices: range, is_sparse: bool) -> None:
+    """Raise `DataError` if the samples of a file do not fit in memory, or one batch of them if they stay sparse."""
+    require_dense_memory(name, min(samples, _MAX_BATCH_SAMPLES) if is_sparse else samples, len(indices))
 
 
 def alignment_notes(ranges: Sequence[range]) -> Iterator[str]:

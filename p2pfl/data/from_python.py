@@ -32,6 +32,7 @@ from p2pfl.data.lazy_examples import Collate, LazyExamples, LoaderSettings, Tens
 from p2pfl.data.loader_workers import PersistentWorkers
 from p2pfl.data.nested import map_tensors, tensors_in
 from p2pfl.data.scanning import Scan, read_arrays, scan_samples
+from p2pfl.data.sparse_examples import SparseExamples, assemble_sparse
 from p2pfl.data.tokenized import wrap_tokenizer_output
 from p2pfl.errors import DataError, RecipeError
 from p2pfl.lazy_torch import on_cpu
@@ -76,9 +77,11 @@ def to_data(train: Data | Any, test: Any = None, name: str = "own", *, needs_cla
 
     # Without test samples, the training samples take their place until the form of the data is known.
     test = _with_columns_ordered_like(train, test)
-    train_scan = _scan("train", train, needs_classes)
-    test_scan = train_scan if test is None else _scan("test", test, needs_classes)
-    data = _standard_data(name, train_scan, test_scan) or _lazy_data(name, train_scan, test_scan)
+    data = _sparse_data(name, train, train if test is None else test)
+    if data is None:
+        train_scan = _scan("train", train, needs_classes)
+        test_scan = train_scan if test is None else _scan("test", test, needs_classes)
+        data = _standard_data(name, train_scan, test_scan) or _lazy_data(name, train_scan, test_scan)
 
     # Samples from a table keep their source rows, so that validation can keep their groups together.
     data.train.rows = train.rows if isinstance(train, Examples) else None
@@ -86,6 +89,14 @@ def to_data(train: Data | Any, test: Any = None, name: str = "own", *, needs_cla
         return replace(data, test=data.train.subset(torch.arange(0)))
     data.test.rows = test.rows if isinstance(test, Examples) else None
     return data
+
+
+def _sparse_data(name: str, train: Any, test: Any) -> Data | None:
+    """Return the dataset of two sets of sparse samples with the same features, or None for any other samples."""
+    are_sparse = isinstance(train, SparseExamples) and isinstance(test, SparseExamples)
+    if not are_sparse or train.matrix.shape[1] != test.matrix.shape[1]:
+        return None
+    return assemble_sparse(name, (train.matrix, train.targets), (test.matrix, test.targets))
 
 
 def _with_columns_ordered_like(train: Any, test: Any) -> Any:

@@ -66,8 +66,8 @@ def latest_mask(times: npt.NDArray[np.float64], fraction: float) -> npt.NDArray[
 def _selection_keys(examples: Examples, seed: int) -> list[int]:
     if examples.rows is not None and (groups := examples.rows.groups) is not None:
         return [derive_seed(seed, "validation part", group) for group in groups.tolist()]
-    rows = examples.indices if isinstance(examples, LazyExamples) else examples.inputs
-    return [_sample_key(row, seed) for row in rows]
+    chunks = [examples.indices] if isinstance(examples, LazyExamples) else examples.input_chunks()
+    return [_sample_key(row, seed) for rows in chunks for row in rows]
 
 
 def _sample_key(inputs: torch.Tensor, seed: int) -> int:

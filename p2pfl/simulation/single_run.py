@@ -142,12 +142,9 @@ def _keep_copy(folder: Path) -> None:
 
 def _run_once(problem: Problem, options: SimulationOptions, records: list[SimulationRecorder]) -> SimulatedRun:
     layout = problem.recipe.model_layout(module := problem.build())
-    has_custom_engine = options.engine is not None and not is_built_in_engine(options.engine)
-    if has_custom_engine:
-        layout = layout.whole or layout  # its vectors include the frozen parameters
+    if options.engine is not None and not is_built_in_engine(options.engine):
+        layout = layout.whole or layout  # a custom engine's vectors include the frozen parameters
     begin, steps, previous_summary = _load_starting_state(problem, options, layout)
-    if has_custom_engine and begin.vectors is not None:
-        begin = replace(begin, vectors=begin.vectors.contiguous())  # it may write to each row
     if revision := hub_revision(module):
         problem = replace(problem, revision=revision)
     del module
@@ -390,6 +387,8 @@ def _load_starting_state(
     checkpoints.check_digests(options.folder, checkpoints.input_digests(problem))
     steps, previous_summary = checkpoints.read_totals(options.folder, begin.round, problem.names)
     begin = replace(begin, simulated_s=previous_summary.get("simulated_s") or 0.0)
+    if options.engine is not None and begin.vectors is not None:  # a custom engine may write to each row
+        begin = replace(begin, vectors=begin.vectors.contiguous())
     return begin, steps, drop_incomplete_baselines(previous_summary, options.folder, problem.recipe.rounds)
 
 

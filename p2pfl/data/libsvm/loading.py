@@ -12,10 +12,12 @@ from typing import Any, TextIO
 
 import numpy as np
 import numpy.typing as npt
+from scipy.sparse import csr_array
 
 from p2pfl.data.examples import Array, Data, Measured, Task, assemble, hold_back
-from p2pfl.data.feature_ranges import FIRST_INDEX, alignment_notes, require_dense_memory
+from p2pfl.data.feature_ranges import FIRST_INDEX, alignment_notes, require_input_memory
 from p2pfl.data.libsvm.files import READ_ERRORS, open_uncompressed
+from p2pfl.data.sparse_examples import assemble_sparse
 from p2pfl.errors import DataError, MissingExtra, UsageError
 from p2pfl.printable import format_names, pluralize, without_period
 from p2pfl.runtime.input_paths import input_path
@@ -25,6 +27,8 @@ _OPTIONS = ("test", "features")
 _FEATURES = re.compile(r"(0-)?([1-9][0-9]{0,9})")
 _MULTIPLE_LABELS = re.compile(r"\s*[^\s,]+,")
 _MAX_USUAL_CLASSES = 20  # more integer labels may be quantities, such as the years in YearPredictionMSD
+_MIN_SPARSE_FEATURES = 1000  # narrower samples need little memory, and dense ones train faster
+_MAX_SPARSE_DENSITY = 0.05
 
 
 @dataclass(frozen=True)
@@ -44,12 +48,11 @@ class _Samples:
         for label, (start, end) in zip(self.labels.astype("<f8"), pairwise(self.features.indptr), strict=True):
             yield label.tobytes() + indices[start:end].tobytes() + values[start:end].tobytes()
 
-    def to_dense(self, indices: range) -> npt.NDArray[np.float32]:
-        """Return the features [samples, len(indices)], including the zeros."""
+    def columns(self, indices: range) -> csr_array:
+        """Return the features [samples, len(indices)]."""
         features = self.features.copy()
         features.resize(len(self.labels), indices.stop)
-        dense: npt.NDArray[np.float32] = features[:, indices.start :].toarray()
-        return dense
+        return csr_array(features[:, indices.start :])
 
 
 class _CountedLines:
@@ -69,7 +72,7 @@ class _CountedLines:
 
 
 def load_libsvm(path: Path, options: str, task: Task | None, whole: bool) -> Data:
-    """Load a LIBSVM file as dense, unscaled inputs.
+    """Load a LIBSVM file as unscaled inputs, which stay sparse if they are wide and mostly zero.
 
     Args:
         options: The options after the file's name, such as `test=a9a.t,features=123`.
@@ -77,14 +80,17 @@ def load_libsvm(path: Path, options: str, task: Task | None, whole: bool) -> Dat
         whole: Whether all samples become the test set, unless there is a test file.
 
     Raises:
-        DataError: A file or an option is invalid, or the dense inputs do not fit in memory.
+        DataError: A file or an option is invalid, or the inputs do not fit in memory.
     """
     values = _parse_options(path, options)
     files = [_read_samples(path)]
     if "test" in values:
         files.append(_read_samples(input_path(values["test"])))
     indices = _declared_indices(values["features"], files) if "features" in values else _used_indices(files)
-    require_dense_memory(path.name, sum(len(file.labels) for file in files), indices)
+    count = sum(len(file.labels) for file in files)
+    density = sum(file.features.nnz for file in files) / (count * len(indices))
+    is_sparse = len(indices) >= _MIN_SPARSE_FEATURES and density <= _MAX_SPARSE_DENSITY
+    require_input_memory(path.name, count, indices, is_sparse)
 
     if "test" in values:
         train, test = files
@@ -93,9 +99,12 @@ def load_libsvm(path: Path, options: str, task: Task | None, whole: bool) -> Dat
         train_positions, test_positions = hold_back(samples.contents(), whole=whole)
         train, test = samples.subset(train_positions), samples.subset(test_positions)
     (train_targets, test_targets), classes = _to_targets(train, test, task)
-    data = assemble(
-        path.name, (train.to_dense(indices), train_targets), (test.to_dense(indices), test_targets), classes
-    )
+    pairs = (train.columns(indices), train_targets), (test.columns(indices), test_targets)
+    if is_sparse:
+        data = assemble_sparse(path.name, *pairs, classes)
+    else:
+        train_pair, test_pair = ((matrix.toarray(), targets) for matrix, targets in pairs)
+        data = assemble(path.name, train_pair, test_pair, classes)
 
     measured: set[Measured] = {"classes"} if classes else set()
     if "features" not in values or task is None:

@@ -6,11 +6,13 @@ from dataclasses import replace
 from pathlib import Path
 
 import numpy as np
+import numpy.typing as npt
 
-from p2pfl.data.examples import Data, assemble, fixed_fifth
+from p2pfl.data.examples import Data, assemble
 from p2pfl.errors import DataError, UsageError
 from p2pfl.printable import without_period
 from p2pfl.runtime.input_paths import input_path
+from p2pfl.seeds import derive_seed
 from p2pfl.specs import ParsedSpec, parse, spec_has_name
 from p2pfl.specs.dataset_names import CHATS, HEART, QUADRATIC, SPOKEN_DIGITS, TORCHVISION_NAMES
 from p2pfl.storage.run_layout import RECIPE_FILE
@@ -92,7 +94,7 @@ def _load_mnist10k() -> Data:
         np.load(file, allow_pickle=False) as arrays,
     ):
         x, y = arrays["x"], arrays["y"]
-    train, test = fixed_fifth(len(x))
+    train, test = _fixed_fifth(len(x))
     return assemble(_MNIST10K, (x[train], y[train]), (x[test], y[test]))
 
 
@@ -115,7 +117,7 @@ def _load_digits() -> Data:
             f"cannot read scikit-learn's digits dataset: {without_period(error)}. Reinstall scikit-learn."
         ) from error
     x, y = (rows[:, :-1] / 16).reshape(-1, 1, 8, 8), rows[:, -1].astype(np.int64)
-    train, test = fixed_fifth(len(x))
+    train, test = _fixed_fifth(len(x))
     return assemble(_DIGITS, (x[train], y[train]), (x[test], y[test]))
 
 
@@ -124,3 +126,12 @@ def _parse_dataset_spec(text: str) -> ParsedSpec:
         return parse(text)
     except UsageError as error:
         raise DataError(str(error)) from error
+
+
+def _fixed_fifth(n: int) -> tuple[npt.NDArray[np.int64], npt.NDArray[np.int64]]:
+    """Return shuffled training and test indices for a deterministic 80/20 split of `n` samples.
+
+    Use this function only for datasets whose contents never change.
+    """
+    order = np.random.default_rng(derive_seed(0, "test part")).permutation(n)
+    return order[: n - n // 5], order[n - n // 5 :]

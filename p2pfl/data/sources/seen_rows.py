@@ -376,8 +376,8 @@ def _hash_samples(examples: Examples, identity: int, hasher: CellHasher) -> Word
     """Hash each file, or each input without the zeros that pad a text. A sentence's last word is only a target."""
     if identity == _FILE and examples.checksums is not None:
         return _hash_integers(examples.checksums.numpy(), hasher)
-    inputs = examples.inputs.detach().cpu()
-    rows = (inputs.float() if inputs.is_floating_point() else inputs).numpy()
+    chunks = (inputs.float() if inputs.is_floating_point() else inputs for inputs in examples.input_chunks())
+    rows = (row for inputs in chunks for row in inputs.numpy(force=True))
     hashes = hasher.hash_bytes(0, (row.tobytes().rstrip(b"\0") for row in rows))
     if is_sequences(examples.targets):
         hashes += hasher.hash_bytes(1, (row[row >= 0].tobytes() for row in examples.targets.numpy()))

@@ -242,7 +242,7 @@ def compute_outputs(name: str, model: nn.Module, samples: Examples) -> torch.Ten
                 batch_outputs.append(model(samples.batch(positions)[0].to(parameter)))
             outputs = torch.cat(batch_outputs).cpu()
     except (RuntimeError, ValueError, TypeError, IndexError) as error:
-        shape = "×".join(map(str, samples.inputs.shape[1:])) or "1 (a scalar)"
+        shape = "×".join(map(str, samples.first_input.shape[1:])) or "1 (a scalar)"
         reason = (str(error).strip().splitlines() or [type(error).__name__])[0]
         raise ModelError(
             f"{name} does not accept inputs of size {shape}: {without_period(reason)}. Check the --model option."

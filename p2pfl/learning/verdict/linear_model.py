@@ -23,7 +23,7 @@ _MAX_ITERATIONS = 200
 def suits_linear_model(train: Examples, preparation: Mapping[str, Any]) -> bool:
     """Return whether the samples are table rows, flat arrays or texts, with one class or one row of numbers each."""
     has_targets = train.targets.ndim == 1 or train.targets.is_floating_point()
-    is_flat = preparation.get("kind") in ("table", "array") and train.inputs.ndim == 2
+    is_flat = preparation.get("kind") in ("table", "array") and train.first_input.ndim == 2
     return type(train) is Examples and has_targets and (is_flat or preparation.get("predicts") == CLASS)
 
 

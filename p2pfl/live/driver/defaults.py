@@ -54,7 +54,7 @@ def can_measure_loss(learner: Learner) -> bool:
 
 def profile_of_rows(train: Examples | None) -> DataProfile | None:
     """Return the profile of a module's samples if they are rows of numbers. It depends only on shapes and types."""
-    if train is None or isinstance(train, LazyExamples) or not train.inputs.is_floating_point():
+    if train is None or isinstance(train, LazyExamples) or not train.first_input.is_floating_point():
         return None
     outputs = 1 if train.targets.is_floating_point() else 2
-    return DataProfile("table", tuple(train.inputs.shape[1:]), outputs)
+    return DataProfile("table", tuple(train.first_input.shape[1:]), outputs)

@@ -65,7 +65,7 @@ def confusion_matrices(models: Mapping[str, SavedModel], labels: Sequence[str]) 
         "labels": [printable(label) for label in labels],
     }
     for name, model in models.items():
-        module = model.build(test_set.inputs.shape[1:], len(labels))
+        module = model.build(test_set.first_input.shape[1:], len(labels))
         predictions = compute_outputs(model.name, module, test_set).argmax(1)
         pairs = torch.bincount(test_set.targets * len(labels) + predictions, minlength=len(labels) ** 2)
         accuracy = float((predictions == test_set.targets).double().mean())

@@ -9,6 +9,7 @@ import torch
 from torch import Tensor
 
 from p2pfl.data.lazy_examples import LazyExamples
+from p2pfl.data.sparse_examples import SparseExamples
 from p2pfl.learning.modules import preserve_rng_state
 from p2pfl.runtime.thread_limits import MIN_MULTITHREADED_COST
 from p2pfl.simulation.results.convex_solver import RegressionMinimum, RegressionObjective, estimate_solver_cost
@@ -27,6 +28,7 @@ _NEGLIGIBLE_COST = 2e9  # number of multiplications that takes less than a secon
 _QUICK_COST = 1e11  # number of multiplications that takes a few seconds
 _MIN_TIMED_OUTPUTS = 4  # with fewer outputs, reading the features takes as long
 _UNREGULARIZED_FACTOR = 10  # cross-entropy without weight decay needs this many times the iterations
+_MAX_SPARSE_ELEMENTS = 1 << 26  # of sparse inputs, which the solver stores with their zeros
 _UNKNOWN_LOSS = "the loss is not convex, or is not the unweighted cross-entropy or mean squared error of a linear model"
 
 
@@ -57,8 +59,11 @@ def find_convex_minimum(problem: Problem) -> tuple[RegressionMinimum, LinearMode
     Returns:
         The minimum and the linear model, or a string that explains why the minimum is unknown.
     """
-    if isinstance(problem.data.train, LazyExamples) and not problem.data.train.is_fixed:
-        return f"the minimum loss needs fixed samples in memory, but {problem.data.train.reason}"
+    train = problem.data.train
+    if isinstance(train, LazyExamples) and not train.is_fixed:
+        return f"the minimum loss needs fixed samples in memory, but {train.reason}"
+    if isinstance(train, SparseExamples) and math.prod(train.matrix.shape) > _MAX_SPARSE_ELEMENTS:
+        return "the minimum loss needs all samples with their zeros, which would take too much memory"
     try:
         with preserve_rng_state(problem.scoring_device):
             model = None if problem.recipe.class_weight else as_linear_model(problem)

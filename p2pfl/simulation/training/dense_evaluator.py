@@ -98,7 +98,7 @@ class DenseEvaluator:
     def _chunks(self) -> Iterator[_Chunk]:
         if self._cached is None:
             chunks = map(self._load, torch.split(torch.arange(len(self._weights)), _CHUNK_SAMPLES))
-            if self._examples.inputs.numel() * self._dtype.itemsize > _MAX_CACHED_BYTES:
+            if len(self._examples) * self._examples.first_input.numel() * self._dtype.itemsize > _MAX_CACHED_BYTES:
                 return chunks
             self._cached = list(chunks)
         return iter(self._cached)

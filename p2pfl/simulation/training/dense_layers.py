@@ -50,7 +50,7 @@ def extract_dense_layers(module: nn.Module, problem: Problem) -> tuple[DenseLaye
         return "the model has frozen parameters"
 
     # Collect the Linear layers, each with the activation that follows it.
-    inputs = problem.data.train.inputs
+    inputs = problem.data.train.first_input
     is_flat = inputs.ndim == 2
     layers: list[DenseLayer] = []
     seen_ids: set[int] = set()

@@ -27,7 +27,7 @@ class FullGradient:
         self._trainable = [parameter for parameter in self._module.parameters() if parameter.requires_grad]
         self._examples = problem.data.train
         self._loss = BatchLoss(self._module, problem.loss)
-        sample_elements = self._examples.inputs[:1].numel()
+        sample_elements = self._examples.first_input.numel()
         largest = min(_MAX_BATCH_SIZE, _MAX_BATCH_ELEMENTS // max(1, sample_elements))
         self._forward = fast_forward(problem, self._examples, self._dtype, self._device)
         if not self._forward.passed_trial and has_only_known_layers(self._module):

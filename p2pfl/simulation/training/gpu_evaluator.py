@@ -7,6 +7,7 @@ import torch
 
 from p2pfl.data.examples import Examples, scale_pixels
 from p2pfl.data.lazy_examples import LazyExamples
+from p2pfl.data.sparse_examples import SparseExamples
 from p2pfl.learning.devices import is_gpu, to_device
 from p2pfl.learning.modules import has_only_known_layers
 from p2pfl.learning.step.flat_module import FlatModule
@@ -79,7 +80,7 @@ def create_gpu_evaluator(
     Args:
         weights: The weight of each sample in the loss. The default is the mean.
     """
-    is_custom = problem.of_object or problem.loss is not None or isinstance(examples, LazyExamples)
+    is_custom = problem.of_object or problem.loss is not None or isinstance(examples, LazyExamples | SparseExamples)
     if not is_gpu(device) or is_custom or problem.recipe.mixed_precision or examples.targets.is_floating_point():
         return None
     flat = FlatModule(problem.build_as(dtype), device, problem.recipe.buffers)

@@ -110,7 +110,7 @@ class VectorizedTrainer:
     def _peers_fitting_cache(self) -> int:
         """The number of peers whose parameters, inputs and activations fit in the CPU cache together."""
         train, size = self._problem.data.train, self._problem.recipe.batch_size
-        batch_bytes = size * train.inputs[0].numel() * self._dtype.itemsize
+        batch_bytes = size * train.first_input.numel() * self._dtype.itemsize
         max_peers = _MAX_BLOCK_BYTES // (self._layout.vector_bytes + batch_bytes)
         cost, peers = self._forward_cost, self._problem.peers
         activation_peers = (_MAX_ACTIVATION_BYTES + _CALL_OVERHEAD_BYTES * cost.tensors) // max(1, cost.bytes)
