@@ -3,13 +3,16 @@
 import copy
 from collections.abc import Sequence
 from dataclasses import replace
+from typing import TYPE_CHECKING
 
 import torch
-from scipy.sparse import csr_array, vstack
 
 from p2pfl.data.examples import Array, Data, Examples, assemble
 from p2pfl.errors import DataError
 from p2pfl.recipe.size_limits import require_memory
+
+if TYPE_CHECKING:  # a peer with other data does not load SciPy
+    from scipy.sparse import csr_array
 
 
 class SparseExamples(Examples):
@@ -18,7 +21,7 @@ class SparseExamples(Examples):
     Reading or assigning `inputs` turns the object into plain `Examples`, so that changes to that tensor take effect.
     """
 
-    def __init__(self, matrix: csr_array, targets: torch.Tensor, origin: str = "") -> None:
+    def __init__(self, matrix: "csr_array", targets: torch.Tensor, origin: str = "") -> None:
         self.matrix = matrix
         self.targets = targets
         self.origin = origin
@@ -60,12 +63,16 @@ class SparseExamples(Examples):
         return SparseExamples(self.matrix, targets, self.origin)
 
     def followed_by(self, other: Examples) -> "SparseExamples":
+        from scipy.sparse import csr_array, vstack
+
         rows = other.matrix if isinstance(other, SparseExamples) else csr_array(other.inputs.numpy())
         targets = torch.cat([self.targets, other.targets])
         return SparseExamples(vstack([self.matrix, rows], format="csr"), targets, self.origin)
 
     def padded(self, before: int, after: int) -> "SparseExamples":
         """Return the samples with columns of zeros on both sides. A negative number removes columns."""
+        from scipy.sparse import csr_array
+
         rows, columns = self.matrix.shape
         kept = self.matrix[:, max(0, -before) : columns + min(0, after)]
         shifted = (kept.data, kept.indices + max(0, before), kept.indptr)
@@ -73,7 +80,7 @@ class SparseExamples(Examples):
 
 
 def assemble_sparse(
-    name: str, train: tuple[csr_array, Array], test: tuple[csr_array, Array], labels: Sequence[str] = ()
+    name: str, train: "tuple[csr_array, Array]", test: "tuple[csr_array, Array]", labels: Sequence[str] = ()
 ) -> Data:
     """Do what `assemble` does, for training and test inputs of the same width that stay sparse."""
     # The largest magnitude stands for its sample, because it is finite exactly if all values are.
