@@ -115,7 +115,7 @@ def test_only_the_frozen_tensors_that_differ_are_sent(dtype: torch.dtype) -> Non
     result = train_peers(modules)["b"]
     for model in modules:
         torch.testing.assert_close(model[0].state_dict(), build(1)[0].state_dict(), rtol=0, atol=0)
-    assert 400 * 4 < result.tally.bytes_received / dtype.itemsize < 400 * 40
+    assert 400 * 4 < result.tally.received / dtype.itemsize < 400 * 40
 
 
 @pytest.mark.exhaustive

@@ -48,7 +48,7 @@ inputs = tokenizer([text for text, _ in tests], padding=True, return_tensors="pt
 reloaded = peft.PeftModel.from_pretrained(load(), f"adapter-{site}")
 trained, saved = (each.cpu().eval()(**inputs).logits.tolist() for each in (model, reloaded))
 labels = [label for _, label in tests]
-sent = callback.peer.result.tally.bytes_sent
+sent = callback.peer.result.tally.sent
 with open(f"result-{site}.json", "w") as file:
     json.dump({"trained": trained, "saved": saved, "labels": labels, "sent": sent}, file)
 """
