@@ -250,8 +250,6 @@ def _save(run: RunState, vector: Vector | None, round: int) -> ModelSaveResult:
         return ModelSaveResult(files.model_path)
     if learner is None or vector is None:
         return ModelSaveResult(None)
-    if round == 0 and isinstance(learner, TorchLearner) and not (run.history or metadata.result_of):
-        return ModelSaveResult(None)  # the starting weights would only keep the next attempt out of the folder
     early, saved = run.saved_early, _write(run, files, vector, learner.layout, metadata)
     if early is None or early.file is None:
         return saved

@@ -196,11 +196,19 @@ class LocalNetwork:
             error = errors.exceptions[0]
             if isinstance(error, RecipeError | SchemaMismatch) and not self._has_started:
                 error.args = ("\n".join([str(error), *self._unreported_scale_differences(str(error))]),)
+            self._remove_untrained_models()
             raise error from None
         finally:
             self._display = None
             self._share_origins()
         return Results({name: task.result() for name, task in tasks.items()})
+
+    def _remove_untrained_models(self) -> None:
+        """Delete the starting weights that the peers of a failed run have saved, so that it can be tried again."""
+        for result in self._results.values():
+            if result.file is not None and not (result.round or result.history or result.resumed):
+                with suppress(OSError):  # the next attempt then asks for another folder
+                    result.file.unlink()
 
     def _has_one_encoding(self) -> bool:
         """Return whether all peers train modules, and `load_data` has encoded their samples alike, as from one file."""
