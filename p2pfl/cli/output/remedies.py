@@ -2,17 +2,17 @@
 
 from collections.abc import Sequence
 
+from p2pfl.command_lines import command_line
 from p2pfl.errors import UsageError
-from p2pfl.printable import shell_join
 
 
 def remedy_commands(error: BaseException | None, arguments: Sequence[str]) -> list[str]:
     """Return the lines that offer a command for each remedy of an error, or of the error that it explains."""
     if not isinstance(error, UsageError):
         return []
-    command = shell_join(["p2pfl", *_without_join(arguments)])
     lines = []
     for purpose, options in error.remedies.items():
+        command = command_line(*_without_join(arguments))
         lines += [f"{purpose.capitalize()}, run:", f"  {command} {options}"]
     return lines or remedy_commands(error.__cause__, arguments)
 
