@@ -6,6 +6,7 @@ import pytest
 import p2pfl
 from p2pfl.errors import DataError
 from p2pfl.events import Warned
+from p2pfl.grid.publication.publish import publish
 from p2pfl.storage.models.model_files import read_model_metadata
 from tests.support.messages import naming
 from tests.support.patients import patients, write
@@ -31,6 +32,34 @@ def test_network_adopts_the_schema_of_one_peers_file(tmp_path):
     _, new, warnings = train(tmp_path / "new", frames, init=model)
     assert read_model_metadata(new).preparation == read_model_metadata(model).preparation
     assert "not used" not in warnings
+
+
+@pytest.mark.exhaustive
+@pytest.mark.parametrize("origin", ["one file", "client files"])
+def test_simulated_model_leaves_the_machine_without_rare_categories(tmp_path, origin):
+    frame = patients(100).assign(ward=["general"] * 45 + ["isolation"] * 3 + ["surgery"] * 52)
+    file = write(tmp_path / "all.csv", frame)
+    settings = {"model": "logistic", "target": "ill", "rounds": 1}
+    if origin == "client files":
+        settings["clients"] = [write(tmp_path / f"{part}.csv", frame[part::2]) for part in range(2)]
+    else:
+        settings |= {"data": file, "peers": 2}
+    p2pfl.simulate(**settings, out=tmp_path / "simulated")
+    model = min((tmp_path / "simulated" / "models").glob("*.safetensors"))
+    assert "isolation" in str(read_model_metadata(model).preparation)
+
+    _, received, warnings = train(tmp_path / "live", [frame, patients(100, 1).assign(ward="general")], init=model)
+    assert "not used" not in warnings
+    published = tmp_path / "published.safetensors"
+    published.write_bytes(publish("wards", model).file_contents)
+    (tmp_path / "ward_rows.py").write_text(f"import p2pfl\ndef load(): return p2pfl.load_data({file!r}, target='ill')")
+    described = publish("described", model, data=f"{tmp_path / 'ward_rows.py'}:load").file_contents
+    for sent in (received.read_bytes(), published.read_bytes(), described):
+        assert b"general" in sent
+        assert b"isolation" not in sent
+    usual_rows = frame.query("ward != 'isolation'")
+    expected = p2pfl.load_model(model).predict_proba(usual_rows)
+    assert p2pfl.load_model(published).predict_proba(usual_rows) == pytest.approx(expected)
 
 
 @pytest.mark.slow

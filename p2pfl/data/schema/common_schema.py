@@ -225,7 +225,9 @@ def _build_table_preprocessing(
         if len(own) < len(column_maps):  # a member without the column has only missing values
             versions.append(Column(name=name, kind="category", categories=(MISSING,)))
         categories: tuple[str, ...] = ()
-        if "has_words" not in traits or decided is not None:  # a small site may take its few sentences for categories
+        if decided is not None:  # weights may depend on the order
+            categories = own[0].categories or ()
+        elif "has_words" not in traits:  # a small site may take its few sentences for categories
             categories = merge_column(versions).categories or ()
         columns.append(CategoricalColumn(name, categories, **_fields_of(CategoricalColumn, traits)))
     ordered = with_dates_last(columns) if all(schema.encoding_version > 1 for schema in schemas) else tuple(columns)

@@ -31,7 +31,13 @@ from p2pfl.data.schema.schema import (
     without_guesses,
     without_scales,
 )
-from p2pfl.data.tables.declarations.specification import NumericColumn, TablePreprocessing, decode_table_preprocessing
+from p2pfl.data.tables.declarations.specification import (
+    MISSING,
+    CategoricalColumn,
+    NumericColumn,
+    TablePreprocessing,
+    decode_table_preprocessing,
+)
 from p2pfl.data.text.encoding import NEXT_WORD, decode_text_preprocessing
 from p2pfl.limits import MIN_ROWS
 from p2pfl.protocol.schema_types import CLASS_COUNT
@@ -227,12 +233,32 @@ def _disclosable_columns(data: Data, table: TablePreprocessing, disclose_all: bo
             traits = (*schema.traits, SCARCE) if len(own) < MIN_ROWS else schema.traits
             schemas.append(replace(schema, constant=bool((own == own[0]).all()), traits=traits))
         else:
-            rows = sum(
-                part.inputs[:, offset : offset + column.width].sum(0).numpy() for part in (data.train, data.test)
-            )
-            frequent = np.array(column.categories, dtype=object)[rows >= MIN_ROWS]
-            schemas.append(replace(schema, categories=tuple(frequent)))
+            rows = _category_rows(data, column, offset)
+            frequent = tuple(name for name, count in rows.items() if count >= MIN_ROWS)
+            schemas.append(replace(schema, categories=frequent))
     return schemas
+
+
+def rare_categories(data: Data) -> dict[str, tuple[str, ...]]:
+    """Return, by column, the categories that were found in a table's rows, but in too few to be disclosed."""
+    if data.preparation.get("kind") != "table" or "columns" not in data.measured:
+        return {}
+    rare = {}
+    for column, offset in decode_table_preprocessing(data.preparation).offsets():
+        if isinstance(column, NumericColumn):
+            continue
+        rows = _category_rows(data, column, offset)
+        names = tuple(name for name, count in rows.items() if count < MIN_ROWS and name != MISSING)
+        if names:
+            rare[column.name] = names
+    return rare
+
+
+def _category_rows(data: Data, column: CategoricalColumn, offset: int) -> dict[str, float]:
+    """Return the number of rows in each category of a column, whose inputs begin at `offset`."""
+    inputs = slice(offset, offset + column.width)
+    counts = data.train.inputs[:, inputs].sum(0) + data.test.inputs[:, inputs].sum(0)
+    return dict(zip(column.categories, counts.tolist(), strict=True))
 
 
 def declared_units(data: Data) -> dict[str, str]:

@@ -45,6 +45,24 @@ def saved_schema(model: ModelMetadata) -> bytes:
     )
 
 
+def without_rare_categories(model: ModelMetadata) -> ModelMetadata:
+    """Return a model's metadata with placeholders for its rare categories, whose values then count as unknown."""
+    if not model.rare_categories:
+        return model
+    table = decode_table_preprocessing(model.preparation)
+    columns = []
+    for column in table.columns:
+        if isinstance(column, CategoricalColumn):
+            rare = model.rare_categories.get(column.name, ())
+            placeholders = {name: f"(rare {number})" for number, name in enumerate(rare, 1)}
+            categories = tuple(placeholders.get(name, name) for name in column.categories)
+            column = msgspec.structs.replace(column, categories=categories)
+        columns.append(column)
+    hidden = msgspec.json.encode(msgspec.structs.replace(table, columns=tuple(columns)))
+    preparation = model.preparation | {"columns": msgspec.json.decode(hidden)["columns"]}
+    return msgspec.structs.replace(model, preparation=preparation, rare_categories=msgspec.UNSET)
+
+
 def is_other_task(model: ModelMetadata, data: Data) -> bool:
     """Return whether a model for images, arrays or texts is to learn as many new classes as it has, by position."""
     is_disjoint = not any(find_name(label, model.labels) for label in data.labels)

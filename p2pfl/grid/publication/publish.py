@@ -20,6 +20,8 @@ from p2pfl.budget.refusals import model_refusal_reason, provenance_refusal_reaso
 from p2pfl.budget.row_hashes import store_row_hashes
 from p2pfl.budget.source import ReleaseSource
 from p2pfl.command_lines import command_line
+from p2pfl.data.schema.own_schema import rare_categories
+from p2pfl.data.schema.saved_schema import without_rare_categories
 from p2pfl.data.sources.builtin import NAMES
 from p2pfl.data.sources.load import load_data
 from p2pfl.errors import ModelError, UsageError
@@ -326,15 +328,19 @@ def _describe_inputs(facts: ModelMetadata, trained_on: str, is_private: bool) ->
         preparation = {} if "columns" in data.measured else data.preparation
         data = replace(data, labels=(), preparation=preparation)
     return msgspec.structs.replace(
-        data.model_metadata(facts.model, facts.round), split=facts.split, provenance=facts.provenance
+        data.model_metadata(facts.model, facts.round),
+        split=facts.split,
+        provenance=facts.provenance,
+        rare_categories=rare_categories(data) or msgspec.UNSET,
     )
 
 
 def _public_metadata(trained: _TrainedModel) -> ModelMetadata:
-    """Return the metadata for a published model file, without the peer's name and the local data path."""
+    """Return the metadata for a published model file, without the peer's name, the data path and rare categories."""
     if (privacy := trained.facts.privacy) is not msgspec.UNSET:
         privacy = msgspec.structs.replace(privacy, epsilon=round_up_epsilon(privacy.epsilon))
-    return msgspec.structs.replace(trained.facts, model="", network="", peer="", data=trained.data, privacy=privacy)
+    facts = without_rare_categories(trained.facts)
+    return msgspec.structs.replace(facts, model="", network="", peer="", data=trained.data, privacy=privacy)
 
 
 def _build_card(

@@ -25,6 +25,7 @@ from p2pfl.data.schema.convert import (
 from p2pfl.data.schema.numeral_codes import numeral_codes, with_codes_as_numbers
 from p2pfl.data.schema.own_schema import summable_values
 from p2pfl.data.schema.public_schema import undeclared_schema_error, with_public_schema
+from p2pfl.data.schema.saved_schema import without_rare_categories
 from p2pfl.data.schema.scale_check import UnitCheck, fitting_scales
 from p2pfl.data.schema.schema import (
     AUTO_TRAITS,
@@ -158,6 +159,8 @@ class PeerData:
 
     def continue_from(self, earlier: EarlierModel | None) -> None:
         """Set the checkpoint or initial model that determines how the data is loaded."""
+        if earlier is not None and earlier.metadata.rare_categories and not self._is_declared:
+            earlier = replace(earlier, metadata=without_rare_categories(earlier.metadata))
         if earlier != self.earlier:
             self.earlier, self._full_dataset = earlier, None
 

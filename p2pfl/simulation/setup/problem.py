@@ -16,6 +16,7 @@ from torch import nn
 from p2pfl.data.examples import Data, Examples
 from p2pfl.data.from_python import loaded_paths
 from p2pfl.data.partition import Indices
+from p2pfl.data.schema.own_schema import rare_categories
 from p2pfl.data.sources.quadratic_objective import Objective
 from p2pfl.graphs.mixing import mixing_csr, push_sum_csr
 from p2pfl.graphs.sample_weighting import sample_weights_csr
@@ -172,6 +173,7 @@ class Problem:
             decision_weights=self.decision_weights,
             revision=self.revision or msgspec.UNSET,
             provenance=self.provenance or msgspec.UNSET,
+            rare_categories=self.rare_categories or msgspec.UNSET,
         )
         if self.recipe.privacy is not None:
             metadata = msgspec.structs.replace(metadata, privacy=SIMULATED)
@@ -182,6 +184,11 @@ class Problem:
     def decision_weights(self) -> tuple[float, ...] | msgspec.UnsetType:
         """The decision weights of the saved models."""
         return compute_decision_weights(counts_by_label(self.data, self.data.labels), self.data.labels, self.recipe)
+
+    @cached_property
+    def rare_categories(self) -> dict[str, tuple[str, ...]]:
+        """The categories whose names a saved model loses when it leaves this machine."""
+        return rare_categories(self.data)
 
     @property
     def task_metrics(self) -> dict[str, Metric]:

@@ -95,6 +95,7 @@ class ModelMetadata(msgspec.Struct, frozen=True, kw_only=True):
         run_end: For an agreed model, the agreed record and the members. See `RunEnd`.
         provenance: The runs that the weights come from. Unset if no ledger has recorded them.
         encoding_version: The version of the encoding of `auto` that the run read its table with. Unset below 2.
+        rare_categories: By column, the categories of a simulated table that have too few rows to leave its site.
     """
 
     model: str = ""
@@ -119,6 +120,7 @@ class ModelMetadata(msgspec.Struct, frozen=True, kw_only=True):
     run_end: dict[str, Any] | msgspec.UnsetType = msgspec.UNSET
     provenance: Provenance | msgspec.UnsetType = msgspec.UNSET
     encoding_version: int | msgspec.UnsetType = msgspec.UNSET
+    rare_categories: dict[str, tuple[str, ...]] | msgspec.UnsetType = msgspec.UNSET
 
     @property
     def rounds_done(self) -> int:
