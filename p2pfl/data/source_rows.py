@@ -27,6 +27,8 @@ class SourceRows:
         table_always_trained: A mask of the rows in `table` that are never held out, or None if there are none.
         has_detected_rules: Whether the split or a declared column's missing-value codes were inferred from the rows.
         is_corrected: Whether a detected split or missing-value code makes the samples differ from the file as it is.
+        undeclared_group: With differential privacy, a column of repeated subjects that the split does not follow.
+        undeclared_time: The same for a time column by which the rows are sorted.
     """
 
     table: "pd.DataFrame"
@@ -40,6 +42,8 @@ class SourceRows:
     table_always_trained: npt.NDArray[np.bool_] | None = None
     has_detected_rules: bool = False
     is_corrected: bool = False
+    undeclared_group: str = ""
+    undeclared_time: str = ""
 
     @property
     def frame(self) -> "pd.DataFrame":

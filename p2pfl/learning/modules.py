@@ -27,13 +27,13 @@ def check_is_model(model: object) -> None:
         )
 
 
-def own_training_notes(model: nn.Module) -> tuple[str, ...]:
-    """Return a warning if a module defines its own training, as a Lightning module does, which p2pfl would ignore."""
-    note = (
-        f"{type(model).__name__} has its own training_step, which p2pfl does not call: it trains the output of "
-        f"forward() against the targets. {OWN_LOOP_ADVICE}"
-    )
-    return (note,) if callable(getattr(model, "training_step", None)) else ()
+def check_own_training(model: nn.Module, loss: object) -> None:
+    """Raise `ModelError` if a module defines its own training, as a Lightning module does, and no loss replaces it."""
+    if loss is None and callable(getattr(model, "training_step", None)):
+        raise ModelError(
+            f"{type(model).__name__} has its own training_step, which p2pfl would not call. To train the output of "
+            f"forward() against the targets instead, set --loss. {OWN_LOOP_ADVICE}"
+        )
 
 
 def check_single_optimizer(optimizer: object) -> None:

@@ -8,8 +8,8 @@ from torch import nn
 from torch.utils.checkpoint import checkpoint
 
 import p2pfl
-from p2pfl.errors import ModelError, UnusedInput, UsageError
-from tests.support.messages import mentions, naming
+from p2pfl.errors import ModelError, UsageError
+from tests.support.messages import naming
 
 INPUTS = torch.randn(16, 4, generator=torch.Generator().manual_seed(0))
 DATA = (INPUTS, (INPUTS[:, 0] > 0).long())
@@ -104,11 +104,13 @@ def test_several_optimizers_are_refused(train):
 
 
 @pytest.mark.slow
-def test_own_training_step_is_reported(caplog):
-    with_peer(OwnStep(4, 2))
-    assert mentions(caplog.text, "training_step", "p2pfl.gossip")
-    with pytest.warns(UnusedInput, match=naming("training_step", "p2pfl.gossip")):
-        with_simulation(OwnStep(4, 2))
+@pytest.mark.parametrize("train", [with_peer, with_simulation])
+def test_own_training_step_is_refused_unless_a_loss_replaces_it(train):
+    with pytest.raises(ModelError, match=naming("training_step", "loss", "p2pfl.gossip")):
+        train(OwnStep(4, 2))
+    plain, own = nn.Linear(4, 2), OwnStep(4, 2)
+    own.load_state_dict(plain.state_dict())
+    torch.testing.assert_close(train(own, loss=nn.CrossEntropyLoss()), train(plain, loss=nn.CrossEntropyLoss()))
 
 
 @pytest.mark.exhaustive

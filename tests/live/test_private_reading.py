@@ -5,8 +5,9 @@ import pandas as pd
 import pytest
 from torch import nn
 
-from p2pfl import load_data, simulate
+from p2pfl import Peer, create_network, load_data, simulate
 from p2pfl.errors import DataError, RecipeError
+from p2pfl.live.access.discovery import no_discovery
 from p2pfl.live.driver.learner_setup import LearnerSetup
 
 pytestmark = pytest.mark.slow
@@ -63,6 +64,31 @@ def test_simulation_refuses_a_detected_split_or_code(fault, tmp_path):
         with pytest.raises(RecipeError, match="private=True"):
             simulate(**settings, **samples)
     assert simulate(**settings, train=read_privately(file, fault)).summary["rounds"] == 1
+
+
+@pytest.mark.exhaustive
+@pytest.mark.parametrize(
+    ("column", "choices"),
+    [
+        ("date", [{"time": "date:from=2020-06-01"}, {"time": "none"}]),
+        ("patient_id", [{"group": "patient_id"}, {"group": "none"}]),
+    ],
+)
+def test_new_private_run_needs_a_choice_of_test_rows(column, choices, tmp_path):
+    file = write_table(tmp_path, "time order")
+    if column == "patient_id":
+        pd.read_csv(file).drop(columns="date").assign(patient_id=np.arange(200) // 4).to_csv(file, index=False)
+
+    create_network("lab")
+
+    def start(**options):
+        alone = {"min_peers": 1, "interface": "127.0.0.1", "discovery": no_discovery}
+        return Peer("a", "logistic", str(file), preparation=DECLARED, noise=1.0, **alone, **options).run_sync(1)
+
+    with pytest.raises(RecipeError, match=column):
+        start()
+    for choice in choices:
+        assert start(**choice).round == 1
 
 
 def test_code_outside_the_declared_scale_is_accepted(tmp_path):

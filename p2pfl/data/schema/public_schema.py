@@ -11,6 +11,7 @@ from dataclasses import replace
 from p2pfl.data.examples import Data, Measured
 from p2pfl.data.schema.convert import ConvertedData, renumber_classes
 from p2pfl.errors import RecipeError
+from p2pfl.printable import shell_quote
 from p2pfl.specs.matching import find_name
 
 _FIXES: Mapping[Measured, str] = {
@@ -32,6 +33,25 @@ def undeclared_schema_error(part: Measured) -> RecipeError:
     return RecipeError(
         f"this run uses differential privacy, but the privacy guarantee (epsilon) does not cover {_FIXES[part]}"
     )
+
+
+def check_split_is_declared(data: Data) -> None:
+    """Raise `RecipeError` if a private table seems to need a split by subject or time, and none is declared."""
+    rows = data.train.rows
+    if rows is None:
+        return
+    if rows.undeclared_group:
+        by_group = f"--group {shell_quote(rows.undeclared_group)}"
+        raise RecipeError(
+            f"column {rows.undeclared_group!r} is an ID with repeated values, and a private run must declare its test "
+            f"rows. To test on new IDs, add {by_group}. To test on single rows, add --group none."
+        ).resolved_by({"to test on new subjects": by_group, "to test on single rows": "--group none"})
+    if rows.undeclared_time:
+        by_time = f"--time {shell_quote(f'{rows.undeclared_time}:from=DATE')}"
+        raise RecipeError(
+            f"the rows are sorted by {rows.undeclared_time!r}, and a private run must declare its test rows. To test "
+            f"on the rows from a date on, add {by_time}. To test on random rows, add --time none."
+        ).resolved_by({"to test from a date on": by_time, "to test on random rows": "--time none"})
 
 
 def with_public_schema(data: Data, classes: Sequence[str] = (), agreed: Sequence[str] = ()) -> ConvertedData:

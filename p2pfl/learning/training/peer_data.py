@@ -24,7 +24,7 @@ from p2pfl.data.schema.convert import (
 )
 from p2pfl.data.schema.numeral_codes import numeral_codes, with_codes_as_numbers
 from p2pfl.data.schema.own_schema import summable_values
-from p2pfl.data.schema.public_schema import undeclared_schema_error, with_public_schema
+from p2pfl.data.schema.public_schema import check_split_is_declared, undeclared_schema_error, with_public_schema
 from p2pfl.data.schema.saved_schema import without_rare_categories
 from p2pfl.data.schema.scale_check import UnitCheck, fitting_scales
 from p2pfl.data.schema.schema import (
@@ -325,7 +325,10 @@ class PeerData:
         agreed_labels = decode_agreed_schema(common).labels if common else ()
         if self._is_resumed:
             return with_public_schema(replace(data, measured=frozenset()), agreed_labels)
-        return with_public_schema(data, classes, agreed_labels)
+        converted = with_public_schema(data, classes, agreed_labels)
+        if self.earlier is None:
+            check_split_is_declared(data)
+        return converted
 
     def apply_schema(
         self,

@@ -27,7 +27,7 @@ from p2pfl.learning.learner import (
     ScheduleFactory,
     Training,
 )
-from p2pfl.learning.modules import own_training_notes, preserve_rng_state, runs_user_code
+from p2pfl.learning.modules import check_own_training, preserve_rng_state, runs_user_code
 from p2pfl.learning.step.class_weights import class_weighted_loss
 from p2pfl.learning.step.device_fit import check_first_gradient
 from p2pfl.learning.step.dry_run import try_first_batch
@@ -171,8 +171,9 @@ class TorchLearner:
         check_step_settings(batch_size, epochs, steps, lr)
         check_optimizer_arguments(optimizer, schedule, stepping)
         loss = choose_loss(loss, named_loss)
+        check_own_training(model, loss)
         datasets = to_learner_datasets(train, test)
-        self.notes = (*own_training_notes(model), *filter(None, [batch_size_note(datasets.train, batch_size)]))
+        self.notes = tuple(filter(None, [batch_size_note(datasets.train, batch_size)]))
         self._converted_train = datasets.train  # identifies the data in the privacy ledger
         self._may_run_on_samples = getattr(model, "mixes", "") is not None  # see `try_first_batch`
         self._train, self._test = usable_datasets(datasets, batch_size, steps)

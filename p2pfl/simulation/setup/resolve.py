@@ -1,7 +1,6 @@
 """Resolves a recipe into a simulation problem: dataset, partitions, test set, model and topologies."""
 
 import copy
-import warnings
 from collections.abc import Callable, Collection, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
@@ -23,7 +22,7 @@ from p2pfl.data.from_python import check_independent_rows, loaded_paths, to_zero
 from p2pfl.data.lazy_examples import LazyExamples, batch_size_note
 from p2pfl.data.sources import quadratic
 from p2pfl.data.sources.quadratic_objective import Objective
-from p2pfl.errors import DataError, ModelError, RecipeError, TopologyError, UnsharedStatistics, UnusedInput, UsageError
+from p2pfl.errors import DataError, ModelError, RecipeError, TopologyError, UnsharedStatistics, UsageError
 from p2pfl.graphs.schedule import Schedule
 from p2pfl.graphs.weighting import apply_mixing_method
 from p2pfl.learning.devices import (
@@ -39,11 +38,11 @@ from p2pfl.learning.models.named import Builder, adapt_model_spec, build_model, 
 from p2pfl.learning.modules import (
     cast_module,
     check_is_model,
+    check_own_training,
     copy_module,
     lazy_tensor_names,
     module_device,
     module_on_cpu,
-    own_training_notes,
 )
 from p2pfl.learning.step.dry_run import DryRun, try_first_batch
 from p2pfl.learning.step.loss import BatchLoss, FixedDeviceLoss, InputConversion, check_mixed_precision
@@ -223,8 +222,7 @@ def _fit_model_to_data(
     of_object = isinstance(data.train, LazyExamples) or is_sequences(data.train.targets)
 
     if is_custom:  # only a dry run shows what the user's model and loss need
-        for note in own_training_notes(module):
-            warnings.warn(note, UnusedInput, stacklevel=6)
+        check_own_training(module, loss)
         step = BatchLoss(module.to(device), loss, recipe.mixed_precision)
         data, dry_run = _adapt_data_to_model(recipe, data, step)
         _check_single_samples(recipe, data, step, trained_parts)

@@ -97,6 +97,8 @@ def split_rows(
     may_have_group = (private or not version.detects_groups) and not group and schema.detect_group
     if may_have_group and (name := find_group_column(cells, cells.columns)):
         found = replace(found, group=name)
+    if private and fold is None:
+        rows = replace(rows, undeclared_group=found.group, undeclared_time=found.time)
     notes += _unapplied_split_warnings(found)
     notes += version.split_warnings(table.ignored)
     return replace(rows, positions=train), replace(rows, positions=test)
