@@ -5,6 +5,7 @@ import os
 import re
 import shlex
 from collections.abc import Iterable, Sequence
+from itertools import pairwise
 
 # Matches C0 controls except tab and newline, DEL, C1 controls, bidirectional controls, line separators, and the C1
 # bytes of undecodable file names.
@@ -138,6 +139,15 @@ def format_names(
     if conjunction and len(names) > 1:
         return f"{', '.join(names[:-1])} {conjunction} {names[-1]}"
     return ", ".join(names)
+
+
+def bin_labels(edges: Sequence[float]) -> list[str]:
+    """Return a label for each bin of a histogram whose first and last bin also count the values beyond the edges."""
+    inner = [f"{edge:.10g}" for edge in edges[1:-1]]
+    if not inner:
+        return ["all values"] if edges else []
+    between = [f"{low} to {high}" for low, high in pairwise(inner)]
+    return [f"below {inner[0]}", *between, f"{inner[-1]} and above"]
 
 
 def format_path(kind: str, forwarder: str, address: str = "") -> str:

@@ -10,7 +10,7 @@ from p2pfl.errors import DataError, P2pflError
 from p2pfl.page.machine import MachineSite
 from p2pfl.page.runs.run_view import RunView
 
-_FINAL_UPDATE_TIMEOUT_S = 2.0  # time allowed for the final update of open pages
+_FINAL_UPDATE_TIMEOUT_S = 2.0  # time allowed for reading the end of a run
 
 
 class PendingRunSite:
@@ -22,6 +22,8 @@ class PendingRunSite:
         self._kind = kind
         self._site: MachineSite | None = None
         self._lock = threading.Lock()
+        self._opened_sweeps: set[str] = set()
+        self._final_sweeps: dict[str, Mapping[str, Any] | None] = {}
 
     def home(self) -> Mapping[str, Any]:
         site = self._get_site()
@@ -32,8 +34,13 @@ class PendingRunSite:
         return None if site is None else site.run(id)
 
     def sweep(self, id: str) -> Mapping[str, Any] | None:
+        if id in self._final_sweeps:
+            return self._final_sweeps[id]
         site = self._get_site()
-        return None if site is None else site.sweep(id)
+        sweep = None if site is None else site.sweep(id)
+        if sweep is not None:
+            self._opened_sweeps.add(id)
+        return sweep
 
     async def infer(self, run: str, query: Mapping[str, Any]) -> Mapping[str, Any]:
         if self._site is None:
@@ -41,8 +48,9 @@ class PendingRunSite:
         return await self._site.infer(run, query)
 
     def finish(self) -> None:
-        """Send the final state of the run to open pages, waiting at most two seconds."""
+        """Prepare the final state for open pages, because a server that stops does not wait for it to be computed."""
         if self._site is not None:
+            self._final_sweeps = {id: self._site.sweep(id) for id in self._opened_sweeps.copy()}
             reader_thread = threading.Thread(target=self._site.refresh, name="p2pfl-page-end", daemon=True)
             reader_thread.start()
             reader_thread.join(_FINAL_UPDATE_TIMEOUT_S)

@@ -14,9 +14,12 @@ from p2pfl.printable import printable
 
 _HOME_FIELDS = frozenset({"only", "only_sweep", "soon", "more"})
 _LIST_ENTRY_FIELDS = frozenset({"id", "title", "kind", "state", "round", "rounds", "when", "accuracy", "done", "total"})
-_SWEEP_FIELDS = frozenset({"title", "compared", "measure", "metric", "done", "total", "left_s"})
+_SWEEP_FIELDS = frozenset(
+    {"title", "compared", "measure", "metric", "quantity", "done", "total", "left_s"}
+    | {"unranked", "absent", "warnings"}  # the caveats of the ranking, which quote neither errors nor folders
+)
 _SWEEP_RUN_FIELDS = frozenset(
-    {"id", "label", "settings", "state", "round", "rounds", "curve", "accuracy", "loss", "own"}
+    {"id", "label", "settings", "state", "round", "rounds", "curve", "accuracy", "loss", "own", "rounding"}
 )
 _RUN_FIELDS = frozenset(
     {"id", "kind", "title", "headline", "state", "round", "rounds", "topology", "measure", "settings", "me", "words"}

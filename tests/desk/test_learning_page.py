@@ -122,9 +122,16 @@ class RejectingConsole:
         choice = {"value": "logistic", "title": "Weights", "says": BOLD}
         budgets = [{"value": value, "title": f"Budget {value}", "says": ""} for value in (2, 4)]
         if action == "choices":
-            return {"models": [choice], "budgets": budgets, "epsilon": 4, "rounds": 20, "ranges": [], "needed": False}
+            return {
+                "models": [choice],
+                "budgets": budgets,
+                "epsilon": 4,
+                "rounds": 20,
+                "ranges": ["dose"],
+                "needed": False,
+            }
         if action == "check":
-            return {"sentences": [f"{arguments['purpose']}, {arguments['epsilon']}"]}
+            return {"sentences": ["{purpose}, {epsilon}, {rounds} rounds, {ranges}".format(**arguments)]}
         if action == "methods":
             methods = [{"value": name, "title": name, "example": BOLD} for name in ("logistic", "kaplan-meier")]
             return {"methods": methods, "columns": [BOLD]}
@@ -153,8 +160,16 @@ def test_rejection_preserves_form_and_remote_text_is_escaped() -> None:
         page.get_by_role("button", name="Edit and propose again").click()
         expect(page.get_by_label("Budget 2")).to_be_checked()
         page.get_by_label("What is the model for?").fill("to read forms")
+        page.get_by_text("How long to train").click()
+        page.get_by_label("Rounds").fill("")
+        page.get_by_label("Rounds").press_sequentially("5")
+        page.get_by_label("dose from").fill("0,125")
+        page.get_by_label("dose to").fill("1,000")
         page.get_by_role("button", name="See what the owners will read").click()
-        expect(page.get_by_text("to read forms, 2")).to_be_visible()
+        expect(page.get_by_role("alert")).to_contain_text("does 1,000 mean 1000 or 1?")
+        page.get_by_label("dose to").fill("1,000.5")
+        page.get_by_role("button", name="See what the owners will read").click()
+        expect(page.get_by_text("to read forms, 2, 5 rounds, {'dose': [0.125, 1000.5]}")).to_be_visible()
         page.get_by_role("button", name="Ask one owner").click()
         expect(page.get_by_role("alert")).to_contain_text(f"North: {BOLD}")
         expect(page.get_by_label("What is the model for?")).to_have_value("to read forms")

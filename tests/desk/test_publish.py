@@ -12,6 +12,7 @@ import p2pfl
 from p2pfl.budget.ledger import limits
 from p2pfl.desk.publishing.folders import browse
 from p2pfl.desk.publishing.owner_nodes import ConnectedMemberTracker, OwnerNodes
+from p2pfl.desk.publishing.preview import unique_dataset_name
 from p2pfl.desk.publishing.similar_tables import find_similar_table
 from p2pfl.desk.publishing.tab import FileChangeMonitor, PublishTab
 from p2pfl.desk.shared.console_tab import ConsoleContext
@@ -98,6 +99,13 @@ def test_read_suggests_name_target_and_columns(tab: PublishTab, patients: Path) 
     assert [column["name"] for column in preview["columns"] if column["proposed"]] == ["age", "smokes", "ill"]
     assert preview["already"] == []
     assert tab.actions["read"]({"data": "mnist10k"})["already"] == ["patients-2024"]
+
+
+@pytest.mark.parametrize("name", ["Пациенты 2", "患者", "Größe"])
+def test_name_never_loses_letters(tab: PublishTab, patients: Path, name: str) -> None:
+    with pytest.raises(UsageError, match="letters a to z"):
+        tab.actions["publish"]({"data": str(patients), "name": name, **DRAFT})
+    assert (unique_dataset_name(name), unique_dataset_name("Étude 2")) == ("data", "etude-2")
 
 
 @pytest.mark.slow

@@ -41,6 +41,7 @@ from p2pfl.grid.policy.policy import DatasetPolicy
 from p2pfl.grid.policy.presets import PRESETS
 from p2pfl.grid.policy.reason_codes import ReasonCode
 from p2pfl.grid.training.run_records import OwnerReply, RunRecord
+from p2pfl.printable import bin_labels
 from p2pfl.runtime.poller import Poller
 from p2pfl.storage.keys.identities import lock_identity
 from tests.support.messages import mentions, naming
@@ -167,6 +168,14 @@ def test_prediction_form_includes_declared_ranges():
 )
 def test_histogram_bins_have_round_edges(ends, bins):
     assert histogram_bins(*ends) == pytest.approx(bins)
+
+
+@pytest.mark.parametrize(
+    ("edges", "labels"),
+    [((50, 60, 95, 100), ["below 60", "60 to 95", "95 and above"]), ((50, 100), ["all values"]), ((), [])],
+)
+def test_outer_bars_say_that_they_are_open(edges, labels):
+    assert bin_labels(edges) == labels
 
 
 # Proposals

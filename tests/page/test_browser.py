@@ -150,8 +150,10 @@ def test_sweep_names_a_best_setting_only_if_its_models_are_better(
             return {"title": id, "done": 2, "total": 2, "runs": runs, **definition}
 
     with serve_page(LossSite("")) as address, open_tab(browser) as page:
-        page.goto(address + "#sweeps/sweep")
-        assert expected in page.locator(".meaning").inner_text()
+        for each in (address, to_viewer_url(address)):
+            page.goto(each + "#sweeps/sweep")
+            assert expected in page.locator(".meaning").inner_text()
+            assert page.locator(".charts canvas").count() == 1
 
 
 @pytest.mark.exhaustive

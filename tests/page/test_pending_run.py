@@ -2,6 +2,8 @@
 
 import asyncio
 import threading
+import time
+from contextlib import closing
 from pathlib import Path
 
 import pytest
@@ -11,8 +13,10 @@ from p2pfl.events import Listening, RoundFinished, Started
 from p2pfl.page import pending_run
 from p2pfl.page.machine import MachineSite
 from p2pfl.page.pending_run import PendingRunSite
+from p2pfl.page.server import serve_page
 from p2pfl.telemetry.run_folder.writer import RunFolderSink
 from tests.support.messages import mentions
+from tests.support.page_client import EventStreamClient
 
 
 def test_pending_run_is_shown_from_before_start_to_last_round(tmp_path: Path) -> None:
@@ -56,3 +60,24 @@ def test_slow_final_refresh_does_not_block_finish(tmp_path: Path, monkeypatch: p
     assert not refreshed.is_set()
     release.set()
     sink.close()
+
+
+@pytest.mark.slow
+def test_open_page_receives_the_end_of_a_sweep_that_is_slow_to_read(tmp_path, monkeypatch) -> None:
+    progress = {"done": 5}
+
+    def read_sweep(machine: MachineSite, id: str) -> dict[str, int]:
+        snapshot = dict(progress)
+        time.sleep(1.5 if snapshot["done"] == 6 else 0)  # longer than a stopping server waits
+        return snapshot
+
+    monkeypatch.setattr(MachineSite, "sweep", read_sweep)
+    (tmp_path / "results.csv").touch()
+    site = PendingRunSite(tmp_path, "sweep")
+    with serve_page(site) as address:
+        stream = EventStreamClient(address, "sweeps/x")
+        assert stream.data() == {"done": 5}
+        progress["done"] = 6
+        site.finish()
+    with closing(stream):
+        assert stream.data() == {"done": 6}

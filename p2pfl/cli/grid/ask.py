@@ -13,9 +13,9 @@ from p2pfl.cli.options import fits
 from p2pfl.cli.options.keys import resolve_key_ring
 from p2pfl.cli.output import printing
 from p2pfl.cli.output.tables import number_column, print_table
-from p2pfl.cli.peer.statistics import bin_labels, parse_bins, print_bar_chart
+from p2pfl.cli.peer.statistics import parse_bins, print_bar_chart
 from p2pfl.errors import UsageError
-from p2pfl.printable import pluralize, printable
+from p2pfl.printable import bin_labels, pluralize, printable
 
 if TYPE_CHECKING:
     from p2pfl.grid.questions.scientist import StatisticsAnswer

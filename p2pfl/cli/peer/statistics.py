@@ -1,7 +1,6 @@
 """Implements `p2pfl statistics`, which computes sums, histograms and fits over all peers' private rows."""
 
 from collections.abc import Mapping, Sequence
-from itertools import pairwise
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any, Literal
 
@@ -19,7 +18,7 @@ from p2pfl.command_lines import command_line
 from p2pfl.errors import UsageError
 from p2pfl.events import Listening, PeerGone, PeerJoined, RunEvent, Started, Warned
 from p2pfl.limits import MIN_ROWS
-from p2pfl.printable import printable, shell_quote
+from p2pfl.printable import bin_labels, printable, shell_quote
 from p2pfl.recipe.read_options import ReadOptions, read_options
 from p2pfl.specs.matching import find_name
 
@@ -278,11 +277,6 @@ def _print_statistics(console: Console, results: "Mapping[str, Statistics]") -> 
     for name, column in results.items():
         if column.histogram:
             print_bar_chart(console, name, bin_labels(column.edges), column.histogram)
-
-
-def bin_labels(edges: Sequence[float]) -> list[str]:
-    """Return a label such as "0 to 10" for each histogram bin, given the bin edges."""
-    return [f"{low:g} to {high:g}" for low, high in pairwise(edges)]
 
 
 def print_bar_chart(console: Console, title: str, names: Sequence[str], counts: Sequence[int]) -> None:

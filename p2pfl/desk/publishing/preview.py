@@ -82,8 +82,18 @@ def preview_dataset(
     return {**preview, "kind": "examples", **_summarize_samples(loaded, shape or loaded.input_shape)}
 
 
+def has_unusable_letters(text: str) -> bool:
+    """Return whether a text has letters other than a to z, with or without accents."""
+    return any(letter.isalpha() and not letter.isascii() for letter in unicodedata.normalize("NFKD", text))
+
+
 def unique_dataset_name(text: str, taken: Collection[str] = ()) -> str:
-    """Convert a string to a valid dataset name that is not in `taken`: "Patients 2024" gives "patients-2024"."""
+    """Convert a string to a valid dataset name that is not in `taken`: "Patients 2024" gives "patients-2024".
+
+    A text with letters that a name cannot hold gives "data".
+    """
+    if has_unusable_letters(text):
+        text = ""
     ascii_text = unicodedata.normalize("NFKD", text).encode("ascii", "ignore").decode().lower()
     name = re.sub(r"[^a-z0-9._-]+", "-", ascii_text).strip("-._")[: MAX_NAME_LENGTH - 4].rstrip("-._") or "data"
     number = 1

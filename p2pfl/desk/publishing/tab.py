@@ -14,7 +14,7 @@ from p2pfl.budget.log import open_release_log
 from p2pfl.desk.publishing.editing import fits_form, list_changes, published_choices, with_settings_outside_form
 from p2pfl.desk.publishing.folders import browse
 from p2pfl.desk.publishing.owner_nodes import ConnectedMemberTracker, OwnerNodes, ServiceInstaller
-from p2pfl.desk.publishing.preview import preview_dataset, unique_dataset_name
+from p2pfl.desk.publishing.preview import has_unusable_letters, preview_dataset, unique_dataset_name
 from p2pfl.desk.shared.cached_loader import CachedLoader
 from p2pfl.desk.shared.console_tab import ConsoleContext, TabAction
 from p2pfl.errors import P2pflError, UsageError
@@ -296,6 +296,8 @@ class PublicationDraft(msgspec.Struct, frozen=True, kw_only=True):
         """Publish the dataset, or only return it if `dry_run` is set. Raises `UsageError` if the draft is invalid."""
         from p2pfl.grid.catalog.dataset_publication import publish_dataset, replace_dataset
 
+        if has_unusable_letters(self.name):
+            raise UsageError("a dataset's name can only have the letters a to z. Use others in its description.")
         name = self.name if self.name == self.replaces else unique_dataset_name(self.name)
         source = self.source()
         publish: Callable[..., PublishedDataset] = publish_dataset

@@ -2,10 +2,10 @@
 
 import math
 from collections.abc import Mapping, Sequence
-from itertools import pairwise
 from typing import TYPE_CHECKING, Any
 
 from p2pfl.grid.catalog.schemas import Schema
+from p2pfl.printable import bin_labels
 
 if TYPE_CHECKING:
     from p2pfl.grid.messages.questions import ColumnStatistics
@@ -76,7 +76,7 @@ def _column_result(name: str, statistics: "ColumnStatistics", is_boolean: bool) 
     result: dict[str, Any] = {"name": name, "rows": statistics.count}
     if statistics.values:
         return {**result, "bars": [{"label": value, "rows": rows} for value, rows in statistics.values.items()]}
-    labels = [f"{low:.6g} to {high:.6g}" for low, high in pairwise(statistics.edges)]
+    labels = bin_labels(statistics.edges)
     if is_boolean and len(labels) == 2:
         labels = ["no", "yes"]
     bars = [{"label": label, "rows": rows} for label, rows in zip(labels, statistics.histogram, strict=True)]

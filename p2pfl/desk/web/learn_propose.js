@@ -3,8 +3,9 @@
 import { html, useEffect, useRef, useState } from "../lib/preact.js";
 import { count, names } from "../format.js";
 import { useActionState, ErrorMessage } from "../action_state.js";
-import { RangeInputs, parseNumber } from "./learn_statistics.js";
+import { RangeInputs } from "./learn_statistics.js";
 import { ViewHeader, Owners } from "./learn_datasets.js";
+import { parseNumber, parseRanges } from "./typed_numbers.js";
 
 /**
  * Displays the proposal form and its preview.
@@ -20,7 +21,7 @@ export function Propose({ group, act, back, follow, before }) {
     purpose: before?.purpose ?? "",
     model: "",
     epsilon: before?.epsilon ?? null,
-    rounds: before ? String(before.rounds) : "",
+    rounds: before ? String(before.rounds) : null, // null until the user edits the field
     ranges: {},
   });
   const [preview, setPreview] = useState(null); // what the owners will read, and a warning for the scientist
@@ -49,20 +50,19 @@ export function Propose({ group, act, back, follow, before }) {
     purpose: form.purpose,
     model: form.model || choices.models[0].value,
     epsilon: choices.budgets.some(({ value }) => value === form.epsilon) ? form.epsilon : choices.epsilon,
-    rounds: form.rounds === "" ? choices.rounds : Math.round(parseNumber(form.rounds)) || 0,
-    ranges: Object.fromEntries(
-      Object.entries(form.ranges)
-        .map(([name, ends]) => [name, ends.map(parseNumber)])
-        .filter(([name, ends]) => choices.ranges.includes(name) && ends.every(Number.isFinite)),
-    ),
   };
+  const withNumbers = () => ({
+    ...proposal,
+    rounds: form.rounds === null ? choices.rounds : Math.round(parseNumber(form.rounds, "Rounds")),
+    ranges: parseRanges(choices.ranges, form.ranges),
+  });
   const check = (event) => {
     event.preventDefault();
-    start(async () => setPreview(await act("check", proposal)));
+    start(async () => setPreview(await act("check", withNumbers())));
   };
   const send = () =>
     start(async () => {
-      const { id } = await act("propose", proposal);
+      const { id } = await act("propose", withNumbers());
       follow(id);
     });
   const ownerNames = [...new Set(group.members.filter(({ id }) => ids.includes(id)).map(({ owner }) => owner))];
@@ -109,7 +109,7 @@ export function Propose({ group, act, back, follow, before }) {
             <summary>How long to train</summary>
             <label>
               Rounds
-              <input inputmode="numeric" autocomplete="off" value=${form.rounds === "" ? choices.rounds : form.rounds}
+              <input inputmode="numeric" autocomplete="off" value=${form.rounds ?? choices.rounds}
                 onInput=${(event) => change({ rounds: event.target.value })} />
               <span class="help">In each round, the owners train locally and then average their models.</span>
             </label>

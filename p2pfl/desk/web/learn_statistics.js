@@ -5,6 +5,7 @@ import { csv, download } from "../save.js";
 import { formatNumber, names, percent } from "../format.js";
 import { useActionState, ErrorMessage } from "../action_state.js";
 import { ViewHeader, Owners } from "./learn_datasets.js";
+import { parseRanges } from "./typed_numbers.js";
 
 export const MIN_OWNERS = 3; // a total over fewer could reveal one owner's values
 
@@ -21,11 +22,7 @@ export function StatisticsQuery({ group, act, back, show }) {
   );
   const ask = (event) => {
     event.preventDefault();
-    const parsedRanges = Object.entries(ranges).map(([name, ends]) => [name, ends.map(parseNumber)]);
-    const validRanges = Object.fromEntries(
-      parsedRanges.filter(([name, [low, high]]) => columns.includes(name) && low < high),
-    );
-    start(async () => setAnswer(await act("ask", { ids: chosen, columns, ranges: validRanges })));
+    start(async () => setAnswer(await act("ask", { ids: chosen, columns, ranges: parseRanges(columns, ranges) })));
   };
   const toggleColumn = (name) =>
     setColumns(columns.includes(name) ? columns.filter((other) => other !== name) : [...columns, name]);
@@ -102,9 +99,6 @@ export function RangeInputs({ name, ends = ["", ""], set, help }) {
     </p>
   `;
 }
-
-/** Parses a number that may use a decimal comma. Returns NaN for empty or invalid input. */
-export const parseNumber = (text) => (text.trim() ? Number(text.trim().replace(",", ".")) : NaN);
 
 function Answer({ answer, title }) {
   const save = () => {

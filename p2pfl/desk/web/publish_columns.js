@@ -2,6 +2,7 @@
 
 import { html } from "../lib/preact.js";
 import { capitalize, count } from "../format.js";
+import { parseRange } from "./typed_numbers.js";
 
 const USABLE_KINDS = new Set(["number", "category", "yes-no"]);
 
@@ -61,7 +62,7 @@ export function columnSettings(reading, { columns, target, amount, missing }) {
     const listed = typed === joinValues(proposed) ? proposed : parseValues(typed);
     if (!used && name !== target) ignore.push(name);
     else if (typed.trim() && name !== target) values[name] = listed;
-    else if (low !== "" && high !== "") ranges[name] = [parseNumber(low), parseNumber(high)];
+    else if (low.trim()) ranges[name] = parseRange(name, [low, high]);
   }
   const { kind, empty } = reading.columns.find(({ name }) => name === target);
   const hasEmptyCells = reading.columns.some((column) => column.empty > 0 && columns[column.name].used);
@@ -77,7 +78,6 @@ const parseValues = (typed) =>
     .split(typed.includes(";") ? ";" : ",")
     .map((value) => value.trim())
     .filter(Boolean);
-const parseNumber = (typed) => Number(typed.replace(",", "."));
 
 /** Returns a message that explains why the column selection cannot be published yet, or "" if it is valid. */
 export function selectionError(reading, { columns, target }) {
@@ -94,9 +94,10 @@ export function selectionError(reading, { columns, target }) {
     if (kind === "category" && name !== target && parseValues(values).length < 2 && !staysWithoutValues) {
       return `Enter at least two values for ${name}.`;
     }
-    if ((low === "") !== (high === "")) return `Enter both bounds of the range of ${name}, or neither.`;
-    if (low !== "" && !(parseNumber(low) < parseNumber(high))) {
-      return `The range of ${name} must be two numbers, with the lower number first.`;
+    try {
+      parseRange(name, [low, high]);
+    } catch (problem) {
+      return problem.message;
     }
   }
   return "";

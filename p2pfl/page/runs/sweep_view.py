@@ -344,7 +344,8 @@ def _describe_warnings(runs: Iterable[tuple[_SweepRunReader, RunStatus]], differ
             if time.monotonic() > deadline:
                 return "The runs are still being checked."
             run.warnings = folder_warnings(run.folder)
-        name = " ".join(f"{key}={str(status.settings.get(key))[:_MAX_LABEL_LENGTH]}" for key in varied)
+        values = {key: strip_directories(key, str(status.settings.get(key))) for key in varied}
+        name = " ".join(f"{key}={value[:_MAX_LABEL_LENGTH]}" for key, value in values.items())
         named.append((name or "all seeds", run.warnings))
     return describe_warnings(named)
 

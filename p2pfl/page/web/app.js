@@ -54,6 +54,10 @@ function SweepPage({ id, back }) {
   return html`
     <${PageLayout} title=${sweep?.title ?? id} back=${back} connection=${connection}>
       ${
+        connection.state === "ended" &&
+        html`<p>To open this sweep again, run <code>p2pfl page</code> with its folder.</p>`
+      }
+      ${
         sweep &&
         html`<${Section} id="runs" name="Comparison of runs" hideHeading whole><${Sweep} sweep=${sweep} /><//>`
       }
