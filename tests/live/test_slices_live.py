@@ -127,7 +127,8 @@ def test_loops_send_slices_in_their_own_dtype(dtypes):
 def test_loops_leave_out_a_model_that_has_diverged_in_one_slice():
     values = torch.tensor([[1.0] * 7, [2.0] * 7, [3.0] * 6 + [500.0]])
     averages, _ = average_in_loops([torch.float32], values)
-    assert torch.allclose(averages[0][0], torch.full((7,), (1 + 1 + 2) / 3))
+    first_average = (1 + 2 + 1) / 3  # the third loop returns to its initial ones, and then discards its next update
+    assert torch.allclose(averages[0][0], torch.full((7,), (1 + 2 + first_average) / 3))
 
 
 @pytest.mark.exhaustive
