@@ -113,6 +113,13 @@ def test_own_training_step_is_refused_unless_a_loss_replaces_it(train):
     torch.testing.assert_close(train(own, loss=nn.CrossEntropyLoss()), train(plain, loss=nn.CrossEntropyLoss()))
 
 
+@pytest.mark.slow
+def test_stored_recipe_repeats_without_calling_training_step():
+    plain, own = nn.Linear(4, 2), OwnStep(4, 2)
+    own.load_state_dict(plain.state_dict())
+    torch.testing.assert_close(with_simulation(own, reading_version=4), with_simulation(plain))
+
+
 @pytest.mark.exhaustive
 def test_private_training_refuses_reentrant_checkpointing():
     with pytest.raises(ModelError, match="use_reentrant=False"):

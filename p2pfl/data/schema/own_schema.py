@@ -33,7 +33,6 @@ from p2pfl.data.schema.schema import (
 )
 from p2pfl.data.tables.declarations.specification import (
     MISSING,
-    CategoricalColumn,
     NumericColumn,
     TablePreprocessing,
     decode_table_preprocessing,
@@ -233,32 +232,28 @@ def _disclosable_columns(data: Data, table: TablePreprocessing, disclose_all: bo
             traits = (*schema.traits, SCARCE) if len(own) < MIN_ROWS else schema.traits
             schemas.append(replace(schema, constant=bool((own == own[0]).all()), traits=traits))
         else:
-            rows = _category_rows(data, column, offset)
-            frequent = tuple(name for name, count in rows.items() if count >= MIN_ROWS)
-            schemas.append(replace(schema, categories=frequent))
+            rows = sum(
+                part.inputs[:, offset : offset + column.width].sum(0).numpy() for part in (data.train, data.test)
+            )
+            frequent = np.array(column.categories, dtype=object)[rows >= MIN_ROWS]
+            schemas.append(replace(schema, categories=tuple(frequent)))
     return schemas
 
 
 def rare_categories(data: Data) -> dict[str, tuple[str, ...]]:
-    """Return, by column, the categories that were found in a table's rows, but in too few to be disclosed."""
+    """Return, by column, the categories that were found in a table, but in too few training rows to be disclosed."""
     if data.preparation.get("kind") != "table" or "columns" not in data.measured:
         return {}
     rare = {}
     for column, offset in decode_table_preprocessing(data.preparation).offsets():
         if isinstance(column, NumericColumn):
             continue
-        rows = _category_rows(data, column, offset)
-        names = tuple(name for name, count in rows.items() if count < MIN_ROWS and name != MISSING)
+        counts = data.train.inputs[:, offset : offset + column.width].sum(0).tolist()
+        rows = zip(column.categories, counts, strict=True)
+        names = tuple(name for name, count in rows if count < MIN_ROWS and name != MISSING)
         if names:
             rare[column.name] = names
     return rare
-
-
-def _category_rows(data: Data, column: CategoricalColumn, offset: int) -> dict[str, float]:
-    """Return the number of rows in each category of a column, whose inputs begin at `offset`."""
-    inputs = slice(offset, offset + column.width)
-    counts = data.train.inputs[:, inputs].sum(0) + data.test.inputs[:, inputs].sum(0)
-    return dict(zip(column.categories, counts.tolist(), strict=True))
 
 
 def declared_units(data: Data) -> dict[str, str]:

@@ -326,7 +326,7 @@ class PeerData:
         if self._is_resumed:
             return with_public_schema(replace(data, measured=frozenset()), agreed_labels)
         converted = with_public_schema(data, classes, agreed_labels)
-        if self.earlier is None:
+        if self.earlier is None or self.earlier.is_init:
             check_split_is_declared(data)
         return converted
 

@@ -27,7 +27,7 @@ from p2pfl.learning.learner import (
     ScheduleFactory,
     Training,
 )
-from p2pfl.learning.modules import check_own_training, preserve_rng_state, runs_user_code
+from p2pfl.learning.modules import preserve_rng_state, runs_user_code
 from p2pfl.learning.step.class_weights import class_weighted_loss
 from p2pfl.learning.step.device_fit import check_first_gradient
 from p2pfl.learning.step.dry_run import try_first_batch
@@ -171,7 +171,7 @@ class TorchLearner:
         check_step_settings(batch_size, epochs, steps, lr)
         check_optimizer_arguments(optimizer, schedule, stepping)
         loss = choose_loss(loss, named_loss)
-        check_own_training(model, loss)
+        self.chosen_loss = loss  # None for the default loss
         datasets = to_learner_datasets(train, test)
         self.notes = tuple(filter(None, [batch_size_note(datasets.train, batch_size)]))
         self._converted_train = datasets.train  # identifies the data in the privacy ledger

@@ -35,6 +35,7 @@ from p2pfl.learning.learner import (
     OptimizerFactory,
     ScheduleFactory,
 )
+from p2pfl.learning.modules import check_own_training
 from p2pfl.learning.step.proximal_term import ProximalTerm
 from p2pfl.learning.training.converged import validation_fraction
 from p2pfl.learning.training.custom_metrics import CustomMetric
@@ -429,6 +430,8 @@ class LearnerSetup:
             check_noise(learner, recipe, self.has_real_data)
         if isinstance(learner, TorchLearner):
             self._learners.add(learner)
+            if self.resumed is None:  # a resumed run cannot change its loss
+                check_own_training(learner.model, learner.chosen_loss)
             if self.has_real_data and recipe.privacy is not None:
                 if not isinstance(self.model, HasSchema):
                     check_public_encoding(learner)

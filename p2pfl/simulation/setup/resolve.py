@@ -148,7 +148,8 @@ def resolve(
     # Build the model, and check it on the samples that each peer trains on.
     is_pooled = recipe.algorithm == "pooled"
     trained_parts = (partition.union_of_partitions(parts),) if is_pooled else parts
-    recipe, data, fitted = _fit_model_to_data(recipe, data, model, loss, dict(zip(names, trained_parts, strict=False)))
+    parts_by_name = dict(zip(names, trained_parts, strict=False))
+    recipe, data, fitted = _fit_model_to_data(recipe, data, model, loss, parts_by_name, reading_version)
     loss = fitted.loss
     data, own_tests = _separate_own_tests(replace(divided, data=data))
     objective = _exact_objective(recipe, data, trained_parts) if loss is None else None
@@ -199,6 +200,7 @@ def _fit_model_to_data(
     model: nn.Module | Builder | None,
     loss: Loss | None,
     trained_parts: Mapping[str, partition.Indices],
+    reading_version: ReadingVersion,
 ) -> tuple[Recipe, Data, _FittedModel]:
     """Build the model, check it on a trial batch, and return the recipe and the data in the form that it needs.
 
@@ -222,7 +224,8 @@ def _fit_model_to_data(
     of_object = isinstance(data.train, LazyExamples) or is_sequences(data.train.targets)
 
     if is_custom:  # only a dry run shows what the user's model and loss need
-        check_own_training(module, loss)
+        if reading_version.applies_corrections:
+            check_own_training(module, loss)
         step = BatchLoss(module.to(device), loss, recipe.mixed_precision)
         data, dry_run = _adapt_data_to_model(recipe, data, step)
         _check_single_samples(recipe, data, step, trained_parts)
