@@ -149,4 +149,4 @@ def test_output_shows_unrounded_sum_and_bars(capsys: pytest.CaptureFixture[str])
     _print_statistics(Console(width=80), {"age": statistics})
     lines = capsys.readouterr().out.splitlines()
     assert lines[1].split() == ["age", "60", "12345678.5", "2", "4", "2"]
-    assert lines[4:] == [f" 0 to 5  50  {'█' * 40}", f"5 to 10  10  {'█' * 8}"]
+    assert lines[4:] == [f"    below 5  50  {'█' * 40}", f"5 and above  10  {'█' * 8}"]
